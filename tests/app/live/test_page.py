@@ -118,6 +118,14 @@ def test_dots_show_progress_weight_and_carrier(browser: Browser, show: Show) -> 
     assert browser.each("#round tbody tr > *")[:2] == ["Tartu", "gone for 17 min"]
 
 
+def test_a_node_that_left_between_rounds_is_crossed_out_only_for_the_next_one(browser: Browser, show: Show) -> None:
+    members = [member(1, took_part=[(1, 4)]), member(2, "missing", took_part=[(1, 4)])]
+    show(members=members, state="waiting", here=2, expected=2)
+    assert browser.each("#round .count") == ["1"] and len(browser.each("#round .dot")) == 1
+    [cross] = browser.each("#history .cross", BOX)
+    assert cross["left"] > max(box["right"] for box in browser.each("#history .past", BOX))
+
+
 def test_the_keyboard_reaches_everything_and_updates_keep_its_place(browser: Browser, show: Show) -> None:
     status = show()
     browser.set_permissions("clipboard-read", "granted")

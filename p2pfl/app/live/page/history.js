@@ -5,7 +5,6 @@ const MOST_ABSENT = 8;
 const ROW_FONT = "650 11.5px";
 
 const hasEnded = (status) => ["finished", "stopped"].includes(status.state);
-const covers = (ranges, round) => ranges.some(([first, last]) => first <= round && round <= last);
 const roundsMissed = (member) => sum(member.missed.map(([first, last]) => last - first + 1));
 
 function historyFigure(status, width) {
@@ -141,13 +140,14 @@ function memberRow(status, member, { left, rounds, x }, y) {
   const open = !hasEnded(status);
   const current = open && status.round > 0;
   const ahead = open ? sequence(status.round + 1, rounds, every) : [];
+  const awaited = status.round + Number(leftAfterRound(status, member));
   const kind = `end small${open && isMissing(member) ? " urgent" : ""}`;
   return el("g.row", {},
     nameLabel(kind, { x: left - 8, y: y + 4 }, memberName(member), left - 8, ROW_FONT),
     member.took_part.map(bars),
     member.missed.map((range) => sequence(...range, every).map((round) => cross({ x: x(round), y }, 2.8, false))),
     el("path.future", { d: ahead.map((round) => `M${xy({ x: x(round), y })}h0`).join("") }),
-    current && isMissing(member) && cross({ x: x(status.round), y }, 3),
+    current && isMissing(member) && awaited <= rounds && cross({ x: x(awaited), y }, 3),
     current && hasUpdate(member) && bar(member.state === "here" ? "now" : "awaited", status.round));
 }
 

@@ -5,6 +5,8 @@ const MOST_NAMED = 24;
 
 const hasUpdate = (member) => ["training", "sending", "here"].includes(member.state);
 const isMissing = (member) => member.state === "missing";
+const covers = (ranges, round) => ranges.some(([first, last]) => first <= round && round <= last);
+const leftAfterRound = (status, member) => isMissing(member) && covers(member.took_part, status.round);
 const arrivedShare = ({ state, progress }) => ({ here: 1, sending: clamp(progress ?? 0, 0, 1) })[state] ?? 0;
 
 /** The members in the order of the circle. A relayed one follows its carrier, so that its wire passes no other. */
@@ -76,7 +78,9 @@ function memberWire(member, from, to) {
 function middleCount(status, { x, y }, room) {
   const near = status.members.filter((member) => member.distance === 1);
   const linked = near.filter((member) => member.link !== "none");
-  const { here, expected } = status.state === "starting" ? { here: linked.length, expected: near.length } : status;
+  const gone = near.filter((member) => leftAfterRound(status, member)); // they are crosses, and have no dot
+  const dots = Math.max(0, status.here - gone.length);
+  const [here, expected] = status.state === "starting" ? [linked.length, near.length] : [dots, status.expected];
   if (!expected) return label("middle", { x, y: y + 4 }, status.round ? "" : "no round yet");
   const words = room >= 60 && status.members.length <= MOST_NAMED ? ` ${here === 1 ? "is" : "are"} here` : "";
   const small = room < 44 || expected > 999;

@@ -15,7 +15,7 @@ from p2pfl.app.host.process import StationOptions
 from p2pfl.app.results.json_lines import object_of
 from p2pfl.app.results.run_folder import REPORT, RunFolder, RunMark, all_unfinished, name_aside, set_aside, unfinished
 from p2pfl.journal.disk import Folder
-from p2pfl.journal.journal import Journal
+from p2pfl.journal.journal import Commit, Journal
 from p2pfl.journal.ledger import Ledger
 from p2pfl.rounds.server.update_cache import UPDATE
 
@@ -126,6 +126,8 @@ def go_on(display: Display, before: Begun) -> Kept:
         if name == UPDATE and kept is not None:
             sent = int(kept["round"]) + 1
     folder = RunFolder.reopen(path, rounds if last is not None else sent)
+    if last is not None:
+        _restore_metrics(folder, last)
     behind = f" after round {rounds}" if rounds else ""  # clients commit no rounds
     display.line(f"resuming {path}{behind}; to begin a new run, use --fresh")
     display.row("resumed", run=mark.run, round=rounds, folder=str(path))
@@ -134,3 +136,13 @@ def go_on(display: Display, before: Begun) -> Kept:
         display.row("damage", text=sentence)
         folder.log(sentence)
     return Kept(mark, folder, journal)
+
+
+def _restore_metrics(folder: RunFolder, last: Commit) -> None:
+    """Add the last round to metrics.jsonl, if the node was stopped between its commit and that line."""
+    before = folder.earlier[-1] if folder.earlier else {"round": 0}
+    if before["round"] < last.rounds and last.metrics:
+        known = len(last.certificate.contributions) if last.certificate else 1  # gossip commits name only the node
+        row = {"round": last.rounds, "participants": known, "metrics": dict(last.metrics)}
+        folder.earlier.append(row | {"bytes": before.get("bytes", 0)})
+        folder.metrics(**folder.earlier[-1])

@@ -13,6 +13,7 @@ from p2pfl.app.console import Display
 from p2pfl.app.host.contact import remembered
 from p2pfl.app.host.process import StationOptions
 from p2pfl.app.host.resume import begin, begun, concluded, go_on, left_behind
+from p2pfl.app.results.json_lines import rows_of
 from p2pfl.app.results.run_folder import RunMark
 from p2pfl.journal.journal import Commit
 
@@ -41,6 +42,21 @@ async def test_a_run_that_was_begun_is_gone_on_with_behind_its_last_round(tmp_pa
     assert found.figures == {"seat": 3}
     last.folder.end()
     assert begun(options, "me") is None
+
+
+async def test_a_stop_right_after_a_commit_leaves_no_gap_in_the_metrics(tmp_path: Path) -> None:
+    options = StationOptions(runs=tmp_path)
+    with (first := begin(options, MARK, COURSE)).folder as folder:
+        folder.metrics(round=1, participants=1, metrics={"loss": 0.5}, bytes=100)
+        await first.journal.commit(Commit(2, {"weights": np.ones(2)}, metrics={"loss": 0.25}))
+    for _ in range(2):
+        with go_on(QUIET, begun(options, "me")).folder as again:
+            rows = rows_of((folder.path / "metrics.jsonl").read_bytes())
+            assert [(row["round"], row["metrics"]["loss"], row["bytes"]) for row in rows] == [
+                (1, 0.5, 100),
+                (2, 0.25, 100),
+            ]
+            assert again.earlier == rows
 
 
 async def test_a_client_is_not_told_that_it_begins_at_round_0(

@@ -66,7 +66,8 @@ class GossipDilocoSettings(MixingSettings):
     """When nodes stream: the share of the compression error that stays in a node's weights until it is sent. The node
     learns the rest again, which works like momentum."""
     gain: float = 1.0
-    """When nodes stream: the factor of each round's mean change. Up to 1.5 can help with strong compression."""
+    """When nodes stream: the factor of each round's mean change. Up to 4 can help if a round sends a few percent of
+    the weights. Keep it below 2 if it sends more."""
     history: int = 32
     """When nodes stream: the number of rounds whose changes are kept. After a longer absence, a node needs a whole
     model. Training waits if the links are more than a quarter of this behind."""

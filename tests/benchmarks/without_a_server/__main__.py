@@ -22,7 +22,7 @@ def main() -> None:
     parser = argparse.ArgumentParser("python -m tests.benchmarks.without_a_server", description=__doc__)
     parser.add_argument("text", type=Path, help="tinyshakespeare.txt; give another text a folder of its own")
     parser.add_argument("--methods", nargs="*", choices=METHODS, default=list(METHODS))
-    parser.add_argument("--rates", nargs="+", type=float, default=[1e-3, 3e-3, 6e-3])
+    parser.add_argument("--rates", nargs="+", type=float, default=[1.5e-3, 3e-3, 6e-3])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--steps", type=int, default=2000, help="a multiple of 100")
     parser.add_argument("--folder", type=Path, default=Path("without_a_server"), help="for the results")

@@ -29,7 +29,7 @@ def table(runs: Sequence[Measured]) -> str:
             cells = (
                 method,
                 f"{chosen[0].rate:g}",
-                len({run.rate for run in runs if run.method == method}),
+                ", ".join(f"{rate:g}" for rate in sorted({run.rate for run in runs if run.method == method})),
                 len(chosen),
                 f"{fmean(end.loss for end in ends):.3f}",
                 f"{fmean(end.megabytes for end in ends):,.1f}",
@@ -53,6 +53,7 @@ def plot(runs: Sequence[Measured], path: Path) -> None:
                     axes.plot(x, y, ".-", color=f"C{number}", label=method)
                 else:
                     axes.axhline(y[-1], linestyle=":", color=f"C{number}")
+                    axes.text(0.6, y[-1], method, ha="center", va="bottom", transform=axes.get_yaxis_transform())
         axes.set(xlabel=label, xscale="linear" if name == "step" else "log")
         axes.spines[["top", "right"]].set_visible(False)
     figure.axes[0].set_ylabel("validation loss")

@@ -28,20 +28,21 @@ class Method:
 
     steps: int = 4  # in a round
     compress: dict[str, Any] = field(default_factory=dict)
-    gain: float = 1.0
+    course: dict[str, Any] = field(default_factory=dict)
+    beta1: float = 0.3  # of AdamW; strong compression delays changes as momentum does
     absent: bool = False
     server: bool = False
     batches: int = 0  # above 0: one optimizer, whose steps take so many batches
 
 
 METHODS = {
-    "one-node": Method(batches=1),
-    "data-parallel": Method(batches=NODES),
-    "diloco": Method(25, server=True),
-    "peers-all": Method(compress={"fraction": 0.075}),
-    "peers-10": Method(2, {"select": "all", "bits": 4}, absent=True),
+    "one-node": Method(beta1=0.9, batches=1),
+    "data-parallel": Method(beta1=0.9, batches=NODES),
+    "diloco": Method(25, beta1=0.9, server=True),
+    "peers-all": Method(compress={"fraction": 0.031}),
+    "peers-10": Method(4, {"select": "all", "bits": 4}, {"gain": 1.0, "history": 16}, beta1=0.9, absent=True),
     "peers-100": Method(absent=True),
-    "peers-1000": Method(10, {"fraction": 0.018}, gain=1.5, absent=True),
+    "peers-1000": Method(10, {"fraction": 0.008}, absent=True),
 }
 
 
@@ -76,8 +77,9 @@ def tables_of(method: Method, text: Path, rate: float, steps: int) -> dict[str, 
     tables["data"]["source"] = str(text)
     tables["train"] |= {"lr": rate, "steps": method.steps, "warmup_rounds": warmup}
     tables["train"]["schedule_rounds"] = max(1, rounds - warmup)
+    tables["train"]["optimizer_parameters"]["betas"][0] = method.beta1
     tables["compress"]["up"] |= method.compress
-    tables["course"]["gain"] = method.gain
+    tables["course"] |= method.course
     if method.server or method.batches:
         tables |= {"course": {"name": "diloco"}, "compress": {}, "topology": {"n": NODES + 1 if method.server else 2}}
     if method.batches:

@@ -66,8 +66,8 @@ class GossipDilocoSettings(MixingSettings):
     """When nodes stream: the share of the compression error that stays in a node's weights until it is sent. The node
     learns the rest again, which works like momentum."""
     gain: float = 1.0
-    """When nodes stream: the factor of each round's mean change. Up to 4 can help if a round sends a few percent of
-    the weights. Keep it below 2 if it sends more."""
+    """When nodes stream: the factor of each round's mean change. Up to the number of nodes, and at most 8, helps if
+    a round sends a few percent of the weights or less. Keep it below 2 if it sends more."""
     history: int = 32
     """When nodes stream: the number of rounds whose changes are kept. After a longer absence, a node needs a whole
     model. Training waits if the links are more than a quarter of this behind."""
@@ -77,7 +77,7 @@ class GossipDilocoSettings(MixingSettings):
         require(self.outer_lr > 0, f"course.outer_lr is {self.outer_lr}; it must be above 0")
         momentum = self.outer_momentum
         require(0 <= momentum < 1, f"course.outer_momentum is {momentum}; it must lie in [0, 1)")
-        require(0 < self.gain <= 4, f"course.gain is {self.gain}; it must lie in (0, 4]")
+        require(0 < self.gain <= 8, f"course.gain is {self.gain}; it must lie in (0, 8]")
         require(0 <= self.retain <= 1, f"course.retain is {self.retain}; it must lie in [0, 1]")
         require(1 <= self.fragments <= 256, f"course.fragments is {self.fragments}; it must lie in 1 to 256")
         least = f"{4 * self.fragments}, which is four times course.fragments,"

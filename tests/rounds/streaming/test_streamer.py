@@ -147,7 +147,9 @@ async def test_four_processes_end_with_one_model_though_one_is_killed_and_restar
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"outer_lr": 1.0}, {"private": ["1.*"]}, {"history": 7}, {"fragments": 0}, {"retain": 2}], ids=str
+    "wrong",
+    [{"outer_lr": 1.0}, {"private": ["1.*"]}, {"history": 7}, {"fragments": 0}, {"retain": 2}, {"gain": 9}],
+    ids=str,
 )
 def test_settings_that_do_not_fit_are_named(wrong):
     with pytest.raises(ConfigError, match=f"course.{next(iter(wrong))}"):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.benchmarks.without_a_server.report import plot, table
-from tests.benchmarks.without_a_server.runs import METHODS, absences, measure, tables_of
+from tests.benchmarks.without_a_server.report import plot, stored, table, tuning
+from tests.benchmarks.without_a_server.runs import FOLDER, METHODS, absences, measure, tables_of
 
 
 def test_two_nodes_are_absent_at_any_time():
@@ -23,3 +23,11 @@ def test_methods_learn_and_their_traffic_is_counted(tmp_path):
     assert runs[3].traffic < 0.05
     plot(runs, tmp_path / "loss.png")
     assert len(table(runs).splitlines()) == 6
+
+
+def test_the_page_shows_the_stored_runs_and_they_have_the_rates_of_the_command():
+    runs, page = stored(FOLDER / "runs.jsonl"), (FOLDER.parents[2] / "docs/results.md").read_text("utf-8")
+    assert table(runs) in page
+    assert tuning(runs) in page
+    planned = {(name, rate) for name, method in METHODS.items() for rate in method.rates}
+    assert {(run.method, run.rate) for run in runs if run.seed == 1} == planned

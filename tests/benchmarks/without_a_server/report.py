@@ -6,9 +6,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
 
+import msgspec
 from matplotlib.figure import Figure
 
 from tests.benchmarks.without_a_server.runs import METHODS, Measured
+
+
+def stored(file: Path) -> list[Measured]:
+    return msgspec.json.Decoder(Measured).decode_lines(file.read_bytes())
 
 
 def best(runs: Sequence[Measured], method: str) -> list[Measured]:
@@ -18,10 +23,22 @@ def best(runs: Sequence[Measured], method: str) -> list[Measured]:
     return [run for run in own if run.rate == first.rate]
 
 
+def tuning(runs: Sequence[Measured]) -> str:
+    """The loss of each method with each learning rate, on the first seed."""
+    losses = {(run.method, run.rate): run.curve[-1].loss for run in sorted(runs, key=lambda run: -run.seed)}
+    rates = sorted({run.rate for run in runs})
+    lines = [f"| loss at the rate | {' | '.join(f'{rate:g}' for rate in rates)} |", "|---|" + "---:|" * len(rates)]
+    for method in METHODS:
+        cells = [f"{losses[method, rate]:.3f}" if (method, rate) in losses else "" for rate in rates]
+        if any(cells):
+            lines.append(f"| {method} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
 def table(runs: Sequence[Measured]) -> str:
     lines = [
-        "| method | rate | rates tried | seeds | loss | MB for each node | traffic | batches | virtual s | waiting |",
-        "|---|" + "---:|" * 9,
+        "| method | rate | seeds | loss | MB for each node | traffic | batches | virtual s | waiting |",
+        "|---|" + "---:|" * 8,
     ]
     for method in METHODS:
         if chosen := best(runs, method):
@@ -29,7 +46,6 @@ def table(runs: Sequence[Measured]) -> str:
             cells = (
                 method,
                 f"{chosen[0].rate:g}",
-                ", ".join(f"{rate:g}" for rate in sorted({run.rate for run in runs if run.method == method})),
                 len(chosen),
                 f"{fmean(end.loss for end in ends):.3f}",
                 f"{fmean(end.megabytes for end in ends):,.1f}",

@@ -20,6 +20,8 @@ FOLDER = Path(__file__).parents[3] / "examples/compare/without_a_server"
 NODES, WARMUP = 8, 100
 ABSENCE = 100  # seconds that a pair of nodes is away; then the next pair leaves
 POINTS = 5  # of a curve
+RATES = (3e-3, 6e-3)
+HALVED = (1.5e-3, 3e-3)  # for a high course.gain, which multiplies the rate
 
 
 @dataclass(frozen=True)
@@ -27,6 +29,7 @@ class Method:
     """Its differences to peers.toml."""
 
     steps: int = 4  # in a round
+    rates: tuple[float, ...] = RATES  # of learning, to choose from
     compress: dict[str, Any] = field(default_factory=dict)
     course: dict[str, Any] = field(default_factory=dict)
     beta1: float = 0.3  # of AdamW; strong compression delays changes as momentum does
@@ -36,13 +39,14 @@ class Method:
 
 
 METHODS = {
-    "one-node": Method(beta1=0.9, batches=1),
+    "one-node": Method(rates=(1.5e-3, *RATES, 12e-3), beta1=0.9, batches=1),
     "data-parallel": Method(beta1=0.9, batches=NODES),
     "diloco": Method(25, beta1=0.9, server=True),
-    "peers-all": Method(compress={"fraction": 0.031}),
-    "peers-10": Method(4, {"select": "all", "bits": 4}, {"gain": 1.0, "history": 16}, beta1=0.9, absent=True),
-    "peers-100": Method(absent=True),
-    "peers-1000": Method(10, {"fraction": 0.008}, absent=True),
+    "peers-all": Method(4, HALVED, {"fraction": 0.031}),
+    "peers-10": Method(2, (6e-3,), {"fraction": 0.3, "bits": 4}, {"gain": 1.5, "history": 24}, beta1=0.6, absent=True),
+    "peers-100": Method(4, HALVED, absent=True),
+    "peers-1000": Method(10, (1.5e-3, *RATES), {"fraction": 0.008}, absent=True),
+    "peers-1000-signs": Method(10, (3e-3,), {"fraction": 0.0097, "values": "ternary"}, {"gain": 5.5}, absent=True),
 }
 
 

@@ -69,9 +69,9 @@ def plot(runs: Sequence[Measured], path: Path) -> None:
                     axes.plot(x, y, ".-", color=f"C{number}", label=method)
                 else:
                     axes.axhline(y[-1], linestyle=":", color=f"C{number}")
-                    axes.text(0.68, y[-1], method, ha="center", va="bottom", transform=axes.get_yaxis_transform())
+                    axes.text(0.01, y[-1] - 0.01, method, va="top", size=8, transform=axes.get_yaxis_transform())
         axes.set(xlabel=label, xscale="linear" if name == "step" else "log")
         axes.spines[["top", "right"]].set_visible(False)
     figure.axes[0].set_ylabel("validation loss")
-    figure.axes[1].legend(frameon=False)
+    figure.legend(*figure.axes[1].get_legend_handles_labels(), loc="outside right upper", frameon=False)
     figure.savefig(path, dpi=100)

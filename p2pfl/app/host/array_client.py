@@ -16,7 +16,8 @@ import msgspec
 import orjson
 
 from p2pfl.app.exit_codes import at_last
-from p2pfl.app.host.joining import agreed_hash, check_names, differences, fetch_course, take_seat
+from p2pfl.app.host.joining import agreed_hash, check_names, differences, take_seat
+from p2pfl.app.host.offers import course_to_play, store_course, stored_text
 from p2pfl.app.host.play import play, report, retell
 from p2pfl.app.host.process import NodeProcess, StationOptions
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join
@@ -32,8 +33,6 @@ from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.node.node import Node
 from p2pfl.rounds.aside import aside
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
-
-_JOINED = "joined"  # the journal entry with the course that a peer sent
 
 __all__ = ["ArrayClient", "JoinedCourse"]
 
@@ -106,18 +105,15 @@ class ArrayClient:
     def _conclude(self) -> tuple[CourseText, Kept] | None:
         """Resume a run that had finished its last round before this node was killed."""
         before = concluded(self._options, self.node.id)
-        joined = None if before is None else before.journal.kept(_JOINED)
-        if before is None or joined is None:
+        course = None if before is None else stored_text(before.journal)
+        if before is None or course is None:
             return None
-        course = msgspec.json.decode(str(joined["course"]), type=CourseText)
         return course, go_on(self._display, before)
 
     async def _join(self, node: Node) -> tuple[CourseText, Kept]:
         """Ask a peer for the course, and the run's first node for a seat. A restarted client keeps its seat."""
         options = self._options
-        left = begun(options, node.id)
-        known = None if left is None else (left.mark.run, left.mark.course)
-        course = await fetch_course(node, self._display.line, options.peers, known)
+        course = await course_to_play(node, options, self._display.line, begun(options, node.id))
         tables = _checked(course)
         self._display.line(f"course {tables['course']['name']} {course.hash[:8]}: {_gist(tables)}")
         self._display.row("course", hash=course.hash, run=course.run, course=tables)
@@ -137,11 +133,7 @@ class ArrayClient:
             own = await take_seat(node, course.registrar, course.run, wish)
             here = {**tables, "availability": {}}  # it may name a file of another host
             kept = begin(options, RunMark(course.run, course.hash, node.id, own.seat, grant=own.grant), here)
-        if (
-            kept.mark.grant is not None
-        ):  # this course may come from any peer, so its registrar is not trusted and passed on
-            course = replace(course, registrar=kept.mark.grant.registrar)
-        await kept.journal.keep(_JOINED, {"course": msgspec.json.encode(course).decode()})
+        await store_course(kept.journal, course)
         return course, kept
 
     def _trainer(self, course: CourseText, kept: Kept) -> ArrayTrainer:

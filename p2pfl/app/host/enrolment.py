@@ -9,37 +9,33 @@ from __future__ import annotations
 import asyncio
 import secrets
 import shlex
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
-
-import msgspec
-import orjson
 
 from p2pfl.app.build import Setup, build_topology, prepare, topology_notes
 from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, course_hash, from_mapping, stored_course, to_mapping
 from p2pfl.app.console import Display
-from p2pfl.app.host.added_settings import portable
 from p2pfl.app.host.agreement import Agreement
+from p2pfl.app.host.course_text import check_model, draft_of, read_course, text_of
 from p2pfl.app.host.inquiry import DescribeData, Inquiry
 from p2pfl.app.host.inviting import by_ip_address, directions, offer
-from p2pfl.app.host.joining import OwnSeat, ask_registrar, check_names, differences, fetch_course, take_seat
+from p2pfl.app.host.joining import OwnSeat, ask_registrar, differences, fetch_course, take_seat
+from p2pfl.app.host.offers import course_to_play, store_course, stored_text, vouched
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
 from p2pfl.app.host.resume import Begun, Kept, begin, begun, concluded, go_on, left_behind
 from p2pfl.app.host.source_files import SourceServer, common_code, different_sources, sources_of
 from p2pfl.app.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
-from p2pfl.app.references import refuse_algorithm
 from p2pfl.app.results.run_folder import RunMark
 from p2pfl.app.seat_data import settled, told_kind, why_without_data
 from p2pfl.data.kind import DataKind
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.sources import SOURCES
-from p2pfl.errors import ConfigError, CourseError, require
+from p2pfl.errors import ConfigError, RunReplaced, require
 from p2pfl.journal.journal import Journal
-from p2pfl.learn.params import frozen_hash, model_hash
 from p2pfl.node.node import Node
 from p2pfl.node.records import Grant
 from p2pfl.topology.file import Member, loads
@@ -84,13 +80,10 @@ class Enrolment:
         if (over := await self._conclude()) is not None:
             return over
         before = begun(self.options, self.node.id, self._own_hash)
-        known = None if before is None else (before.mark.run, before.mark.course)
-        left = await asyncio.to_thread(
-            self._resumable, before
-        )  # needs no permission yet: a newer course may replace it
+        left = await asyncio.to_thread(self._resumable, before)  # needs no permission yet: a new run may replace it
         try:
             async with asyncio.timeout(None if left is None else _ALONE_SECONDS):
-                course = await fetch_course(self.node, self.display.line, self.options.peers, known, drafts=True)
+                course = await course_to_play(self.node, self.options, self.display.line, before, drafts=True)
         except TimeoutError:
             assert left is not None, "there is no limit otherwise"
             self.display.line("no peer offers the course; this node resumes its own run")
@@ -118,7 +111,7 @@ class Enrolment:
             own = OwnSeat(own.seat, grant)
         if setup is None:
             return await self._found_without_data(config, run, own, before)
-        course = await self._told(setup, run, own.grant)
+        course = await self._told(setup, run, own.grant, before)
         enrolled = await self._opened(setup, course, own, before)
         self._receive(config, course, own, enrolled.kept.journal)
         return enrolled
@@ -126,9 +119,8 @@ class Enrolment:
     async def _found_without_data(self, config: Config[Any], run: str, own: OwnSeat, before: Begun | None) -> Enrolled:
         """Be the first node and give seats before there is a model. The model needs a client's description of data."""
         kept = await _unless_cancelled(lambda: self._keep(config, run, own, before), lambda kept: kept.folder.close())
-        text = orjson.dumps(portable(to_mapping(config))).decode()
         registrar = self.node.id if own.grant is None else own.grant.registrar
-        draft = CourseText(text, course_hash(config), registrar, run, draft=True)
+        draft = draft_of(config, registrar, run).signed(self.node.transport.signer)
         described: asyncio.Future[tuple[Setup, CourseText]] = asyncio.get_running_loop().create_future()
 
         async def adopt(kind: DataKind) -> CourseText:
@@ -230,15 +222,8 @@ class Enrolment:
         else:
             own = OwnSeat(before.mark.seat, before.mark.grant)
         blank, setup = self._has_no_data(config, own.seat), None
-        if course.draft and own.seat != _first_holder(config):  # that seat's client describes its data
-            course = await fetch_course(self.node, self.display.line, self.options.peers, (course.run, course.hash))
-        elif course.draft:
-            setup = await self._prepared(config, own.seat, None, blank=False)
-            ours = told_kind(setup.config, setup.dataset)
-            course = await ask_registrar(self.node, course.registrar, DescribeData(ours))
-            setup = setup if course.kind == ours else None  # before a restart it may have described other data
-        if own.grant is not None:  # this course may come from any peer, so its registrar is not trusted and passed on
-            course = replace(course, registrar=own.grant.registrar)
+        if course.draft:
+            course, setup = await self._completed(course, config, own.seat)
         if setup is None:
             like = Likeness(course.kind, "the course's first host")
             setup = await self._prepared(self._own_part(course), own.seat, like, blank=blank)
@@ -246,20 +231,26 @@ class Enrolment:
             sentence = f"{name} differs from that of the first host, so results may differ; use the same file on all"
             self.display.line(f"WARNING: {sentence}")
             self.display.row("warning", text=sentence)
-        _check_data(setup, course)
-        started = bool(orjson.loads(course.text)["model"].get("start"))
-        unsent = await asyncio.to_thread(_unsent, setup, started=started)
-        require(
-            unsent == course.frozen or not started,
-            "the course starts from existing weights that each host needs, and those of this host differ; copy the "
-            "first host's file, and name it with --model.start FILE",
-        )
-        require(
-            unsent == course.frozen,
-            f"the frozen weights of model {config.model.name!r} differ: {unsent[:8] or 'none'} on this host, "
-            f"{course.frozen[:8] or 'none'} on the first host; use the same files on both",
-        )
-        return await self._opened(setup, course, own, before)
+        await asyncio.to_thread(check_model, setup, course)
+        return await self._opened(setup, course, own, before, received=True)
+
+    async def _completed(self, draft: CourseText, config: Config[Any], seat: int) -> tuple[CourseText, Setup | None]:
+        """The complete course of a draft. The first seat that trains describes its data, and returns their setup.
+
+        Raises RunReplaced if the hub has another course by now.
+        """
+        setup = None
+        if seat == _first_holder(config):
+            setup = await self._prepared(config, seat, None, blank=False)
+            ours = told_kind(setup.config, setup.dataset)
+            course = await ask_registrar(self.node, draft.registrar, DescribeData(ours))
+            setup = setup if course.kind == ours else None  # before a restart it may have described other data
+        else:
+            course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
+            course = await vouched(self.node, course, draft.registrar)
+        if (course.run, course.hash, course.registrar) != (draft.run, draft.hash, draft.registrar):
+            raise RunReplaced("the hub has begun another run")
+        return course, setup
 
     @property
     def _own_hash(self) -> str | None:
@@ -280,24 +271,15 @@ class Enrolment:
             return None
         mark, (config, like) = before.mark, _as_begun(self._stored(before), before)
         setup = await self._prepared(config, mark.seat, like, blank=self._has_no_data(config, mark.seat))
-        course = await self._told(setup, mark.run, mark.grant)
+        course = await self._told(setup, mark.run, mark.grant, before)
         return await self._opened(setup, course, OwnSeat(mark.seat, mark.grant), before)
 
-    async def _told(self, setup: Setup, run: str, grant: Grant | None) -> CourseText:
+    async def _told(self, setup: Setup, run: str, grant: Grant | None, before: Begun | None = None) -> CourseText:
         """The course as this node sends it to peers. `grant`: this node's seat, signed by the run's first node."""
-        started = bool(setup.config.model.start)
-        model = replace(setup.config.model, start="given" if started else "")  # others need not know the file
-        text = orjson.dumps(portable(to_mapping(replace(setup.config, model=model)))).decode()
-        unsent = await asyncio.to_thread(_unsent, setup, started=started)
-        registrar = self.node.id if grant is None else grant.registrar
-        known = text, course_hash(setup.config), registrar, run, setup.plain_layout
-        if setup.parts:
-            return CourseText(*known, unsent)
-        kind = told_kind(setup.config, setup.dataset)
-        names = list(kind.features), list(kind.classes)
-        return CourseText(
-            *known, unsent, setup.model.layout.digest, *names, data=replace(kind, features=(), classes=())
-        )
+        if before is not None and (stored := stored_text(before.journal)) is not None:
+            return stored
+        course = await asyncio.to_thread(text_of, setup, self.node.id if grant is None else grant.registrar, run)
+        return course.signed(self.node.transport.signer)
 
     def _own_part(self, course: CourseText) -> Config[Any]:
         """The peers' course, with this host's own data source and code."""
@@ -305,7 +287,7 @@ class Enrolment:
         if self.config is not None:
             refuse_other_course(self.config, course.hash, course.text)
             allowed = (*allowed, self.config.course.name)
-        agreed, source = _checked(course, allowed), self.data.source
+        agreed, source = read_course(course, allowed), self.data.source
         if self.options.without_data and not source and agreed.data.source not in SOURCES:
             source = _NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
@@ -335,8 +317,13 @@ class Enrolment:
         except ConfigError as error:
             raise ConfigError(f"cannot resume {before.path}: {error}; or start a new run with --fresh") from error
 
-    async def _opened(self, setup: Setup, course: CourseText, own: OwnSeat, before: Begun | None) -> Enrolled:
-        """Open the folder of a new or resumed run, and store the hosts' agreement about their data in it."""
+    async def _opened(
+        self, setup: Setup, course: CourseText, own: OwnSeat, before: Begun | None, *, received: bool = False
+    ) -> Enrolled:
+        """Open the folder of a new or resumed run, and store the hosts' agreement about their data in it.
+
+        `received`: the course is the hub's, and is stored too.
+        """
 
         def opened() -> Enrolled:
             bounded = self._bounded(setup, own.seat, course.run)
@@ -345,6 +332,8 @@ class Enrolment:
         enrolled = await _unless_cancelled(opened, Enrolled.close)
         try:
             await Agreement(course.kind, setup.config.data.standardise).keep(enrolled.kept.journal)
+            if received:
+                await store_course(enrolled.kept.journal, course)
         except BaseException:
             enrolled.close()
             raise
@@ -407,48 +396,6 @@ def _first_holder(config: Config[Any]) -> int:
     """The first seat that has examples."""
     course = COURSES[config.course.name]
     return next(iter(course.learners(build_topology(config.topology, course).union)))
-
-
-def _unsent(setup: Setup, *, started: bool) -> str:
-    """A digest of the weights that no message contains, so that all hosts must have them.
-
-    `started`: whether the course starts from existing weights. A server sends these to clients that train them all.
-    """
-    frozen, traits = frozen_hash(setup.model.module), setup.course.traits
-    if not started or (traits is not None and traits.server and traits.whole):
-        return frozen
-    return f"{frozen}{model_hash(setup.model.initial)}"
-
-
-def _check_data(setup: Setup, course: CourseText) -> None:
-    """Raise ConfigError if this host's data need another model than the data of the first host."""
-    if not course.shape:
-        return
-    require(
-        setup.model.layout.digest == course.shape,
-        "this host's data have another number of features or classes than those of the first host, so the model does "
-        "not fit; adjust data.labels, data.categories or data.drop",
-    )
-
-
-def _checked(course: CourseText, code: Collection[str]) -> Config[Any]:
-    """Read a peer's course. `code`: import paths of algorithms that it may have.
-
-    Raises ConfigError if it has another one, and CourseError if it cannot be read.
-    """
-    try:
-        tables = msgspec.json.decode(course.text, type=dict[str, Any])
-    except msgspec.DecodeError as error:
-        raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
-    refuse_algorithm("the peer's course", tables, code)  # reading the tables imports it
-    try:
-        config = from_mapping(tables)
-    except ConfigError as error:
-        raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
-    if course_hash(config) != course.hash:
-        raise CourseError("the hash of the peer's course does not match its text; install the same p2pfl on both hosts")
-    check_names(course.run, config.course.name)
-    return config
 
 
 def _kept_seats(config: Config[Any]) -> tuple[Member, ...]:

@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -32,6 +33,7 @@ __all__ = [
     "check_names",
     "differences",
     "fetch_course",
+    "fetch_from_hub",
     "short_name",
     "take_seat",
 ]
@@ -172,10 +174,19 @@ async def ask_registrar(node: Node, registrar: str, request: Request[AnswerT]) -
 
     Raises LinkClosed if the node says goodbye.
     """
+    return await _answer_of(node, registrar, lambda peer: peer.ask(request))
+
+
+async def fetch_from_hub(node: Node, registrar: str, *, drafts: bool = False) -> CourseText:
+    """Ask the node that began the run for the course, or for its draft; see `ask_registrar`."""
+    return await _answer_of(node, registrar, partial(_asked, drafts=drafts))
+
+
+async def _answer_of(node: Node, registrar: str, ask: Callable[[Peer], Awaitable[AnswerT]]) -> AnswerT:
     while True:
         peer, looked = await _linked(node, registrar), node.changes
         try:
-            return await peer.ask(request)
+            return await ask(peer)
         except LinkClosed:
             raise
         except LinkError:

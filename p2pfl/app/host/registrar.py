@@ -6,12 +6,15 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
+import msgspec
+
 from p2pfl.crypto.signing import Signer
 from p2pfl.data.kind import DataKind
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import Laid
 from p2pfl.node.membership import Grant, Membership
 from p2pfl.node.peer import Peer
+from p2pfl.node.records import Verify
 from p2pfl.wire.message import Message, Request
 
 __all__ = ["CourseServer", "CourseText", "FetchCourse", "Join", "Registrar", "Seated", "next_number"]
@@ -45,6 +48,27 @@ class CourseText(Message):
     every host has columns of its own."""
     draft: bool = False
     """Whether the course is incomplete: the first host has no data, and waits for a client to describe its own."""
+    signature: str = ""
+    """The registrar's signature of all other fields, so that any node can pass the course on. Empty from an older
+    p2pfl, and where ids prove nothing."""
+
+    def signed(self, signer: Signer | None) -> CourseText:
+        """The same course, signed if `signer` belongs to its registrar."""
+        if signer is None or signer.peer_id != self.registrar:
+            return self
+        return replace(self, signature=signer.sign(self._content))
+
+    def is_genuine(self, verify: Verify) -> bool:
+        """Whether the registrar has signed exactly this course."""
+        return verify(self.registrar, self._content, self.signature)
+
+    @property
+    def _content(self) -> bytes:
+        """The signed bytes. Empty fields are left out, so that a later version can add some."""
+        fields = msgspec.to_builtins(replace(self, signature=""))
+        fields["data"] = {name: value for name, value in (fields["data"] or {}).items() if value}
+        given = {name: value for name, value in fields.items() if value}
+        return b"p2pfl course v1\0" + msgspec.json.encode(given, order="sorted")
 
     @property
     def kind(self) -> DataKind:

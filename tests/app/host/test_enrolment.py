@@ -17,7 +17,8 @@ from p2pfl.app.build import Setup, prepare
 from p2pfl.app.config import Config, course_hash, from_mapping, to_mapping
 from p2pfl.app.console import Display
 from p2pfl.app.host import enrolment as enrolment
-from p2pfl.app.host.enrolment import Enrolled, Enrolment, _check_data
+from p2pfl.app.host.course_text import check_model, text_of
+from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
 from p2pfl.app.host.resume import Kept, begin
@@ -341,13 +342,13 @@ def test_hosts_with_another_model_are_told_so(tmp_path: Path) -> None:
     def course_of(name: str, lines: str) -> tuple[Setup, CourseText]:
         (tmp_path / name).write_text(lines)
         setup = prepare(replace(CONFIG, data=replace(CONFIG.data, source=str(tmp_path / name))))
-        return setup, CourseText("", "", "", "", (), "", setup.model.layout.digest)
+        return setup, text_of(setup, "hub", "run")
 
     rows = "".join(f"{age},{age % 7},{'ill' if age % 2 else 'well'}\n" for age in range(20, 60))
     setup, course = course_of("a.csv", f"age,iron,label\n{rows}")
-    _check_data(setup, course)
+    check_model(setup, course)
     with pytest.raises(ConfigError, match="another number of features or classes"):
-        _check_data(course_of("b.csv", "age,label\n" + "1,ill\n2,well\n" * 20)[0], course)
+        check_model(course_of("b.csv", "age,label\n" + "1,ill\n2,well\n" * 20)[0], course)
 
 
 async def test_hosts_agree_on_columns_and_classes_by_their_names(tmp_path: Path) -> None:

@@ -1,0 +1,94 @@
+"""Writes the course that a hub sends to others, and checks a received one against this host's data and code."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import orjson
+
+from p2pfl.app.build import Setup
+from p2pfl.app.config import Config, course_hash, from_mapping, to_mapping
+from p2pfl.app.host.added_settings import portable
+from p2pfl.app.host.joining import check_names
+from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.references import refuse_algorithm
+from p2pfl.app.seat_data import told_kind
+from p2pfl.errors import ConfigError, CourseError, require
+from p2pfl.learn.params import frozen_hash, model_hash
+
+__all__ = ["check_model", "draft_of", "read_course", "text_of"]
+
+
+def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
+    """The course for other nodes, as far as it is known without data. `hub`: the peer id of its registrar."""
+    model = replace(config.model, start="given" if config.model.start else "")  # others need not know the file
+    text = orjson.dumps(portable(to_mapping(replace(config, model=model)))).decode()
+    return CourseText(text, course_hash(config), hub, run, draft=True)
+
+
+def text_of(setup: Setup, hub: str, run: str) -> CourseText:
+    """The complete course for other nodes. It takes long for a large model."""
+    unsent = _unsent(setup, started=bool(setup.config.model.start))
+    course = replace(draft_of(setup.config, hub, run), layout=setup.plain_layout, frozen=unsent, draft=False)
+    if setup.parts:
+        return course
+    kind = told_kind(setup.config, setup.dataset)
+    rest = replace(kind, features=(), classes=())
+    return replace(
+        course, shape=setup.model.layout.digest, columns=list(kind.features), classes=list(kind.classes), data=rest
+    )
+
+
+def check_model(setup: Setup, course: CourseText) -> None:
+    """Raise ConfigError if this host's model differs from that of the hub. It takes long for a large model."""
+    require(
+        course.shape in ("", setup.model.layout.digest),
+        "this host's data have another number of features or classes than those of the first host, so the model does "
+        "not fit; adjust data.labels, data.categories or data.drop",
+    )
+    started = bool(orjson.loads(course.text)["model"].get("start"))
+    unsent = _unsent(setup, started=started)
+    require(
+        unsent == course.frozen or not started,
+        "the course starts from existing weights that each host needs, and those of this host differ; copy the "
+        "first host's file, and name it with --model.start FILE",
+    )
+    require(
+        unsent == course.frozen,
+        f"the frozen weights of model {setup.config.model.name!r} differ: {unsent[:8] or 'none'} on this host, "
+        f"{course.frozen[:8] or 'none'} on the first host; use the same files on both",
+    )
+
+
+def _unsent(setup: Setup, *, started: bool) -> str:
+    """A digest of the weights that no message contains, so that all hosts must have them.
+
+    `started`: whether the course starts from existing weights. A server sends these to clients that train them all.
+    """
+    frozen, traits = frozen_hash(setup.model.module), setup.course.traits
+    if not started or (traits is not None and traits.server and traits.whole):
+        return frozen
+    return f"{frozen}{model_hash(setup.model.initial)}"
+
+
+def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:
+    """Read a peer's course. `code`: import paths of algorithms that it may have.
+
+    Raises ConfigError if it has another one, and CourseError if it cannot be read.
+    """
+    try:
+        tables = msgspec.json.decode(course.text, type=dict[str, Any])
+    except msgspec.DecodeError as error:
+        raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
+    refuse_algorithm("the peer's course", tables, code)  # reading the tables imports it
+    try:
+        config = from_mapping(tables)
+    except ConfigError as error:
+        raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
+    if course_hash(config) != course.hash:
+        raise CourseError("the hash of the peer's course does not match its text; install the same p2pfl on both hosts")
+    check_names(course.run, config.course.name)
+    return config

@@ -1,0 +1,69 @@
+"""Decides which course a joining node plays: the copy that it has stored, or one that the hub vouches for.
+
+Any node may pass a course on, but none can change it. Nothing here needs torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import msgspec
+
+from p2pfl.app.host.joining import fetch_course, fetch_from_hub
+from p2pfl.app.host.process import StationOptions
+from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.host.resume import Begun, begun
+from p2pfl.errors import CourseError
+from p2pfl.journal.journal import Journal
+from p2pfl.node.node import Node
+
+__all__ = ["course_to_play", "store_course", "stored_text", "vouched"]
+
+_JOINED = "joined"  # the journal entry with the course that this node has accepted
+
+
+async def course_to_play(
+    node: Node, options: StationOptions, say: Callable[[str], None], left: Begun | None, *, drafts: bool = False
+) -> CourseText:
+    """Wait until a peer offers a course. `left`: this node's unfinished run; `drafts`: see `fetch_course`.
+
+    The offer of a run that this node has begun only shows that the run goes on. Raises CourseError.
+    """
+    known = None if left is None else (left.mark.run, left.mark.course)
+    offered = await fetch_course(node, say, options.peers, known, drafts=drafts)
+    before = begun(options, node.id, run=offered.run)
+    if before is None:
+        return await vouched(node, offered, offered.registrar, drafts=drafts)
+    stored = stored_text(before.journal)
+    if stored is not None and stored.hash == offered.hash:
+        return stored
+    grant = before.mark.grant  # without one, the first release began the run, and nothing proves who its hub is
+    if grant is None:
+        return replace(offered, draft=False)
+    return await vouched(node, offered, grant.registrar, drafts=drafts)
+
+
+async def vouched(node: Node, offered: CourseText, hub: str, *, drafts: bool = False) -> CourseText:
+    """The offered course if the node with the id `hub` has signed it; otherwise the course that the hub itself sends.
+
+    An older p2pfl neither signs a course nor passes the signature on. Raises CourseError.
+    """
+    signer = node.transport.signer
+    if offered.registrar == hub and (signer is None or offered.is_genuine(signer.verifies)):
+        return offered
+    course = await fetch_from_hub(node, hub, drafts=drafts)
+    if course.registrar != hub:
+        raise CourseError(f"{node.peer(hub).label} is not the hub of its course; name the hub's address with --peers")
+    return course
+
+
+def stored_text(journal: Journal) -> CourseText | None:
+    """The course that this node has accepted for a run; None if an older p2pfl has not stored it."""
+    joined = journal.kept(_JOINED)
+    return None if joined is None else msgspec.json.decode(str(joined["course"]), type=CourseText)
+
+
+async def store_course(journal: Journal, course: CourseText) -> None:
+    """Store the course that this node has accepted. Raises JournalError."""
+    await journal.keep(_JOINED, {"course": msgspec.json.encode(course).decode()})

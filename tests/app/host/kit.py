@@ -1,0 +1,80 @@
+"""Sites with real identities in one process, on virtual time."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from p2pfl.app.config import Config, from_mapping
+from p2pfl.app.console import Display
+from p2pfl.app.host.enrolment import Enrolled, Enrolment
+from p2pfl.app.host.options import LocalData, NodeOptions
+from p2pfl.crypto.identity import Identity
+from p2pfl.crypto.signing import IdentitySigner
+from p2pfl.link.memory import MemoryNetwork
+from p2pfl.node.node import Node
+from tests.node.kit import QUIET
+
+
+def patients(file: Path, rows: int = 60, **columns: list[str]) -> str:
+    """Write a table with an age, a pressure and a diagnosis. `columns`: more or other columns, by name."""
+    draw = random.Random(file.name)
+    usual = {
+        "age": [str(draw.randint(20, 90)) for _ in range(rows)],
+        "pressure": [str(draw.randint(100, 190)) for _ in range(rows)],
+        "diagnosis": [("ill", "well")[row % 2] for row in range(rows)],
+    }
+    table = usual | columns
+    file.write_text("\n".join(map(",".join, (table, *zip(*table.values(), strict=True)))) + "\n")
+    return str(file)
+
+
+def course(source: str = "digits", **tables: dict[str, Any]) -> Config[Any]:
+    """A course of four nodes, on digits or on tables of the sites' own. `tables` add to its settings."""
+    usual: dict[str, Any] = {"course": {"name": "fedavg"}, "topology": {"n": 4}, "data": {"subsample": 0.2}}
+    if source != "digits":
+        usual |= {"data": {"source": source, "label": "diagnosis"}, "partition": {"scheme": "own"}}
+    return from_mapping({name: usual.get(name, {}) | tables.get(name, {}) for name in usual | tables})
+
+
+class Sites:
+    """The node called hub has the course file. A name keeps its identity and its folders over restarts."""
+
+    def __init__(self, base: Path, config: Config[Any]) -> None:
+        self.base, self.config, self.network = base, config, MemoryNetwork()
+        self.lines: dict[str, list[str]] = {}
+        self._signers: dict[str, IdentitySigner] = {}
+        self._open: dict[str, Enrolled] = {}
+
+    @asynccontextmanager
+    async def node(self, name: str, *roles: object, peers: tuple[str, ...] = ("hub",)) -> AsyncIterator[Node]:
+        signer = self._signers.setdefault(name, IdentitySigner(Identity.generate()))
+        transport = self.network.transport(signer.peer_id, signer=signer)
+        peers = () if name == "hub" else peers
+        node = Node(*roles, transport=transport, name=name, listen=name, peers=peers, settings=QUIET)
+        node.dispatch.expecting = True
+        try:
+            async with node:
+                yield node
+        finally:
+            if (enrolled := self._open.pop(name, None)) is not None:
+                enrolled.close()
+
+    def enrolment(self, node: Node, data: str = "", **options: Any) -> Enrolment:
+        name = node.name
+        own = {"runs": self.base / name, "privacy_ledgers": self.base / name / "ledgers", "name": name}
+        display = Display(as_json=False, total=1)
+        display.line = self.lines.setdefault(name, []).append
+        given = NodeOptions(**{**own, "peers": () if name == "hub" else ("hub",), **options})
+        return Enrolment(node, given, self.config if name == "hub" else None, LocalData(data), display)
+
+    async def enrol(self, node: Node, data: str = "", *, serves: bool = True, **options: Any) -> Enrolled:
+        """`serves`: whether the node passes the course on as it should."""
+        enrolled = self._open[node.name] = await self.enrolment(node, data, **options).enrol()
+        node.add(*([enrolled.courier] if serves else []))
+        mark = enrolled.kept.mark
+        await node.members.announce(seat=mark.seat, run=mark.run, grant=mark.grant)
+        return enrolled

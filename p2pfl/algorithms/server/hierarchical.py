@@ -25,7 +25,7 @@ from p2pfl.rounds.durable import Durable
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.assemble import check_robust
-from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.messages import Evaluate, Finish, Finished, Score, Train, Update
 from p2pfl.rounds.server.server import Server
@@ -155,7 +155,8 @@ def _play(place: SeatContext) -> tuple[object, ...]:
     children, parent = tree.children(place.seat), tree.parent(place.seat)
     if parent is not None and not children:
         rule = tuned(averaging(place.learner), place.settings.finetuning(place.learner.train))
-        return (Trainer(place.learner, parent, place.journal, rule),)
+        each = place.settings.edge_rounds ** _edges_above(tree, place.seat)
+        return (Trainer(place.learner, parent, place.journal, rule, duties_of(place, each)),)
     rounds = _rounds_below(tree, place.seat, place.settings.edge_rounds)
     # an edge reports the examples of all its clients together
     together = max(_leaves_below(tree, child) for child in children)
@@ -176,6 +177,12 @@ def _check(place: SeatContext) -> None:
     tree: Topology = place.topology.union
     fewest = min(len(below) for seat in range(tree.n) if (below := tree.children(seat)))
     check_robust(place, averaging(place.learner), place.settings.enough(fewest))
+
+
+def _edges_above(tree: Topology, seat: int) -> int:
+    """The number of edge servers between a seat and the root."""
+    parent = tree.parent(seat)
+    return 1 + _edges_above(tree, parent) if parent else 0
 
 
 def _leaves_below(tree: Topology, seat: int) -> int:

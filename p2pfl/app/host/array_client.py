@@ -32,6 +32,7 @@ from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.node.node import Node
 from p2pfl.rounds.aside import aside
+from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
 
 __all__ = ["ArrayClient", "JoinedCourse"]
@@ -152,7 +153,10 @@ class ArrayClient:
             seat = kept.mark.seat
             self._entered(JoinedCourse(seat, trains[seat], tables, kept.folder.path))
         role = Bfloat16ArrayTrainer if tables["model"].get("wire") == "bfloat16" else ArrayTrainer
-        return role(self._fit, layout, trains, seed=tables["seed"], score=self._score, journal=kept.journal)
+        trainer = role(self._fit, layout, trains, seed=tables["seed"], score=self._score, journal=kept.journal)
+        settings = tables["course"]
+        trainer.duties = Duties.of(settings["name"], settings["rounds"], settings.get("evaluate", "none"))
+        return trainer
 
 
 def _checked(course: CourseText) -> dict[str, Any]:

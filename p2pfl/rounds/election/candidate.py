@@ -22,7 +22,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import Durable, NotDurable
 from p2pfl.rounds.election.council import Council, Deposed
-from p2pfl.rounds.server.client import Outbox, score
+from p2pfl.rounds.server.client import Outbox, duties_of, score
 from p2pfl.rounds.server.clients import Clients, Collected
 from p2pfl.rounds.server.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.server.server import Leader
@@ -103,6 +103,7 @@ class Candidate:
         self.clients = tuple(clients)
         self.durable = Durable(place.journal)
         self.settings = place.settings
+        self._duties = duties_of(place)
         self._outbox = Outbox(self.learner, averaging(self.learner), self.durable)
         self._models: dict[str, Tensor] = {}  # by hash, the newest last
         self.voters = range(place.topology.n)
@@ -312,11 +313,13 @@ class Candidate:
         await self._obey(peer)
         if self.council.committed is not None and ask.round <= self.council.committed.round:
             raise CourseError(f"round {ask.round + 1} is already committed")
+        self._duties.check_training(ask.round)
         return await self._outbox.update(peer.node, ask.round, ask.params)
 
     @Evaluate.handler
     async def evaluate(self, ask: Evaluate, peer: Peer) -> Score:
         await self._obey(peer)
+        self._duties.check_evaluation(ask.round)
         return await score(self.learner, self._outbox.local, await self.learner.decoded(ask.params), ask.round)
 
     @Fetch.handler

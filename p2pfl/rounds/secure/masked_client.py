@@ -26,6 +26,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
 from p2pfl.rounds.secure.session import AggregationLeft, Secrecy, SessionInput, digest, signer_of, unhurried
 from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.messages import Evaluate, Score, Train, Update
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
@@ -83,9 +84,15 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     """The class of the client's side of a session."""
 
     def __init__(
-        self, learner: Learner, server: int, journal: Journal | None, secrecy: Secrecy, floors: Floors | None = None
+        self,
+        learner: Learner,
+        server: int,
+        journal: Journal | None,
+        secrecy: Secrecy,
+        floors: Floors | None = None,
+        duties: Duties | None = None,
     ) -> None:
-        super().__init__(learner, server, journal, secrecy.rule)
+        super().__init__(learner, server, journal, secrecy.rule, duties)
         self._secrecy = secrecy
         self._floors = floors or Floors()
         self._journal = journal
@@ -133,6 +140,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     @Enlist.handler
     async def enlist(self, ask: Enlist, peer: Peer) -> Keys:
         require_seat(peer, self.server)
+        self._duties.check_training(ask.round)
         node, rule = peer.node, self._secrecy.rule
         received = rule.down.vector(ask.params)
         model = await self._learner.digest(received)

@@ -12,7 +12,7 @@ from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.messages import MODEL
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -49,7 +49,7 @@ def _cast(place: SeatContext, strategy: Strategy, server: type[Server]) -> tuple
         return (secret_role(place, strategy),)
     strategy = compressed(strategy, place.learner, place.compress, place.tally)
     if place.seat:
-        return (Trainer(place.learner, 0, place.journal, strategy),)
+        return (Trainer(place.learner, 0, place.journal, strategy, duties_of(place)),)
     clients = place.topology.union.neighbors(0)
     return (server(place.learner, settings, clients, place.stop, place.journal, strategy),)
 

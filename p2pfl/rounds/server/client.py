@@ -10,16 +10,17 @@ from torch import Tensor
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.algorithm import RoleState, as_tensor, below, prefixed
+from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
 from p2pfl.rounds.aside import aside
 from p2pfl.rounds.durable import Durable
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.messages import Evaluate, Finish, Finished, Rating, Score, Train, Update, number
 from p2pfl.rounds.server.strategy import ClientSide, Strategy, Training, averaging
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Outbox", "Trainer", "score"]
+__all__ = ["Outbox", "Trainer", "duties_of", "score"]
 
 _LOCAL = "local."  # prefix for the state of the client's half
 _SERVED = "served"  # in the state of a client that has received the result
@@ -67,6 +68,12 @@ class Outbox:
         return self._rule.up.tensors(as_tensor(kept["vector"]))
 
 
+def duties_of(place: SeatContext, each: int = 1) -> Duties:
+    """The requests that the course has for a client. `each`: its rounds in one round of the course."""
+    settings = place.settings
+    return Duties.of(settings.name, settings.rounds * each, settings.evaluate, noisy=not place.privacy.plain)
+
+
 async def score(learner: Learner, local: ClientSide, served: Tensor, round: int) -> Score:
     """Evaluate the model that a client uses in this round, on its own examples."""
     learner = learner.at(round)
@@ -78,9 +85,15 @@ class Trainer:
     """A client that trains whenever its server asks, until the course is over."""
 
     def __init__(
-        self, learner: Learner, server: int, journal: Journal | None = None, rule: Strategy | None = None
+        self,
+        learner: Learner,
+        server: int,
+        journal: Journal | None = None,
+        rule: Strategy | None = None,
+        duties: Duties | None = None,
     ) -> None:
         """`server`: the seat whose requests it accepts; `rule`: the strategy, federated averaging by default."""
+        self._duties = duties or Duties()
         self.params: Tensor = learner.model.initial
         self.server = server
         self._learner = learner
@@ -122,11 +135,13 @@ class Trainer:
     @Train.handler
     async def train(self, ask: Train, peer: Peer) -> Update:
         require_seat(peer, self.server)
+        self._duties.check_training(ask.round)
         return await self._outbox.update(peer.node, ask.round, ask.params)
 
     @Evaluate.handler
     async def evaluate(self, ask: Evaluate, peer: Peer) -> Score:
         require_seat(peer, self.server)
+        self._duties.check_evaluation(ask.round)
         return await score(self._learner, self._outbox.local, await self._read(ask.params), ask.round)
 
     @Finish.handler

@@ -51,6 +51,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.aside import aside
 from p2pfl.rounds.durable import Durable
 from p2pfl.rounds.seeds import seed_of
+from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, number
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
@@ -88,6 +89,8 @@ class ArrayTrainer:
 
         Raises ConfigError if the function has a required parameter that is not offered.
         """
+        self.duties = Duties()
+        """The requests that it answers."""
         self.params: Floats | None = None
         """The course's result, once it has arrived."""
         self.failure: str | None = None
@@ -126,6 +129,7 @@ class ArrayTrainer:
     @Train.handler
     async def train(self, ask: Train, peer: Peer) -> Update:
         require_seat(peer, self.server)
+        self.duties.check_training(ask.round)
         received, node = await aside(self.layout.numel, self._vector, ask.params), peer.node
         key = f"{ask.round}/{await asyncio.to_thread(vector_hash, received)}"
         return await self._owed.update(node, key, partial(self._train, received, ask.round, node.seat))
@@ -133,6 +137,7 @@ class ArrayTrainer:
     @Evaluate.handler
     async def evaluate(self, ask: Evaluate, peer: Peer) -> Score:
         require_seat(peer, self.server)
+        self.duties.check_evaluation(ask.round)
         if self._score is None:
             return Score(Rating({}, 0), {})
         weights = self.layout.views(await aside(self.layout.numel, self._vector, ask.params))

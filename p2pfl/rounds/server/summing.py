@@ -14,6 +14,7 @@ from p2pfl.rounds.secure.session import Secrecy
 from p2pfl.rounds.secure.settings import ADDITIVE, CONSISTENT, SECAGG, THRESHOLD
 from p2pfl.rounds.secure.shares_client import AdditiveTrainer, ThresholdTrainer
 from p2pfl.rounds.secure.shares_server import AdditiveClients
+from p2pfl.rounds.server.client import duties_of
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.server import Server
@@ -73,6 +74,6 @@ def secret_role(place: SeatContext, rule: Strategy) -> SummingServer | PledgedTr
     secrecy = Secrecy.of(place, rule)
     server, client = SECRET_ROLES[place.settings.privacy]
     if place.seat:
-        return client(place.learner, 0, place.journal, secrecy, place.floors)
+        return client(place.learner, 0, place.journal, secrecy, place.floors, duties_of(place))
     clients = place.topology.union.neighbors(0)
     return server(secrecy, place.learner, place.settings, clients, place.stop, place.journal)

@@ -150,7 +150,7 @@ class Host(ABC):
     def expect(self, peer: Peer, round: int) -> None:
         """Raise RemoteProtocolError unless the guest asks, and asks for the next round."""
         require_seat(peer, _GUEST)
-        if round != self.round or not self.training:
+        if round != self.round or not self.training or round > self._settings.rounds:
             raise RemoteProtocolError(f"round {round + 1} was requested, but round {self.round + 1} is next")
 
     def drawn(self, rows: Tensors) -> Integers:
@@ -194,6 +194,8 @@ class Host(ABC):
                 f"{len(places)} rows were requested, but this host has {len(self._order)}; if the files differ, set "
                 f"data.group"
             )
+        if len(np.unique(places)) < len(places):  # copies of one row would count as many for course.min_rows
+            raise RemoteProtocolError("a row was requested twice")
         rows = self._order[places]
         if problem := await asyncio.to_thread(self._telling, rows[: ask.training]):
             peer.node.emit(ColumnsRefused(problem))

@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.data.dataset import Shard
-from p2pfl.errors import RemoteProtocolError, require
+from p2pfl.errors import PrivacySpent, RemoteProtocolError, require
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
 from p2pfl.privacy.account import Account
@@ -81,6 +81,7 @@ class _Shape:
         model, spec = place.learner.model, place.privacy
         self.spec = spec
         self.account: Account = place.account
+        self.rounds: int = place.settings.rounds
         self.adaptive = spec.quantile > 0
         self.down = Payload(model, **rule.down.sizes, **{_BOUND: 1}) if self.adaptive else rule.down
         self.up = Payload(model, **rule.up.sizes, within=1) if self.adaptive else rule.up
@@ -113,6 +114,7 @@ class _Clipping:
     def __init__(self, inner: ClientSide, shape: _Shape) -> None:
         self._inner = inner
         self._shape = shape
+        self._updates = 0  # of this process; the ledger may have more, which a crash has kept from being sent
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         shape = self._shape
@@ -120,11 +122,18 @@ class _Clipping:
         trained = await self._inner.train(learner, received, round)
         difference = trained.vector - shape.reference(received)
         update = clipped(difference, bound)
-        shape.account.charge(round)
+        self._charge(round)
         if shape.spec.mode == "ldp":
             update += gaussian(shape.source, shape.numel, shape.multiplier * bound)
         within = [torch.tensor([0.5 if is_within(difference, bound) else -0.5])] if shape.adaptive else []
         return Trained(torch.cat([update.float(), *within]), num_examples=1, loss=math.nan)
+
+    def _charge(self, round: int) -> None:
+        """Charge an update. A server that repeats a round with other models must not get more than the course has."""
+        if self._updates >= self._shape.rounds:
+            raise PrivacySpent(f"this client has made {self._updates} updates, as many as the course has rounds")
+        self._shape.account.charge(round)
+        self._updates += 1
 
     def _opened(self, received: Tensor) -> tuple[Tensor, float]:
         """Split a received vector into the model part and the clipping bound of the round."""

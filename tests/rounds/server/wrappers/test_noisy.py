@@ -220,7 +220,7 @@ async def test_who_has_spent_its_budget_gives_no_update(spec: PrivacySpec) -> No
     for round in range(ROUNDS):
         await local.train(at.learner, torch.ones(NUMEL), round)
     with pytest.raises(PrivacySpent, match="the privacy budget is spent: round 1 would make"):
-        await local.train(at.learner, torch.ones(NUMEL), 0)
+        await rule.local().train(at.learner, torch.ones(NUMEL), 0)
 
 
 async def test_an_update_is_made_once_however_often_it_is_asked_for() -> None:
@@ -510,13 +510,13 @@ async def _audit(spec: PrivacySpec) -> float:
     step = torch.zeros(NUMEL)
     client, at = fixed(spec, step, settings=settings, n=NUMEL + 1)
     leader, _ = fixed(spec, step, settings=settings, n=NUMEL + 1, seat=0)
-    local, central = client.local(), leader.central()
+    central = leader.central()
     for round in range(ROUNDS):
         coins = [rng.random() < 0.5 for _ in range(NUMEL)]
         own, total = [], torch.zeros(NUMEL)
         for canary, coin in enumerate(coins):
             step.zero_()[canary] = 100.0 * coin
-            sent = (await local.train(at.learner, nothing, round)).vector
+            sent = (await client.local().train(at.learner, nothing, round)).vector
             own.append(float(sent[canary]))
             total += sent
         central.broadcast(nothing, round)

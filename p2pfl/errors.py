@@ -3,6 +3,7 @@
 P2pflError
 ├── UserError                 a mistake of the user; the message names the field and the fix
 │   ├── ConfigError           a course file, a topology file, an option
+│   │   └── PolicyError       a course breaks the policy of this site
 │   ├── IdentityError         a key file that is missing, readable by others, or damaged
 │   └── MissingPackage        an optional package; the message contains the install command
 ├── LinkError                 a link could not be made, or was lost
@@ -60,6 +61,14 @@ class UserError(P2pflError):
 
 class ConfigError(UserError):
     """A course file, a topology file or an option is wrong."""
+
+
+class PolicyError(ConfigError):
+    """A course breaks the policy of this site. `rules` names the broken rules."""
+
+    def __init__(self, sentences: str, rules: tuple[str, ...] = ()) -> None:
+        super().__init__(sentences)
+        self.rules = rules
 
 
 class IdentityError(UserError):

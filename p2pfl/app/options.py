@@ -17,7 +17,7 @@ import tyro
 
 from p2pfl.errors import ConfigError
 
-__all__ = ["add_code", "parse", "parse_course", "parse_options"]
+__all__ = ["add_code", "last_value", "parse", "parse_course", "parse_options"]
 
 _ONLY_DOCSTRINGS = (tyro.conf.HelptextFromCommentsOff,)  # searching the comments for help texts would cost time
 
@@ -81,8 +81,10 @@ def _place_of_course(arguments: list[str]) -> int | None:
     return next(named, None)
 
 
-def parse_course(options: Any, file: Path, arguments: list[str], program: str) -> Any:
+def parse_course(options: Any, file: Path, arguments: list[str], program: str, **defaults: Any) -> Any:
     """Parse arguments into the generic dataclass `options`. Its field `config` gets its defaults from the course file.
+
+    `defaults`: those of its other fields.
 
     Options can change the algorithm, the world profile and the topology file. Raises ConfigError for a missing file, an
     unknown option, or code that needs --code, and SystemExit after --help.
@@ -91,9 +93,10 @@ def parse_course(options: Any, file: Path, arguments: list[str], program: str) -
     from p2pfl.app.permission import refuse_code_from_elsewhere  # noqa: PLC0415 - the same
 
     arguments = _spelt_out(arguments)
-    typed, code = _last("--course.name", arguments), _all("--code", arguments)
-    config = load_config(file, typed, _last("--world.profile", arguments), check=False, code=code)
-    parsed = parse(options[type(config.course)], arguments, program, options(config=config))
+    typed, code = last_value("--course.name", arguments), _all("--code", arguments)
+    code += [name for each in defaults.values() for name in getattr(each, "code", ())]
+    config = load_config(file, typed, last_value("--world.profile", arguments), check=False, code=code)
+    parsed = parse(options[type(config.course)], arguments, program, options(config=config, **defaults))
     check_config(parsed.config)  # and not the file alone: an option may resolve a conflict in it
     refuse_code_from_elsewhere(file, config, (*code, *([typed] if typed else [])), parsed.config)
     topology = parsed.config.topology
@@ -108,10 +111,10 @@ def add_code(parser: ArgumentParser) -> None:
     parser.add_argument("--code", nargs="+", action="extend", default=[], help=words)
 
 
-def _last(option: str, arguments: list[str]) -> str:
+def last_value(option: str, arguments: list[str]) -> str:
     """The last value of an option; empty if the option is not given.
 
-    >>> _last("--size", ["--size", "1", "--size=2", "--name", "x"])
+    >>> last_value("--size", ["--size", "1", "--size=2", "--name", "x"])
     '2'
     """
     split = [part for each in arguments for part in (each.split("=", 1) if each.startswith(f"{option}=") else [each])]

@@ -19,7 +19,7 @@ from typing import Any
 
 from p2pfl.app.results.run_folder import is_of_hosts
 from p2pfl.data.specs import is_import_path
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.learn.models.builtin import MODELS
 
 __all__ = [
@@ -35,8 +35,11 @@ __all__ = [
 ]
 
 
-class NeedsPermission(ConfigError):
+class NeedsPermission(PolicyError):
     """A course names something that the user has not allowed with --code."""
+
+    def __init__(self, sentence: str) -> None:
+        super().__init__(sentence, ("code",))
 
 
 @dataclass(frozen=True, slots=True)

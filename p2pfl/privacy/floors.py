@@ -10,6 +10,7 @@ from p2pfl.errors import AggregationAborted, require
 
 if TYPE_CHECKING:
     from p2pfl.privacy.secagg import SessionRoster
+    from p2pfl.privacy.thresholds import ThresholdPlan
 
 __all__ = ["Floors"]
 
@@ -33,6 +34,10 @@ class Floors:
         require(0 <= self.min_threshold < 1, f"min_threshold is {self.min_threshold}; it must lie in [0, 1)")
         require(self.sessions_per_hour >= 0, f"sessions_per_hour is {self.sessions_per_hour}; it must not be negative")
 
+    def accepts(self, plan: ThresholdPlan) -> bool:
+        """Whether enough clients must collude to unmask one."""
+        return plan.threshold > self.min_threshold * (plan.degree + 1)
+
     def check(self, roster: SessionRoster) -> None:
         """Raise AggregationAborted for a list of clients that does not meet these requirements."""
         strangers = tuple(peer for peer in roster.peers if not self.admits(peer))
@@ -43,7 +48,7 @@ class Floors:
                 f"{len(roster)} clients are on the list, but this client asks for {self.min_cohort}"
             )
         plan = roster.plan
-        if plan.threshold <= self.min_threshold * (plan.degree + 1):
+        if not self.accepts(plan):
             raise AggregationAborted(
                 f"{plan.threshold} of {plan.degree + 1} clients could unmask this client, but its min_threshold asks "
                 f"for more than {self.min_threshold:g} of them"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 
 from p2pfl.errors import require
 
-__all__ = ["COORDINATED", "DELTA", "GOSSIPING", "PrivacySpec"]
+__all__ = ["COORDINATED", "DELTA", "GOSSIPING", "LARGE_DELTA", "PrivacySpec"]
 
 DELTA = 1e-5
 """The default delta, whatever the number of nodes."""
@@ -20,7 +20,7 @@ _MODES = ("plain", *COORDINATED, "decor")
 _ADJACENCY = {"zero-out": 1.0, "replace-one": 2.0}
 _MECHANISMS = ("independent", "tree")
 _LEAST, _MOST = 1e-12, 1e12  # limits for clip and noise: their squares are still ordinary floats
-_LARGE_DELTA = 1e-3  # above this delta, an epsilon means little
+LARGE_DELTA = 1e-3  # above this delta, an epsilon means little
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +111,7 @@ class PrivacySpec:
     def notes(self) -> list[str]:
         """Notes for users whose settings promise less than they seem to."""
         notes = []
-        if self.delta > _LARGE_DELTA:
+        if self.delta > LARGE_DELTA:
             rest = "with that probability epsilon may not hold at all; use 1e-5"
             notes.append(f"privacy.delta is {self.delta:g}, and {rest}")
         if self.mode == "cdp":

@@ -13,8 +13,9 @@ import tyro
 
 from p2pfl.app.flower import FlowerApp
 from p2pfl.app.host.array_client import ArrayClient, JoinedCourse
-from p2pfl.app.host.process import StationOptions, run_player
-from p2pfl.app.options import parse
+from p2pfl.app.host.process import SiteOptions, run_player
+from p2pfl.app.options import last_value, parse
+from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
 from p2pfl.topology.file import loads
@@ -47,9 +48,10 @@ class ClientOptions:
     """Your evaluation function, for courses whose clients evaluate. It takes the arrays of a model, and returns loss,
     accuracy and number of examples."""
     flower: Annotated[FlowerOptions, tyro.conf.arg(name="")] = field(default_factory=FlowerOptions)
-    node: Annotated[StationOptions, tyro.conf.arg(name="")] = field(default_factory=StationOptions)
+    node: Annotated[SiteOptions, tyro.conf.arg(name="")] = field(default_factory=SiteOptions)
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
+        """Raise ConfigError if options are missing or exclude each other."""
         flower = self.flower.flower
         missing = "--fit is missing; name your training function, or a Flower app with --flower"
         require(bool(self.fit or flower), missing)
@@ -60,13 +62,15 @@ class ClientOptions:
 
 def client_command(arguments: list[str]) -> int:
     """Run the command: parse options, run the client, handle signals. Returns the exit code; raises UserError."""
-    options = parse(ClientOptions, arguments, "p2pfl client")
+    usual = ClientOptions(node=SiteOptions(**read_policy(last_value("--policy", arguments))))
+    options = parse(ClientOptions, arguments, "p2pfl client", usual)
+    options.check()
     if options.flower.flower:
         app = FlowerApp(options.flower.flower, options.flower.run_config, options.flower.node_config)
-        return run_player(options.node, lambda: ArrayClient(options.node, app.fit, app.score, entered=_entering(app)))
+        return run_player(options.node, lambda node: ArrayClient(node, app.fit, app.score, entered=_entering(app)))
     fit = load_callable("--fit", options.fit)
     score = load_callable("--score", options.score) if options.score else None
-    return run_player(options.node, lambda: ArrayClient(options.node, fit, score))
+    return run_player(options.node, lambda node: ArrayClient(node, fit, score))
 
 
 def _entering(app: FlowerApp) -> Callable[[JoinedCourse], None]:

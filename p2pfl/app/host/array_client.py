@@ -6,8 +6,8 @@ The client gets the course and its seat from its peers, like any host. The funct
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -19,12 +19,15 @@ from p2pfl.app.exit_codes import at_last
 from p2pfl.app.host.joining import agreed_hash, check_names, differences, take_seat
 from p2pfl.app.host.offers import course_to_play, store_course, stored_text
 from p2pfl.app.host.play import play, report, retell
-from p2pfl.app.host.process import NodeProcess, StationOptions
+from p2pfl.app.host.process import NodeProcess, SiteOptions
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join
 from p2pfl.app.host.resume import Kept, begin, begun, concluded, go_on
+from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.live.facts import CourseFacts
 from p2pfl.app.results.run_folder import RunFolder, RunMark
 from p2pfl.app.results.tracking import tracked
+from p2pfl.app.site.rules import SiteFacts, columns_of
+from p2pfl.app.site.terms import Terms
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.arrays import ArrayLayout
@@ -56,7 +59,7 @@ class ArrayClient:
 
     def __init__(
         self,
-        options: StationOptions,
+        options: SiteOptions,
         fit: Callable[..., Any],
         score: Callable[..., Any] | None,
         *,
@@ -75,6 +78,7 @@ class ArrayClient:
         self._entered = entered
         self._station = NodeProcess(options, bar=False)  # the user's functions may print
         self._display = self._station.display
+        self._vetting = Vetting(self.node, options, self._display)
 
     @property
     def node(self) -> Node:
@@ -118,6 +122,11 @@ class ArrayClient:
         tables = _checked(course)
         self._display.line(f"course {tables['course']['name']} {course.hash[:8]}: {_gist(tables)}")
         self._display.row("course", hash=course.hash, run=course.run, course=tables)
+        before = begun(options, node.id, run=course.run)
+        async with self._vetting.declining(course.registrar, new=before is None):
+            with _readable():
+                self._vetting.check_change(Terms(tables), course)
+                self._vetting.check(Terms(tables), self._facts(course, options.seat))
         if not course.layout:
             raise ConfigError(
                 f"clients of this {tables['course']['name']} course need torch, because they do more than train the "
@@ -125,7 +134,6 @@ class ArrayClient:
             )
         if self._check is not None:
             self._check(course)
-        before = begun(options, node.id, run=course.run)
         if before is not None:  # an earlier release may have stored another hash of the course
             before = before._replace(mark=replace(before.mark, course=course.hash))
             kept = await aside(ArrayLayout(course.layout).numel, go_on, self._display, before)
@@ -136,6 +144,10 @@ class ArrayClient:
             kept = begin(options, RunMark(course.run, course.hash, node.id, own.seat, grant=own.grant), here)
         await store_course(kept.journal, course)
         return course, kept
+
+    def _facts(self, course: CourseText, seat: int | None, rows: int | None = None) -> SiteFacts:
+        columns = columns_of(course.columns, self._options)
+        return SiteFacts(seat=seat, own_code=True, rows=rows, columns=columns)
 
     def _trainer(self, course: CourseText, kept: Kept) -> ArrayTrainer:
         layout, tables = ArrayLayout(course.layout), _checked(course)
@@ -154,14 +166,25 @@ class ArrayClient:
             self._entered(JoinedCourse(seat, trains[seat], tables, kept.folder.path))
         role = Bfloat16ArrayTrainer if tables["model"].get("wire") == "bfloat16" else ArrayTrainer
         trainer = role(self._fit, layout, trains, seed=tables["seed"], score=self._score, journal=kept.journal)
-        settings = tables["course"]
+        settings, terms = tables["course"], Terms(tables)
+        self._vetting.check(terms, self._facts(course, kept.mark.seat))
+        trainer.check_rows = lambda rows: self._vetting.check(terms, self._facts(course, kept.mark.seat, rows or None))
         trainer.duties = Duties.of(settings["name"], settings["rounds"], settings.get("evaluate", "none"))
         return trainer
 
 
+@contextmanager
+def _readable() -> Iterator[None]:
+    """Raise CourseError if the block fails on tables that no course file can have."""
+    try:
+        yield
+    except (orjson.JSONDecodeError, msgspec.ValidationError, AttributeError, KeyError, TypeError) as error:
+        raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
+
+
 def _checked(course: CourseText) -> dict[str, Any]:
     """The course as nested tables, after checking its hash. Raises CourseError."""
-    try:
+    with _readable():
         tables = msgspec.convert(orjson.loads(course.text), dict[str, Any])
         agreed = agreed_hash(tables)
         check_names(course.run, tables["course"]["name"])
@@ -169,8 +192,6 @@ def _checked(course: CourseText) -> dict[str, Any]:
             raise CourseError(
                 "the peer's course names a topology file without its text; install the same p2pfl on both hosts"
             )
-    except (orjson.JSONDecodeError, msgspec.ValidationError, AttributeError, KeyError, TypeError) as error:
-        raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
     if agreed != course.hash:
         raise CourseError("the hash of the peer's course does not match its text; install the same p2pfl on both hosts")
     return tables

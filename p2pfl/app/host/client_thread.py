@@ -12,13 +12,13 @@ import threading
 from collections.abc import Coroutine, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pfl.app.host.array_client import ArrayClient, JoinedCourse
 from p2pfl.app.host.forked_children import withhold
-from p2pfl.app.host.process import StationOptions, loop_factory
+from p2pfl.app.host.process import SiteOptions, loop_factory
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.results.run_folder import RunFolder
 from p2pfl.errors import RunReplaced
@@ -80,7 +80,7 @@ Item = JoinedCourse | TrainingRequest | EvaluationRequest | Ended | ClientFailed
 class ClientThread:
     """A client on its own thread. All methods are called by the user's thread."""
 
-    def __init__(self, options: StationOptions, weights: OwnWeights, *, evaluates: bool) -> None:
+    def __init__(self, options: SiteOptions, weights: OwnWeights, *, evaluates: bool) -> None:
         """`weights`: the user's model, which must fit the course; `evaluates`: whether it takes part in evaluations."""
         self._options = options
         self._weights = weights
@@ -164,6 +164,7 @@ class ClientThread:
                 item: Item = Ended(await self._client.run())
             except RunReplaced as replaced:
                 log.warning("%s; this client joins the new run", replaced)
+                self._options = replace(self._options, fresh=False)  # the new run must protect no less
                 continue
             except Exception as error:  # noqa: BLE001 - the user's thread raises it
                 item = ClientFailed(error)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from p2pfl.app.build import Setup, build_topology, prepare, topology_notes
+from p2pfl.app.build import Setup, build_topology, topology_notes
 from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, course_hash, from_mapping, stored_course, to_mapping
 from p2pfl.app.console import Display
@@ -27,14 +27,17 @@ from p2pfl.app.host.offers import course_to_play, store_course, stored_text, vou
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
 from p2pfl.app.host.resume import Begun, Kept, begin, begun, concluded, go_on, left_behind
+from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, different_sources, sources_of
+from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
 from p2pfl.app.results.run_folder import RunMark
-from p2pfl.app.seat_data import settled, told_kind, why_without_data
+from p2pfl.app.seat_data import told_kind
 from p2pfl.data.kind import DataKind
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.sources import SOURCES
-from p2pfl.errors import ConfigError, RunReplaced, require
+from p2pfl.data.specs import is_table
+from p2pfl.errors import ConfigError, PolicyError, RunReplaced, require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.records import Grant
@@ -59,19 +62,19 @@ class Enrolled:
     def close(self) -> None:
         """Close the run folder and the privacy ledgers."""
         self.kept.folder.close()
-        if self.setup.budgets is not None:
-            self.setup.budgets.close()
+        _close_ledgers(self.setup)
 
 
-@dataclass(frozen=True, slots=True)
 class Enrolment:
-    """Gets one host into a run. `config`: its own course file, if it has one."""
+    """Gets one host into a run."""
 
-    node: Node
-    options: NodeOptions
-    config: Config[Any] | None
-    data: LocalData
-    display: Display
+    def __init__(
+        self, node: Node, options: NodeOptions, config: Config[Any] | None, data: LocalData, display: Display
+    ) -> None:
+        """`config`: its own course file, if it has one."""
+        self.node, self.options, self.config, self.data, self.display = node, options, config, data, display
+        self.vetting = Vetting(node, options, display)
+        self._site = SiteData(options, data, display, own_course=config is not None)
 
     async def enrol(self) -> Enrolled:
         """Become the first node of a course, or join or resume a run. Raises UserError, CourseError."""
@@ -103,8 +106,14 @@ class Enrolment:
         seats = build_topology(config.topology, COURSES[config.course.name]).n
         if not 0 <= own.seat < seats:
             raise ConfigError(f"--seat is {own.seat}; the course has seats 0 to {seats - 1}")
-        blank = self._has_no_data(config, own.seat)
-        setup = None if blank and like is None else await self._prepared(config, own.seat, like, blank=blank)
+        setup, first = None, own.grant is None or own.grant.registrar == self.node.id
+        blank = self._site.is_absent(config, own.seat)
+        facts = self._site.before_reading(config, own.seat)
+        self.vetting.check(terms_of(config), replace(facts, columns=()) if blank else facts)
+        if not blank:
+            setup = await self._prepared(config, own.seat, like, describes=first)
+        elif like is not None:
+            setup = await self._site.read(config, own.seat, like, blank=True)
         signer, run = self.node.transport.signer, secrets.token_hex(8) if before is None else before.mark.run
         if before is None and signer is not None:
             grant = Grant.signed(signer, next_number(), run=run, seat=own.seat, holder=self.node.id)
@@ -118,13 +127,13 @@ class Enrolment:
 
     async def _found_without_data(self, config: Config[Any], run: str, own: OwnSeat, before: Begun | None) -> Enrolled:
         """Be the first node and give seats before there is a model. The model needs a client's description of data."""
-        kept = await _unless_cancelled(lambda: self._keep(config, run, own, before), lambda kept: kept.folder.close())
+        kept = await self._folder(config, run, own, before)
         registrar = self.node.id if own.grant is None else own.grant.registrar
         draft = draft_of(config, registrar, run).signed(self.node.transport.signer)
         described: asyncio.Future[tuple[Setup, CourseText]] = asyncio.get_running_loop().create_future()
 
         async def adopt(kind: DataKind) -> CourseText:
-            setup = await self._prepared(config, own.seat, Likeness(kind, "the first client"), blank=True)
+            setup = await self._site.read(config, own.seat, Likeness(kind, "the first client"), blank=True)
             course = await self._told(setup, run, own.grant)
             await Agreement(course.kind, setup.config.data.standardise).keep(kept.journal)
             described.set_result((setup, course))
@@ -133,12 +142,12 @@ class Enrolment:
         try:
             await Agreement(DataKind(), config.data.standardise).keep(kept.journal)
             office = self._receive(config, draft, own, kept.journal)
-            first = _first_holder(config)
+            first = holders_of(config)[0]
             self.node.add(Inquiry(draft, lambda peer_id: office.holds(peer_id, first), adopt))
             await self.node.members.announce()  # nodes that were refused the course ask again
             with self.node.waiting(f"the client in seat {first}, which describes its data"):
                 setup, course = await described
-            return Enrolled(self._bounded(setup, own.seat, run), CourseServer(course), kept)
+            return Enrolled(await self._bounded(setup, own.seat, run), CourseServer(course), kept)
         except BaseException:
             kept.folder.close()
             raise
@@ -182,22 +191,15 @@ class Enrolment:
         for line in lines:
             self.display.line(line)
 
-    async def _prepared(self, config: Config[Any], seat: int, like: Likeness | None, *, blank: bool) -> Setup:
-        """Prepare the course for this seat, and settle what the course file leaves to the first host."""
-        label = self.data.label or config.data.label  # only this host's file may have another name for the column
-        own = replace(config, data=replace(config.data, label=label))
-        setup = await asyncio.to_thread(prepare, own, seat, like, blank=blank)
-        return replace(setup, config=settled(config, setup.dataset, blank=blank))
-
-    def _has_no_data(self, config: Config[Any], seat: int) -> bool:
-        """Whether this host starts without data; if so, print it. Raises ConfigError if the course needs data here."""
-        course = COURSES[config.course.name]
-        holders = course.learners(build_topology(config.topology, course).union)
-        if not (why := why_without_data(config, holders, seat, chosen=self.options.without_data)):
-            return False
-        tested = "on the clients" if getattr(config.course, "evaluate", "none") == "clients" else "nowhere"
-        self.display.line(f"{why}: this node starts without data; the model is tested {tested}")
-        return True
+    async def _prepared(
+        self, config: Config[Any], seat: int, like: Likeness | None, *, describes: bool = False
+    ) -> Setup:
+        """Read this host's data, and check the course against them. Raises PolicyError, and other UserErrors."""
+        setup = await self._site.read(config, seat, like)
+        self.vetting.check(
+            terms_of(config), await asyncio.to_thread(self._site.facts, setup, seat, describes=describes)
+        )
+        return setup
 
     def _first_seat(self, kept: tuple[Member, ...]) -> OwnSeat:
         """The seat of the first node, from its options or the topology file."""
@@ -213,44 +215,72 @@ class Enrolment:
 
     async def _join(self, course: CourseText) -> Enrolled:
         """Join a peer's course. A new node gets a seat from the first node; a restarted one keeps its seat."""
+        before = begun(self.options, self.node.id, course.hash, course.run)
+        async with self.vetting.declining(course.registrar, new=before is None):
+            config = self._own_part(course)
+            self._show(config, course)
+            await self._vet(config, course, before)
+            if before is None:
+                wish = Join(course_hash(config), self.options.name, self.options.seat)
+                own = await take_seat(self.node, course.registrar, course.run, wish)
+            else:
+                own = OwnSeat(before.mark.seat, before.mark.grant)
+            if course.draft:
+                return await self._join_draft(course, config, own, before)
+            return await self._opened(await self._fitted(course, own.seat), course, own, before, received=True)
+
+    async def _vet(self, config: Config[Any], course: CourseText, before: Begun | None) -> None:
+        """Check all that can be known without a seat. Raises PolicyError."""
+        terms, seat = terms_of(config), self.options.seat if before is None else before.mark.seat
+        self.vetting.check_change(terms, course)
+        self.vetting.check(terms, self._site.before_reading(config, seat, course.columns))
+        source, counts = config.data.source, bool(terms.sums) or self.options.min_rows is not None
+        alike = config.partition.scheme == "own" and is_table(Path(source)) and "{seat}" not in source
+        if before is None and counts and alike and not self.options.without_data:  # a table is quick to read twice
+            any_seat = holders_of(config)[0]
+            facts = self._site.facts(await self._site.read(config, any_seat, _likeness(course)), any_seat)
+            self.vetting.check(terms, replace(facts, seat=seat))
+
+    async def _fitted(self, course: CourseText, seat: int, setup: Setup | None = None) -> Setup:
+        """Prepare the hub's complete course, unless there is a `setup` already. Raises UserError if it does not fit."""
         config = self._own_part(course)
-        self._show(config, course)
-        before = begun(self.options, self.node.id, course_hash(config), course.run)
-        wish = Join(course_hash(config), self.options.name, self.options.seat)
-        if before is None:
-            own = await take_seat(self.node, course.registrar, course.run, wish)
-        else:
-            own = OwnSeat(before.mark.seat, before.mark.grant)
-        blank, setup = self._has_no_data(config, own.seat), None
-        if course.draft:
-            course, setup = await self._completed(course, config, own.seat)
-        if setup is None:
-            like = Likeness(course.kind, "the course's first host")
-            setup = await self._prepared(self._own_part(course), own.seat, like, blank=blank)
+        if setup is None and self._site.is_absent(config, seat):
+            setup = await self._site.read(config, seat, _likeness(course), blank=True)
+        setup = setup or await self._prepared(config, seat, _likeness(course))
         for name in await different_sources(self.node, course.registrar, config):
             sentence = f"{name} differs from that of the first host, so results may differ; use the same file on all"
             self.display.line(f"WARNING: {sentence}")
             self.display.row("warning", text=sentence)
         await asyncio.to_thread(check_model, setup, course)
-        return await self._opened(setup, course, own, before, received=True)
+        return setup
 
-    async def _completed(self, draft: CourseText, config: Config[Any], seat: int) -> tuple[CourseText, Setup | None]:
-        """The complete course of a draft. The first seat that trains describes its data, and returns their setup.
+    async def _join_draft(self, draft: CourseText, config: Config[Any], own: OwnSeat, before: Begun | None) -> Enrolled:
+        """Join a course whose hub has no data. The first seat that trains describes its own.
 
-        Raises RunReplaced if the hub has another course by now.
+        Raises RunReplaced if the hub has another course by then.
         """
         setup = None
-        if seat == _first_holder(config):
-            setup = await self._prepared(config, seat, None, blank=False)
-            ours = told_kind(setup.config, setup.dataset)
-            course = await ask_registrar(self.node, draft.registrar, DescribeData(ours))
-            setup = setup if course.kind == ours else None  # before a restart it may have described other data
-        else:
-            course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
-            course = await vouched(self.node, course, draft.registrar)
-        if (course.run, course.hash, course.registrar) != (draft.run, draft.hash, draft.registrar):
-            raise RunReplaced("the hub has begun another run")
-        return course, setup
+        if own.seat == holders_of(config)[0] and not self._site.is_absent(config, own.seat):
+            setup = await self._prepared(config, own.seat, None, describes=True)
+        kept = await self._folder(config, draft.run, own, before)
+        try:
+            if setup is None:
+                course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
+            else:
+                ours = told_kind(setup.config, setup.dataset)
+                course = await ask_registrar(self.node, draft.registrar, DescribeData(ours))
+                setup = setup if course.kind == ours else None  # before a restart it may have described other data
+            if course.run == draft.run:
+                course = await vouched(self.node, course, draft.registrar)
+            if course.draft or (course.run, course.hash) != (draft.run, draft.hash):
+                raise RunReplaced("the hub has begun another run")
+            setup = await self._bounded(await self._fitted(course, own.seat, setup), own.seat, course.run)
+            return await self._enrolled(setup, course, kept, received=True)
+        except BaseException as error:
+            if before is None and isinstance(error, PolicyError):
+                kept.folder.end()  # the hub gives the seat to another node
+            kept.folder.close()
+            raise
 
     @property
     def _own_hash(self) -> str | None:
@@ -270,7 +300,7 @@ class Enrolment:
         if before is None:
             return None
         mark, (config, like) = before.mark, _as_begun(self._stored(before), before)
-        setup = await self._prepared(config, mark.seat, like, blank=self._has_no_data(config, mark.seat))
+        setup = await self._site.read(config, mark.seat, like, blank=self._site.is_absent(config, mark.seat))
         course = await self._told(setup, mark.run, mark.grant, before)
         return await self._opened(setup, course, OwnSeat(mark.seat, mark.grant), before)
 
@@ -320,55 +350,61 @@ class Enrolment:
     async def _opened(
         self, setup: Setup, course: CourseText, own: OwnSeat, before: Begun | None, *, received: bool = False
     ) -> Enrolled:
-        """Open the folder of a new or resumed run, and store the hosts' agreement about their data in it.
-
-        `received`: the course is the hub's, and is stored too.
-        """
-
-        def opened() -> Enrolled:
-            bounded = self._bounded(setup, own.seat, course.run)
-            return Enrolled(bounded, CourseServer(course), self._keep(setup.config, course.run, own, before))
-
-        enrolled = await _unless_cancelled(opened, Enrolled.close)
+        """Open the folder of a new or resumed run; see `_enrolled`."""
+        setup = await self._bounded(setup, own.seat, course.run)
         try:
-            await Agreement(course.kind, setup.config.data.standardise).keep(enrolled.kept.journal)
+            kept = await self._folder(setup.config, course.run, own, before)
+        except BaseException:
+            _close_ledgers(setup)
+            raise
+        return await self._enrolled(setup, course, kept, received=received)
+
+    async def _enrolled(self, setup: Setup, course: CourseText, kept: Kept, *, received: bool) -> Enrolled:
+        """Store the hosts' agreement about their data. `received`: the course is the hub's, and is stored too."""
+        enrolled = Enrolled(setup, CourseServer(course), kept)
+        try:
+            await Agreement(course.kind, setup.config.data.standardise).keep(kept.journal)
             if received:
-                await store_course(enrolled.kept.journal, course)
+                await store_course(kept.journal, course)
         except BaseException:
             enrolled.close()
             raise
         return enrolled
 
-    def _keep(self, config: Config[Any], run: str, own: OwnSeat, before: Begun | None) -> Kept:
-        if before is not None:
-            return go_on(self.display, before)
-        mark = RunMark(run, course_hash(config), self.node.id, own.seat, grant=own.grant)
-        return begin(self.options, mark, to_mapping(config))
+    async def _folder(self, config: Config[Any], run: str, own: OwnSeat, before: Begun | None) -> Kept:
+        """Open the folder of a resumed run, or make a new one."""
 
-    def _bounded(self, setup: Setup, seat: int, run: str) -> Setup:
-        """Connect the course to the privacy ledger of this host's data.
+        def opened() -> Kept:
+            if before is not None:
+                return go_on(self.display, before)
+            mark = RunMark(run, course_hash(config), self.node.id, own.seat, grant=own.grant)
+            return begin(self.options, mark, to_mapping(config))
 
-        Raises ConfigError if --epsilon-max is given and the course cannot keep it.
-        """
-        if setup.budgets is None:
-            require(
-                not self.options.epsilon_max,
-                "--epsilon-max is given, but privacy.mode of the course is 'plain', which adds no noise; leave out "
-                "--epsilon-max, or ask for a course with noise",
-            )
+        return await _unless_cancelled(opened, lambda kept: kept.folder.close())
+
+    async def _bounded(self, setup: Setup, seat: int, run: str) -> Setup:
+        """Connect the course to the privacy ledger of this host's data."""
+        if (budgets := setup.budgets) is None:
             return setup
-        trusting = self.config is None and setup.config.privacy.mode == "cdp" and seat in setup.shards
-        require(
-            not (trusting and self.options.epsilon_max),
-            "--epsilon-max is given, but privacy.mode of the peers' course is 'cdp': its server would see this host's "
-            "updates without noise; if you trust the server, give the course file yourself with --course FILE, or "
-            "leave out --epsilon-max",
-        )
-        budgets = setup.budgets.kept(self.options.ledgers)
-        for sentence in self.options.ledgers.adopt_older():
-            self.display.line(sentence)
-        budgets.account(seat, setup.shards.get(seat), run)
-        return replace(setup, budgets=budgets)
+
+        def opened() -> Setup:
+            kept = budgets.kept(self.options.ledgers)
+            for sentence in self.options.ledgers.adopt_older():
+                self.display.line(sentence)
+            kept.account(seat, setup.shards.get(seat), run)
+            return replace(setup, budgets=kept)
+
+        return await _unless_cancelled(opened, _close_ledgers)
+
+
+def _close_ledgers(setup: Setup) -> None:
+    if setup.budgets is not None:
+        setup.budgets.close()
+
+
+def _likeness(course: CourseText) -> Likeness | None:
+    """The data that a peer's course needs; None for a draft."""
+    return None if course.draft else Likeness(course.kind, "the course's first host")
 
 
 async def _unless_cancelled(work: Callable[[], OpenT], close: Callable[[OpenT], None]) -> OpenT:
@@ -390,12 +426,6 @@ def _as_begun(config: Config[Any], before: Begun | None) -> tuple[Config[Any], L
         return replace(config, data=replace(config.data, standardise=config.data.standardise is True)), None
     like = Likeness(agreement.kind, "the course's first host") if agreement.kind.shape else None
     return replace(config, data=replace(config.data, standardise=agreement.standardise)), like
-
-
-def _first_holder(config: Config[Any]) -> int:
-    """The first seat that has examples."""
-    course = COURSES[config.course.name]
-    return next(iter(course.learners(build_topology(config.topology, course).union)))
 
 
 def _kept_seats(config: Config[Any]) -> tuple[Member, ...]:

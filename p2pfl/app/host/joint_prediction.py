@@ -59,7 +59,7 @@ def predict_jointly(
     if mark is None:
         raise ConfigError(f"{folder} has no readable run.json, which says who this party is; copy the folder again")
     party = _Party(options, mark, open_parts(folder, code), Path(data).expanduser())
-    return run_player(options, lambda: party), party.found
+    return run_player(options, lambda _: party), party.found
 
 
 class _Party:

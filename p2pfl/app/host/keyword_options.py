@@ -13,8 +13,9 @@ import msgspec
 from p2pfl.app.host.invitation import is_invitation
 from p2pfl.app.host.inviting import accept, find_invitation
 from p2pfl.app.host.logs import Level
-from p2pfl.app.host.process import StationOptions
+from p2pfl.app.host.process import SiteOptions
 from p2pfl.app.results.tracking import TrackerName
+from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import ConfigError, IdentityError, P2pflError, unknown
 
 __all__ = ["NodeKeywords", "as_keywords", "station_options"]
@@ -53,9 +54,20 @@ class NodeKeywords(TypedDict, total=False):
     metrics_listen: str
     live_token: str | Path
     loop: Literal["uvloop", "asyncio"]
+    policy: str | Path
+    require: Literal["secure-sum", "noise"]
+    min_rows: int
+    columns: str | Sequence[str]
+    code: str | Sequence[str]
+    unequal_sums: bool
+    min_cohort: int
+    min_threshold: float
+    sessions_per_hour: int
+    epsilon_max: float
+    epsilon_delta: float
 
 
-def station_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> StationOptions:
+def station_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> SiteOptions:
     """Convert the keywords. `peers`: addresses, an invitation, or the path of a file with an invitation.
 
     Raises ConfigError for an unknown name and for a value of the wrong type, IdentityError if an invitation cannot be
@@ -66,6 +78,8 @@ def station_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> Sta
         tables = accept(find_invitation(peers))
     else:
         tables = {"peers": _listed(peers)}
+    named = given.get("policy")
+    tables |= read_policy(named if isinstance(named, (str, Path)) else None)
     for name, value in given.items():
         if name not in NodeKeywords.__annotations__:
             raise unknown("the keyword", name, NodeKeywords.__annotations__)
@@ -73,7 +87,7 @@ def station_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> Sta
         inner = tables.setdefault(table, {}) if table else tables
         inner[name] = _listed(value) if is_list else value
     try:
-        return msgspec.convert(tables, StationOptions, dec_hook=_decoded)
+        return msgspec.convert(tables, SiteOptions, dec_hook=_decoded)
     except msgspec.ValidationError as error:
         what, _, where = str(error).partition(" - at `$.")
         field = where.rstrip("`").rpartition(".")[2] or "the options"
@@ -94,8 +108,8 @@ def as_keywords(error: P2pflError) -> P2pflError:
 
 
 def _places() -> Iterator[tuple[str, tuple[str, bool]]]:
-    """For each option, the field of StationOptions with the table that contains it, and whether it is a list."""
-    for field in dataclasses.fields(StationOptions):
+    """For each option, the field of SiteOptions with the table that contains it, and whether it is a list."""
+    for field in dataclasses.fields(SiteOptions):
         inner = field.default_factory
         if isinstance(inner, type) and dataclasses.is_dataclass(inner):
             yield from ((each.name, (field.name, False)) for each in dataclasses.fields(inner))

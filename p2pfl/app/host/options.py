@@ -10,13 +10,12 @@ import tyro
 
 from p2pfl.app.compute_options import ComputeOptions
 from p2pfl.app.config import Config
-from p2pfl.app.host.process import StationOptions
-from p2pfl.app.options import parse, parse_course
+from p2pfl.app.host.process import SiteOptions
+from p2pfl.app.options import last_value, parse, parse_course
+from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import ConfigError, require
-from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
 from p2pfl.privacy.ledger import Limit
-from p2pfl.privacy.spec import DELTA
 
 __all__ = ["Hosting", "Joining", "LocalData", "NodeOptions", "host_command"]
 
@@ -24,12 +23,9 @@ SettingsT = TypeVar("SettingsT")
 
 
 @dataclass(frozen=True, slots=True)
-class NodeOptions(StationOptions):
+class NodeOptions(SiteOptions):
     """Options of a node that trains or leads a course: its connections, its data, and its privacy limits."""
 
-    code: tuple[str, ...] = ()
-    """Names in a peer's course that this host may run, open or download: import paths such as my_model:Net, and names
-    or folders of pretrained models. The code itself always comes from this host."""
     invite: bool = False
     """Show others how to join with `p2pfl join`, and make the invitation that `p2pfl invite` prints. This needs
     --network-key."""
@@ -49,28 +45,14 @@ class NodeOptions(StationOptions):
     restarts: int = field(default=0, kw_only=True)
     """Start the node again, up to so many times, if it is killed, for example for lack of memory. This is faster than
     a new command, because torch stays loaded in a parent process. Linux only."""
-    min_cohort: int = 3
-    """With secure aggregation, this node adds its update only to sums of at least so many clients."""
-    min_threshold: float = 0.5
-    """With secure aggregation, more than this share of the other clients would have to collude to reveal this node's
-    update. The node refuses weaker settings."""
-    sessions_per_hour: int = 0
-    """With secure aggregation, this node takes part in at most so many sums per hour; 0: no limit."""
-
     privacy_ledgers: Path = field(default_factory=usual_folder)
     """Folder of the privacy ledgers, which record the privacy loss of this host's data in all runs. Never delete it."""
     privacy_data: str = USUAL_DATA
     """Name of the data set that this node trains on. Each name has its own privacy budget, shared by all nodes with the
     same name. Use two names only if no person's data are in both sets."""
-    epsilon_max: float = 0.0
-    """Limit for the epsilon of this host's data. The node sends nothing that would exceed it, whatever the course
-    allows; 0: only the course's own limit."""
-    epsilon_delta: float = DELTA
-    """The delta for --epsilon-max, whatever delta the course has."""
 
     def __post_init__(self) -> None:
-        StationOptions.__post_init__(self)
-        _ = self.floors  # checks their values
+        SiteOptions.__post_init__(self)
         require(self.network_key is not None or not self.invite, "--invite needs a network key; add --network-key FILE")
         require(self.keep_every >= 0, f"--keep-every is {self.keep_every}; it must not be negative")
         require(self.restarts >= 0, f"--restarts is {self.restarts}; it must not be negative")
@@ -79,14 +61,7 @@ class NodeOptions(StationOptions):
         often = f"--checkpoint-seconds is {self.checkpoint_seconds}; it must not be negative"
         require(self.checkpoint_seconds is None or self.checkpoint_seconds >= 0, often)
         require(all(self.gone), "--gone has an empty id; give the first ten characters of a peer id, as logs show them")
-        require(self.epsilon_max >= 0, f"--epsilon-max is {self.epsilon_max}; it must not be negative")
-        require(0 < self.epsilon_delta < 1, f"--epsilon-delta is {self.epsilon_delta}; it must be between 0 and 1")
         _ = self.ledgers  # checks the name of the data
-
-    @property
-    def floors(self) -> Floors:
-        """This node's own minimum requirements for secure aggregation, whatever the course says."""
-        return Floors(self.min_cohort, self.min_threshold, self.sessions_per_hour)
 
     @property
     def ledgers(self) -> HostLedgers:
@@ -137,12 +112,13 @@ def host_command(arguments: list[str]) -> tuple[NodeOptions, Config[Any] | None,
     """Parse the command line into the node's options, its own course if given, and its data. Raises ConfigError."""
     rest, course = _without_course(arguments)
     program = "python -m p2pfl.node"
+    node = NodeOptions(**read_policy(last_value("--policy", rest)))
     if course is None:
-        joining = parse(Joining, rest, program)
+        joining = parse(Joining, rest, program, Joining(node))
         if not joining.node.peers:
             raise ConfigError("give --course FILE to start a course, or --peers ADDRESS to join one")
         return joining.node, None, replace(joining.data, start=joining.model.start)
-    hosting = parse_course(Hosting, Path(course), rest, f"{program} --course {course}")
+    hosting = parse_course(Hosting, Path(course), rest, f"{program} --course {course}", node=node)
     if not hosting.node.listen and not hosting.node.peers:
         raise ConfigError(
             "this node has neither --listen nor --peers, so it could never connect; give one, such as --listen :7700"

@@ -11,9 +11,9 @@ import os
 import signal
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Literal, Protocol
+from typing import Annotated, Any, Literal, Protocol, TypeVar
 
 import tyro
 
@@ -40,8 +40,11 @@ from p2pfl.node.events import Event, Listening, RoundAnswered, RoundEnded, Round
 from p2pfl.node.naming import peer_name, with_name
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
+from p2pfl.privacy.policy import Policy
 
-__all__ = ["NodeProcess", "Player", "StationOptions", "loop_factory", "run_player"]
+__all__ = ["NodeProcess", "Player", "SiteOptions", "StationOptions", "loop_factory", "run_player"]
+
+OptionsT = TypeVar("OptionsT", bound="StationOptions")
 
 _log = logging.getLogger("p2pfl.app")
 
@@ -88,6 +91,19 @@ class StationOptions(IdentityOptions):
         sentence = f"--patience-seconds is {self.patience_seconds}; it must not be negative"
         require(self.patience_seconds >= 0, sentence)
         check_trackers(self.track)
+
+
+@dataclass(frozen=True, slots=True)
+class SiteOptions(StationOptions, Policy):
+    """Options of a node that has data: those of every node, and the policy of its site."""
+
+    policy: Path | None = field(default=None, kw_only=True)
+    """A file with the rules of this site; by default policy.toml, if it exists. Options replace its values.
+    `p2pfl init --policy` writes one."""
+
+    def __post_init__(self) -> None:
+        StationOptions.__post_init__(self)
+        Policy.__post_init__(self)
 
 
 class NodeProcess:
@@ -213,7 +229,7 @@ class Player(Protocol):
         """Play the course to its end. Returns the run folder, if the caller shall mark it as ended."""
 
 
-def run_player(options: StationOptions, make: Callable[[], Player], *, supervised: bool = False) -> int:
+def run_player(options: OptionsT, make: Callable[[OptionsT], Player], *, supervised: bool = False) -> int:
     """Make a player, run it and handle signals, until the process can end. Returns the exit code; raises UserError.
 
     A client whose server has begun another run starts again and joins the new run, as the same command would.
@@ -221,7 +237,7 @@ def run_player(options: StationOptions, make: Callable[[], Player], *, supervise
     with StderrLog(options.logs) as log:
         try:
             while True:
-                player = make()
+                player = make(options)
                 log.follow(player.node)
                 try:
                     with asyncio.Runner(loop_factory=loop_factory(options.loop)) as runner:
@@ -229,6 +245,7 @@ def run_player(options: StationOptions, make: Callable[[], Player], *, supervise
                     break
                 except RunReplaced as replaced:
                     _log.warning("%s; this node joins the new run", replaced)
+                    options = replace(options, fresh=False)  # the new run must protect no less than this one
             if folder is not None:
                 at_last(folder.end)
             return Exit.DONE

@@ -12,14 +12,26 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.data.kind import DataKind
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import Laid
+from p2pfl.node.events import Trouble
 from p2pfl.node.membership import Grant, Membership
 from p2pfl.node.peer import Peer
 from p2pfl.node.records import Verify
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["CourseServer", "CourseText", "FetchCourse", "Join", "Registrar", "Seated", "next_number"]
+__all__ = [
+    "CourseServer",
+    "CourseText",
+    "Decline",
+    "FetchCourse",
+    "Join",
+    "Registrar",
+    "Seated",
+    "SiteDeclined",
+    "next_number",
+]
 
 _MOST_NAMED = 3
+_MOST_QUOTED = 200  # characters of a peer
 _SEATS = "seats"
 _LAST = "last"  # the key of the last grant's number among the seats
 
@@ -98,6 +110,28 @@ class Join(Request[Seated]):
     seat: int | None
 
 
+class Declined(Message):
+    """The answer to Decline."""
+
+
+class Decline(Request[Declined]):
+    """This site does not take part, because the course breaks these rules of its policy."""
+
+    rules: tuple[str, ...]
+    frees_seat: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SiteDeclined(Trouble):
+    """A site has refused the course, because of these rules of its policy."""
+
+    peer: str
+    rules: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.peer} refuses the course, which breaks these rules of its policy: {self.rules}"
+
+
 class CourseServer:
     """Sends the course to nodes that ask for it."""
 
@@ -157,10 +191,22 @@ class Registrar:
             return _refused(refusal if seat in self.named.values() else refusal + self._hint(ask.name, seat))
         self._holders[seat] = peer.id
         grant = self._grant(seat, peer.id)
+        await self._save()
+        return Seated(seat, grant=grant)
+
+    @Decline.handler
+    async def decline(self, ask: Decline, peer: Peer) -> Declined:
+        if (ending := peer.line_ending()) is not None:
+            peer.node.emit(SiteDeclined(peer.name, ", ".join(ask.rules)[:_MOST_QUOTED] + ending))
+        if ask.frees_seat and peer.seat is None and peer.id in self._holders.values():
+            self._holders = {seat: holder for seat, holder in self._holders.items() if holder != peer.id}
+            await self._save()
+        return Declined()
+
+    async def _save(self) -> None:
         if self.journal is not None:
             given = {str(seat): holder for seat, holder in self._holders.items()}
             await self.journal.keep(_SEATS, {**given, _LAST: self._last})
-        return Seated(seat, grant=grant)
 
     def holds(self, peer_id: str, seat: int) -> bool:
         """Whether this peer has this seat."""

@@ -13,13 +13,22 @@ from p2pfl.app.console import Display
 from p2pfl.app.host.joining import agreed_hash, differences
 from p2pfl.app.host.process import StationOptions
 from p2pfl.app.results.json_lines import object_of
-from p2pfl.app.results.run_folder import REPORT, RunFolder, RunMark, all_unfinished, name_aside, set_aside, unfinished
+from p2pfl.app.results.run_folder import (
+    REPORT,
+    RunFolder,
+    RunMark,
+    all_unfinished,
+    name_aside,
+    read_mark,
+    set_aside,
+    unfinished,
+)
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Commit, Journal
 from p2pfl.journal.ledger import Ledger
 from p2pfl.rounds.server.update_cache import UPDATE
 
-__all__ = ["Begun", "Kept", "begin", "begun", "concluded", "go_on", "left_behind"]
+__all__ = ["Begun", "Kept", "begin", "begun", "concluded", "go_on", "interrupted", "left_behind"]
 
 
 class Begun(NamedTuple):
@@ -32,6 +41,11 @@ class Begun(NamedTuple):
     def figures(self) -> dict[str, Any]:
         """The contents of report.json; empty if it does not exist yet."""
         return object_of(self.path / REPORT)
+
+    @property
+    def course(self) -> dict[str, Any]:
+        """The contents of course.json; empty if it is damaged."""
+        return object_of(self.path / "course.json")
 
     @property
     def journal(self) -> Journal:
@@ -66,6 +80,16 @@ def concluded(options: StationOptions, peer: str, course: str | None = None) -> 
     return None if last is None or not last.final else found
 
 
+def interrupted(options: StationOptions, peer: str) -> Begun | None:
+    """The unfinished run of the node `peer`, unless the node has finished another one since."""
+    found = begun(options, peer)
+    if found is None:
+        return None
+    since = (found.path / "log.txt").stat().st_mtime
+    later = (read_mark(report.parent) for report in options.runs.glob(f"*/{REPORT}") if report.stat().st_mtime > since)
+    return None if any(mark is not None and mark.peer == peer for mark in later) else found
+
+
 def left_behind(options: StationOptions, peer: str, course: Mapping[str, Any]) -> str:
     """A warning about the unfinished run that a first node abandons by a new run; empty if there is none.
 
@@ -80,7 +104,7 @@ def left_behind(options: StationOptions, peer: str, course: Mapping[str, Any]) -
     if before.mark.peer != peer:
         reasons.append(f"it belongs to the identity {before.mark.peer[:10]}, but this node has the key of {peer[:10]}")
         fixes.append("with that key (from a backup of .p2pfl, or --identity)")
-    said = differences(object_of(before.path / "course.json"), orjson.loads(orjson.dumps(course)))
+    said = differences(before.course, orjson.loads(orjson.dumps(course)))
     if before.mark.course != agreed_hash(course) and (said or not (reasons or options.fresh)):
         reasons.append(f"its course is different ({said or 'another version of p2pfl began it'})")
         fixes.append("with those settings" if said else "with that version")

@@ -175,11 +175,11 @@ def run_host(arguments: list[str]) -> int:
     options, config, data = host_command(arguments)
     make_reproducible()
 
-    def make() -> TrainerNode:
+    def make(given: NodeOptions) -> TrainerNode:
         nonlocal death
         if death is not None:
             log.warning("%s; it starts again", death)
             death = None
-        return TrainerNode(options, config, data)
+        return TrainerNode(given, config, data)
 
     return run_player(options, make, supervised=options.restarts > 0)

@@ -30,7 +30,7 @@ from p2pfl.privacy.secagg import AggregationSession, Terms
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.secure.settings import ADDITIVE, CONSISTENT, THRESHOLD, SecAggSpec
+from p2pfl.rounds.secure.settings import ADDITIVE, THRESHOLD, SecAggSpec
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
@@ -97,12 +97,7 @@ class Secrecy:
         settings, learner = place.settings, place.learner
         spec: SecAggSpec = settings.secagg
         clients = len(place.topology.union.neighbors(0)) if place.topology.n > 1 else 0
-        additive = settings.privacy == ADDITIVE
-        if additive:  # nobody may be lost, and keys are not shared
-            resilience = Resilience(0.0, 0.0, active=False)
-        else:
-            active = settings.privacy in (CONSISTENT, THRESHOLD)
-            resilience = Resilience(spec.adversaries, spec.dropouts, active)
+        additive, resilience = settings.privacy == ADDITIVE, spec.resilience(settings.privacy)
         few = settings.privacy in (ADDITIVE, THRESHOLD)
         _check_size(settings.rules, clients, resilience, MOST_CLIENTS if few else _MOST_CLIENTS)
         weighed = spec.most_examples if settings.rules.by_examples else 0

@@ -8,6 +8,7 @@ from typing import Any
 
 from p2pfl.errors import require
 from p2pfl.privacy.encoding import Encoding
+from p2pfl.privacy.thresholds import Resilience
 
 __all__ = [
     "ADDITIVE",
@@ -56,6 +57,12 @@ class SecAggSpec:
         for name in ("adversaries", "dropouts"):
             value = getattr(self, name)
             require(0 <= value < 1, f"course.secagg.{name} is {value}; it must lie in [0, 1)")
+
+    def resilience(self, privacy: str) -> Resilience:
+        """The faults that a sum of this kind must survive."""
+        if privacy == ADDITIVE:  # nobody may be lost, and keys are not shared
+            return Resilience(0.0, 0.0, active=False)
+        return Resilience(self.adversaries, self.dropouts, active=privacy in (CONSISTENT, THRESHOLD))
 
 
 def absence_notes(settings: Any, mode: str) -> list[str]:

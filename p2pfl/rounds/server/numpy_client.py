@@ -91,6 +91,8 @@ class ArrayTrainer:
         """
         self.duties = Duties()
         """The requests that it answers."""
+        self.check_rows: Callable[[int], None] = lambda rows: None
+        """Gets the number of examples behind each update and evaluation. If it raises an error, nothing is sent."""
         self.params: Floats | None = None
         """The course's result, once it has arrived."""
         self.failure: str | None = None
@@ -145,7 +147,9 @@ class ArrayTrainer:
             found = await self._score(weights)
         else:
             found = await self._on_thread(_seeded, self._score, weights)
-        return Score(_rating(found), {})
+        rating = _rating(found)
+        self.check_rows(rating.num_examples)
+        return Score(rating, {})
 
     @Finish.handler
     async def finish(self, ask: Finish, peer: Peer) -> Finished:
@@ -191,6 +195,7 @@ class ArrayTrainer:
                 update = await self._awaited(received, round, seat)
             else:
                 update = await self._on_thread(self._fit, received, round, seat)
+            self.check_rows(update.num_examples)
         except Exception as error:
             self.failure = None if self._succeeded else str(error)
             raise

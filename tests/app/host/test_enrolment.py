@@ -249,7 +249,7 @@ async def test_a_host_with_a_limit_trusts_no_coordinator_that_a_peer_names(tmp_p
 
 async def test_a_host_with_a_limit_does_not_join_without_noise(site: Site) -> None:
     async with site.node("hub") as hub:
-        with pytest.raises(ConfigError, match=r"--epsilon-max is given, but privacy\.mode of the course is 'plain'"):
+        with pytest.raises(ConfigError, match=r"epsilon_max, but privacy\.mode of the course is 'plain'"):
             await site.enrol(hub, epsilon_max=1.0)
 
 

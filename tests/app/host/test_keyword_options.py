@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.app.host.invitation import Invitation
 from p2pfl.app.host.keyword_options import NodeKeywords, _places, as_keywords, station_options
-from p2pfl.app.host.process import StationOptions
+from p2pfl.app.host.process import SiteOptions
 from p2pfl.app.options import parse
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, IdentityError
@@ -24,7 +24,7 @@ def test_keywords_are_as_good_as_a_command_line() -> None:
         "network_key": "my.key", "allow": "abc", "runs": Path("mine"), "seat": 3, "log": "json",
         "metrics_listen": ":9400",
     }  # fmt: skip
-    assert station_options("hub:7700", keywords) == parse(StationOptions, typed.split(), "p2pfl client")
+    assert station_options("hub:7700", keywords) == parse(SiteOptions, typed.split(), "p2pfl client")
     assert station_options(["a:1", "b:2"], {}).peers == ("a:1", "b:2")
 
 

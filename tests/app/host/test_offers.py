@@ -100,7 +100,8 @@ async def test_a_draft_is_completed_only_to_the_same_course(tmp_path: Path) -> N
         [inquiry] = [role for role in hub._roles if hasattr(role, "adopt")]
 
         async def other(kind: DataKind) -> CourseText:
-            return replace(draft_of(course("absent.csv"), hub.id, draft.run), draft=False, data=kind)
+            plain = draft_of(course("absent.csv"), hub.id, draft.run)
+            return replace(plain, draft=False, data=kind).signed(hub.transport.signer)
 
         inquiry.adopt = other
         with pytest.raises(RunReplaced):

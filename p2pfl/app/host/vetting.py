@@ -1,0 +1,70 @@
+"""Holds a course against the policy of this site, and tells the hub of a refusal. Nothing here needs torch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+
+from p2pfl.app.console import Display
+from p2pfl.app.host.joining import ask_registrar
+from p2pfl.app.host.process import SiteOptions
+from p2pfl.app.host.registrar import CourseText, Decline
+from p2pfl.app.host.resume import interrupted
+from p2pfl.app.site.rules import SiteFacts, breaches
+from p2pfl.app.site.terms import Terms
+from p2pfl.errors import LinkError, PolicyError, RemoteError
+from p2pfl.node.node import Node
+
+__all__ = ["Vetting"]
+
+_DECLINE_SECONDS = 5.0
+
+
+@dataclass(slots=True, eq=False)
+class Vetting:
+    """The checks of one node. Every kind of client uses them before it takes a seat, and again with its data."""
+
+    node: Node
+    options: SiteOptions
+    display: Display
+    warnings: list[str] = field(default_factory=list)
+    """The sentences of rules that are broken, but do not bind."""
+
+    def check(self, terms: Terms, site: SiteFacts) -> None:
+        """Raise PolicyError if the course breaks the policy. Once the seat is known, print each warning once."""
+        found = breaches(self.options, terms, site)
+        if binding := [breach for breach in found if breach.binding]:
+            sentences = "\n".join(breach.sentence for breach in binding)
+            raise PolicyError(sentences, tuple(dict.fromkeys(breach.rule for breach in binding)))
+        for breach in found if site.seat is not None else ():
+            if breach.sentence not in self.warnings:
+                self.warnings.append(breach.sentence)
+                self.display.line(f"WARNING: {breach.sentence}")
+                self.display.row("warning", text=breach.sentence)
+
+    def check_change(self, terms: Terms, course: CourseText) -> None:
+        """Raise PolicyError if a course would replace this node's unfinished run, and protects less."""
+        left = interrupted(self.options, self.node.id)
+        if left is None or (left.mark.run, left.mark.course) == (course.run, course.hash):
+            return
+        before = left.course
+        weaker = terms.weaker_than(Terms(before), self.options.rows) if before else ["a course that cannot be read"]
+        if weaker:
+            raise PolicyError(
+                f"the hub has begun a run that protects less than {left.path}, because of {', '.join(weaker)}; to join "
+                "it anyway, read its terms with --dry-run, and start again with --fresh",
+                ("no less protection than in the run before",),
+            )
+
+    @asynccontextmanager
+    async def declining(self, hub: str, *, new: bool) -> AsyncIterator[None]:
+        """Tell the hub which rules made the block refuse its course. `new`: a seat that it gave is free again."""
+        try:
+            yield
+        except PolicyError as error:
+            with suppress(LinkError, RemoteError, TimeoutError):  # an older hub does not know the request
+                async with asyncio.timeout(_DECLINE_SECONDS):
+                    await ask_registrar(self.node, hub, Decline(error.rules, frees_seat=new))
+            raise

@@ -1,0 +1,177 @@
+"""Checks a course against the policy of a site."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from p2pfl.app.site.terms import WEAK_EPSILON, Terms
+from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.thresholds import plan
+from p2pfl.rounds.secure.settings import HOOD
+
+__all__ = ["Breach", "SiteFacts", "breaches", "columns_of"]
+
+_NOISE = 'require = "noise"'
+_SHOWN = 8  # names in a sentence
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SiteFacts:
+    """A site's part in a course, as far as it is known. The defaults describe a client that has read no data yet."""
+
+    seat: int | None = None
+    trains: bool = True
+    own_course: bool = False
+    """Whether its user has given the course file."""
+    own_code: bool = False
+    """Whether its user's code reads the data and trains. Such a client can neither mask its update nor add noise."""
+    rows: int | None = None
+    """The rows that it trains on."""
+    repeats: int = 0
+    """The rows among them that are copies of others."""
+    measured_rows: int | None = None
+    """The distinct rows on which it evaluates."""
+    scaling_rows: int | None = None
+    """The rows behind the means and deviations that it would send; None if it sends none."""
+    columns: tuple[str, ...] | None = ()
+    """The columns that would be used; None for data whose columns cannot be checked."""
+
+
+@dataclass(frozen=True, slots=True)
+class Breach:
+    """A rule that a course breaks. The hub may learn `rule`; the sentence stays at the site."""
+
+    rule: str
+    sentence: str
+    binding: bool = True
+    """Whether the site refuses the course. Otherwise it only warns."""
+
+
+def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
+    """All rules of a policy that a course breaks at a site."""
+    checks = (_abilities, _sums, _noise, _rows, _columns)
+    return [breach for check in checks for breach in check(policy, terms, site)]
+
+
+def columns_of(features: Iterable[str], policy: Policy) -> tuple[str, ...]:
+    """The columns that features come from. A feature of a category is called `column=value`.
+
+    >>> columns_of(["age", "sex=f", "sex=m", "a=b=c"], Policy(columns=("a=b",)))
+    ('age', 'sex', 'a=b')
+    """
+    found: dict[str, None] = {}
+    for feature in features:
+        names = [*(feature[:cut] for cut, mark in enumerate(feature) if mark == "="), feature]
+        found[next(filter(policy.allows_column, names), names[0])] = None
+    return tuple(found)
+
+
+def _abilities(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """A client never plays a course whose protection it cannot give, whatever its hub offers."""
+    promised = {
+        f"course.privacy is {terms.sums!r}": bool(terms.sums),
+        f"privacy.mode is {terms.noise.mode!r}": not terms.noise.plain,
+        f"course.name is {terms.algorithm!r}": terms.family in ("personal", "gossip", "vertical"),
+        "course.private is set": bool(terms.tables["course"].get("private")),
+    }
+    if site.own_code and (setting := next((words for words, is_set in promised.items() if is_set), "")):
+        yield Breach(
+            "own code",
+            f"{setting}, but a client with training code of its own would send its whole model to the server in the "
+            "clear; install torch and join with python -m p2pfl.node",
+        )
+
+
+def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    if not site.trains and site.scaling_rows is None:
+        return
+    if not terms.sums:
+        shown = "updates" if site.trains else "means and deviations"
+        for rule in policy.sum_rules:
+            yield Breach(
+                rule,
+                f"the policy has {rule}, but the course has no secure sum, so others would see this site's {shown}; "
+                'ask the hub for course.privacy = "secagg+consistency", or remove the rule',
+            )
+        return
+    floors = policy.floors
+    if terms.cohort < floors.min_cohort:
+        yield Breach(
+            "min_cohort",
+            f"min_cohort is {floors.min_cohort}, but a sum of this course has at most {terms.cohort} sites; ask the "
+            "hub for more sites, or lower --min-cohort",
+        )
+    elif terms.sums != HOOD and not floors.accepts(found := plan(terms.cohort, terms.secagg.resilience(terms.sums))):
+        yield Breach(
+            "min_threshold",
+            f"min_threshold is {floors.min_threshold:g}, but {found.threshold} of {found.degree + 1} sites could "
+            "unmask an update; ask the hub for a higher course.secagg.adversaries, or lower --min-threshold",
+        )
+    if terms.inequality and not (policy.unequal_sums or terms.is_noisy):
+        yield Breach(
+            "unequal_sums",
+            f"{terms.inequality} makes the members of a secure sum train differently, so a sum can be nearly this "
+            "site's own update; ask the hub to remove it, or allow it with --unequal-sums",
+        )
+
+
+def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    rules = [_NOISE] if policy.require == "noise" and (site.trains or site.scaling_rows is not None) else []
+    for rule in (*rules, *(["epsilon_max"] if policy.epsilon_max else [])):
+        if terms.noise.plain:
+            cause = "privacy.mode of the course is 'plain', which adds no noise; ask the hub for 'ddp' or 'ldp'"
+        elif terms.noise.mode == "cdp" and site.trains and not (site.own_course and rule != _NOISE):
+            cause = "privacy.mode of the course is 'cdp': its server would see this host's updates without noise; "
+            cause += "ask the hub for 'ddp' or 'ldp'" if rule == _NOISE else "if you trust it, give --course FILE"
+        elif terms.epsilon > WEAK_EPSILON and not policy.epsilon_max:
+            cause = f"the noise of the course leaves an epsilon above {WEAK_EPSILON:g}; ask the hub for more noise"
+        else:
+            continue
+        yield Breach(rule, f"the policy has {rule}, but {cause}, or remove the rule")
+
+
+def _rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    if policy.min_rows is None and terms.is_noisy:
+        return
+    binding = policy.min_rows is not None or bool(terms.sums)
+    for count, what, fix in _counts(terms, site):
+        if count < policy.rows:
+            own = f"allow it with --min-rows {max(1, int(count))}" if binding else "refuse it with --min-rows 10"
+            rows = "1 row" if count == 1 else f"{count:g} rows"
+            yield Breach("min_rows", f"min_rows is {policy.rows}, but {what} {rows}; {fix}, or {own}", binding)
+
+
+def _counts(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str, str]]:
+    """The rows behind each thing that leaves, with words for the thing and for a way to get more."""
+    more = "bring more rows"
+    if terms.family == "vertical":
+        yield terms.setting("min_rows", 0), "course.min_rows lets a column single out", "ask the hub to raise it"
+        return
+    if site.trains:
+        rows = terms.rows_behind(site.seat, site.rows)
+        fix = "ask the hub for a larger train.batch_size or more train.steps" if rows != site.rows else more
+        yield max(1, rows - site.repeats), "an update of this site can be made of", fix
+    if site.trains and terms.sends_metrics and site.measured_rows is not None:
+        yield site.measured_rows, "this site's metrics are measured on", "ask the hub for a larger partition.holdout"
+    if site.scaling_rows is not None:
+        yield site.scaling_rows, "the means and deviations of this site are those of", more
+
+
+def _columns(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    if not policy.columns:
+        return
+    if site.columns is None:
+        yield Breach("columns", "the policy has columns, but the data are no table with named columns; remove the rule")
+    elif terms.data.names and not site.own_course:
+        renamed = "data.names of the course renames the columns, so the policy's columns cannot be checked"
+        yield Breach("columns", f"{renamed}; ask the hub to remove it, or give the course yourself with --course FILE")
+    elif barred := [repr(name) for name in dict.fromkeys(site.columns) if not policy.allows_column(name)]:
+        yield Breach(
+            "columns",
+            f"the course uses {', '.join(barred[:_SHOWN])}{' and more' * (len(barred) > _SHOWN)}, but the policy's "
+            "columns do not allow that; ask the hub to use data.drop, or add the names to columns",
+        )
+    elif site.own_code:
+        own = "your own code reads the data, so it must keep to the policy's columns itself"
+        yield Breach("columns", own, binding=False)

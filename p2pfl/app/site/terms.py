@@ -1,0 +1,204 @@
+"""The terms of a course: how it protects a site that trains, as far as its settings show."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, TypeVar
+
+import msgspec
+
+from p2pfl.app.catalogue import MODULES
+from p2pfl.data.specs import DataSpec, PartitionSpec
+from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
+from p2pfl.privacy.spec import LARGE_DELTA, PrivacySpec
+from p2pfl.privacy.spent import Spent
+from p2pfl.rounds.secure.settings import HOOD, PRIVACY, SECAGG, SecAggSpec
+from p2pfl.topology.file import loads
+
+__all__ = ["WEAK_EPSILON", "Terms"]
+
+ValueT = TypeVar("ValueT")
+
+WEAK_EPSILON = 100.0
+"""Noise that leaves a run with a larger epsilon than this counts as none."""
+_NOISE = {"plain": 0, "cdp": 1, "ddp": 2, "decor": 2, "ldp": 3}  # the higher, the fewer parties must be trusted
+
+
+@dataclass(frozen=True)
+class Terms:
+    """A course, given as nested tables. Its algorithm is not imported, so the tables may come from any peer.
+
+    The properties raise msgspec.ValidationError and ConfigError for tables that no course file can have.
+    """
+
+    tables: Mapping[str, Any]
+
+    def setting(self, name: str, default: ValueT, table: str = "course") -> ValueT:
+        """A setting that not every algorithm has. A user's own may give the name another type and meaning."""
+        value: Any = self.tables.get(table, {}).get(name, default)
+        kinds = (int, float) if isinstance(default, float) else type(default)
+        return value if isinstance(value, kinds) else default  # type: ignore[return-value]  # an int is a float
+
+    @property
+    def algorithm(self) -> str:
+        """The name of the algorithm."""
+        return self.setting("name", "")
+
+    @property
+    def family(self) -> str:
+        """`server`, `personal`, `gossip` or `vertical`; `own` for a user's algorithm."""
+        return MODULES.get(self.algorithm, "own").partition(".")[0]
+
+    @property
+    def sums(self) -> str:
+        """The kind of secure sum; empty if there is none."""
+        mode = self.setting("privacy", "plain")
+        return mode if mode in (*PRIVACY[1:], HOOD) else ""
+
+    @cached_property
+    def noise(self) -> PrivacySpec:
+        """The table [privacy]."""
+        return msgspec.convert(self.tables.get("privacy", {}), PrivacySpec)
+
+    @cached_property
+    def data(self) -> DataSpec:
+        """The table [data]."""
+        return msgspec.convert(self.tables.get("data", {}), DataSpec)
+
+    @cached_property
+    def partition(self) -> PartitionSpec:
+        """The table [partition]."""
+        return msgspec.convert(self.tables.get("partition", {}), PartitionSpec)
+
+    @cached_property
+    def secagg(self) -> SecAggSpec:
+        """The table [course.secagg] of a course with a server."""
+        return msgspec.convert(self.setting("secagg", {}), SecAggSpec)
+
+    @cached_property
+    def trains(self) -> TrainSpecs:
+        """The training settings by seat."""
+        train = msgspec.convert(self.tables.get("train", {}), TrainSpec)
+        nodes = msgspec.convert(self.tables.get("nodes", {}), dict[str, NodeSpec])
+        return TrainSpecs.of(train, nodes, self.setting("groups", {}, "metrics"))
+
+    @cached_property
+    def seats(self) -> int:
+        """The number of nodes."""
+        text = self.setting("text", "", "topology")
+        return loads(text).schedule.n if text else self.setting("n", 9, "topology")
+
+    @property
+    def epsilon(self) -> float:
+        """An upper bound for the epsilon of one run; infinite without noise that protects."""
+        noise = self.noise
+        if noise.plain or noise.deterministic_noise or noise.delta > LARGE_DELTA:
+            return math.inf
+        if noise.epsilon:
+            return noise.epsilon
+        rounds = self.setting("rounds", 1)
+        times = min(rounds, noise.participations or rounds)
+        return Spent(times * (noise.sensitivity / noise.noise_multiplier) ** 2).epsilon(noise.delta_of(self.seats))
+
+    @property
+    def is_noisy(self) -> bool:
+        """Whether a site's updates are protected by noise against everybody who receives them."""
+        return self.noise.mode != "cdp" and self.epsilon <= WEAK_EPSILON
+
+    @property
+    def sends_metrics(self) -> bool:
+        """Whether a site sends what it has measured on its own rows. In gossip, metrics stay where they are."""
+        asked = self.setting("evaluate", "none") in ("clients", "both") and self.family != "gossip"
+        return asked or self.algorithm == "fedex"
+
+    @property
+    def cohort(self) -> int:
+        """The most sites that a secure sum can have."""
+        others = self.seats - 1
+        if self.sums == HOOD:
+            return others
+        expected = max(1, round(self.setting("fraction", 1.0) * others))
+        asked = min(others, math.ceil(expected * (1 + self.setting("over_selection", 0.0)) - 1e-9))
+        return math.ceil(asked / (self.setting("robust", {"groups": 0}).get("groups") or 1))
+
+    @property
+    def inequality(self) -> str:
+        """The setting that makes sites train differently; empty if all train alike."""
+        differences = {
+            "[nodes]": any(_as_trained(each) != _as_trained(self.trains.general) for each in self.trains.different),
+            "[attack]": bool(self.setting("name", "", "attack")),
+            "partition.shift": self.partition.shift_strength > 0,
+            "partition.concepts": self.partition.concepts > 1,
+        }
+        return next((setting for setting, differs in differences.items() if differs), "")
+
+    def rows_behind(self, seat: int | None = None, rows: int | None = None) -> float:
+        """The fewest rows behind one update of a seat that trains on `rows` rows. None: any seat; enough rows."""
+        specs = self.trains.different if seat is None else (self.trains[seat],)
+        return min(self._rows_of(spec, math.inf if rows is None else rows) for spec in specs)
+
+    def _rows_of(self, spec: TrainSpec, rows: float) -> float:
+        tried: Mapping[str, Any] = self.setting("over", {}) if self.algorithm == "fedex" else {}
+        size = min(*tried.get("batch_size", [spec.batch_size]), rows)
+        steps = min(each or math.inf for each in tried.get("steps", [spec.steps]))
+        if spec.within_seconds or (steps < math.inf and self.setting("stragglers", 0.0)):
+            steps = 1
+        left_out = rows % size if spec.drop_last and 0 < rows < math.inf else 0
+        return float(min(rows - left_out, steps * size)) if rows else 0.0
+
+    def weaker_than(self, other: Terms, min_rows: int) -> list[str]:
+        """The settings by which this course protects a site less than another one."""
+        ours, theirs = self._levels(min_rows), other._levels(min_rows)
+        weaker = [name for name, level in theirs.items() if ours.get(name, math.inf) < level]
+        changed = {
+            "course.name": self.algorithm != other.algorithm and not self._is_like(other),
+            "course.private": any(self._kept(name) != other._kept(name) for name in ("private", "layers")),
+            "data.drop": not set(self.data.drop) >= set(other.data.drop),
+            **{f"data.{name}": getattr(self.data, name) != getattr(other.data, name) for name in ("label", "text")},
+        }
+        return [*weaker, *(name for name, differs in changed.items() if differs)]
+
+    def _kept(self, name: str) -> object:
+        """A setting that says which tensors stay at a site."""
+        return msgspec.json.encode(self.tables["course"].get(name) or None)
+
+    def _is_like(self, other: Terms) -> bool:
+        """Whether another algorithm sends the same things to the same nodes."""
+        spread = {"hierarchical", "fedex", "gossip-diloco"} & {self.algorithm}
+        return self.family == other.family and self.family in ("server", "gossip") and not spread
+
+    def _levels(self, min_rows: int) -> dict[str, float]:
+        """Numbers by the name of a setting. A higher number protects more."""
+        levels: dict[str, float] = {
+            "course.privacy": {"": 0, SECAGG: 1, HOOD: 1}.get(self.sums, 2),
+            "privacy.mode": _NOISE[self.noise.mode],
+            "course.evaluate": not self.sends_metrics,
+            "course.coordinator": self.setting("coordinator", "fixed") == "fixed",
+            "train.batch_size and train.steps": min(self.rows_behind(), min_rows),
+        }
+        if not self.noise.plain:
+            levels |= {
+                "privacy.epsilon": -self.epsilon,
+                "privacy.delta": -self.noise.delta_of(self.seats),
+                "privacy.adjacency": self.noise.sensitivity,
+                "privacy.colluders": self.noise.coalition,
+            }
+        if self.sums:
+            levels |= {"topology.n": self.cohort, "[nodes]": not self.inequality}
+            levels |= {f"course.{name}": self.setting(name, 1.0) for name in ("fraction", "quorum")}
+            secagg: Mapping[str, float] = self.setting("secagg", {})
+            levels |= {f"course.secagg.{name}": secagg.get(name, 0) for name in ("adversaries", "colluders", "window")}
+        if self.family == "vertical":
+            names = ("min_rows", "key_bits", "rows_per_column", "columns_per_score")
+            levels |= {f"course.{name}": self.setting(name, 0) for name in names}
+            levels["course.label_epsilon"] = -(self.setting("label_epsilon", 0.0) or math.inf)
+        return levels
+
+
+def _as_trained(spec: TrainSpec) -> TrainSpec:
+    """Training settings without those that do not change the result."""
+    return replace(spec, tier="auto", checkpoint_seconds=0.0)

@@ -1,0 +1,87 @@
+"""The policy of a site: its own rules for what leaves it, which no course can change."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from p2pfl.errors import require
+from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.spec import DELTA
+
+__all__ = ["MIN_ROWS", "Policy"]
+
+MIN_ROWS = 10
+"""The fewest rows behind anything that leaves a site, unless its policy has another number."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Policy:
+    """The rules of a site. Each is a key of policy.toml, an option, and a keyword of `p2pfl.join`."""
+
+    require: Literal["secure-sum", "noise"] | None = None
+    """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over several sites.
+    `noise`: they leave only with differential privacy."""
+    min_rows: int | None = None
+    """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. The
+    default is 10. Without a policy file or this option, a course without a secure sum only causes a warning."""
+    columns: tuple[str, ...] = ()
+    """The columns of this site's table that may be used. All others are left out. Empty: all may be used."""
+    code: tuple[str, ...] = ()
+    """Names in a peer's course that this host may run, open or download: import paths such as my_model:Net, and names
+    or folders of pretrained models. The code itself always comes from this host."""
+    unequal_sums: bool = False
+    """Accept a secure sum whose members the course makes train differently. Such a sum can be nearly the update of
+    one site."""
+    min_cohort: int | None = None
+    """Updates go only into secure sums of at least so many sites. A course without secure sums is refused. Unless this
+    is set, a sum needs 3."""
+    min_threshold: float | None = None
+    """More than this share of the other sites must collude to reveal an update. A course without secure sums is
+    refused. Unless this is set, the share is 0.5."""
+    sessions_per_hour: int = 0
+    """This site's data go into at most so many secure sums per hour, over all runs. A course without secure sums is
+    refused. 0: no limit."""
+    epsilon_max: float = 0.0
+    """The limit for the epsilon of this site's data, over all runs. A course without noise is refused. 0: only the
+    course's own limit."""
+    epsilon_delta: float = DELTA
+    """The delta at which epsilon_max holds, whatever delta the course has."""
+
+    def __post_init__(self) -> None:
+        _ = self.floors  # checks their values
+        require(self.rows >= 1, f"min_rows is {self.min_rows}; it must be at least 1")
+        require(self.epsilon_max >= 0, f"epsilon_max is {self.epsilon_max}; it must not be negative")
+        require(0 < self.epsilon_delta < 1, f"epsilon_delta is {self.epsilon_delta}; it must be between 0 and 1")
+
+    @property
+    def rows(self) -> int:
+        """The value of `min_rows`, or its default."""
+        return MIN_ROWS if self.min_rows is None else self.min_rows
+
+    @property
+    def floors(self) -> Floors:
+        """The limits that each session of a secure sum must keep."""
+        usual = Floors()
+        cohort = usual.min_cohort if self.min_cohort is None else self.min_cohort
+        threshold = usual.min_threshold if self.min_threshold is None else self.min_threshold
+        return Floors(cohort, threshold, self.sessions_per_hour)
+
+    @property
+    def sum_rules(self) -> list[str]:
+        """The rules that only a course with secure sums can keep."""
+        given = {
+            'require = "secure-sum"': self.require == "secure-sum",
+            "min_cohort": self.min_cohort is not None,
+            "min_threshold": self.min_threshold is not None,
+            "sessions_per_hour": self.sessions_per_hour > 0,
+        }
+        return [rule for rule, is_set in given.items() if is_set]
+
+    def allows_column(self, name: str) -> bool:
+        """Whether a column may be used. Letter case and surrounding spaces do not matter."""
+        return not self.columns or _folded(name) in map(_folded, self.columns)
+
+
+def _folded(name: str) -> str:
+    return name.strip().casefold()

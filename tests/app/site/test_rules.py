@@ -1,0 +1,181 @@
+"""Each rule of a policy, against the courses that break it and some that keep it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.site.rules import SiteFacts, breaches
+from p2pfl.app.site.terms import Terms
+from p2pfl.data.dataset import Dataset
+from p2pfl.learn.training.batches import batches
+from p2pfl.privacy.policy import Policy
+from tests.app.host.kit import course
+
+SUM = {"course": {"privacy": "secagg+consistency"}}
+HOOD = {"course": {"name": "dpsgd", "privacy": "secagg-hood"}, "topology": {"family": "full"}}
+ONE_ROW = {"train": {"batch_size": 1, "steps": 1}}
+UNEQUAL = {"nodes": {"2-3": {"train": {"lr": 1e-5}}}}
+VERTICAL = {"course": {"name": "vertical-boost"}, "partition": {"scheme": "columns"}}
+
+
+def noisy(mode: str, **privacy: float) -> dict[str, Any]:
+    sums = SUM["course"] if mode == "ddp" else {}
+    return {"course": {"weights": "equal", **sums}, "privacy": {"mode": mode, **(privacy or {"epsilon": 8.0})}}
+
+
+def terms(*parts: dict[str, Any]) -> Terms:
+    names = {name for part in parts for name in part}
+    return terms_of(course(**{name: {k: v for part in parts for k, v in part.get(name, {}).items()} for name in names}))
+
+
+def broken(policy: dict[str, Any], *parts: dict[str, Any], **site: Any) -> list[str]:
+    """The rules that bind, and with a question mark those that only warn."""
+    found = breaches(Policy(**policy), terms(*parts), SiteFacts(**site))
+    return [breach.rule.partition(" ")[0] + "?" * (not breach.binding) for breach in found]
+
+
+@pytest.mark.parametrize("tables", [{}, SUM, HOOD, VERTICAL, noisy("ldp"), noisy("cdp"), noisy("ddp"), UNEQUAL])
+def test_usual_courses_pass_without_a_policy(tables: dict[str, Any]) -> None:
+    assert not broken({}, tables, seat=1, rows=100)
+
+
+@pytest.mark.parametrize(
+    "rule", [{"require": "secure-sum"}, {"min_cohort": 3}, {"min_threshold": 0.5}, {"sessions_per_hour": 9}]
+)
+def test_a_limit_for_sums_needs_sums(rule: dict[str, Any]) -> None:
+    for tables in ({}, noisy("ldp"), VERTICAL, {"course": {"name": "dpsgd"}}):
+        assert broken(rule, tables) == [*rule]
+    for tables in (SUM, HOOD, noisy("ddp"), {"course": {"privacy": "additive"}}):
+        assert not broken(rule, tables)
+    assert not broken(rule, trains=False)
+    assert broken(rule, trains=False, scaling_rows=100) == [*rule]
+
+
+def test_sums_that_can_never_keep_a_limit_are_refused_at_once() -> None:
+    assert broken({"min_cohort": 4}, SUM) == broken({"min_cohort": 4}, HOOD) == ["min_cohort"]
+    ten = {"topology": {"n": 11}}
+    assert not broken({"min_cohort": 10, "min_threshold": 0.69}, SUM, ten)
+    assert broken({"min_threshold": 0.7}, SUM, ten) == ["min_threshold"]
+    assert broken({"min_cohort": 6}, SUM, ten, {"course": {"fraction": 0.5}}) == ["min_cohort"]
+    assert broken({"min_cohort": 6}, SUM, ten, {"course": {"robust": {"rule": "median", "groups": 2}}})
+
+
+@pytest.mark.parametrize("rule", [{"require": "noise"}, {"epsilon_max": 9.0}])
+def test_noise_must_come_before_an_update_leaves(rule: dict[str, Any]) -> None:
+    for tables in ({}, SUM, noisy("cdp")):
+        assert broken(rule, tables) == [*rule]
+    assert not broken(rule, noisy("ldp")) + broken(rule, noisy("ddp"))
+    assert broken(rule, noisy("cdp"), own_course=True) == [*rule] * ("require" in rule)
+
+
+@pytest.mark.parametrize("little", [{"epsilon": 1e6}, {"noise_multiplier": 1e-3}, {"epsilon": 1.0, "delta": 0.9}])
+def test_noise_that_hides_nothing_counts_as_none(little: dict[str, float]) -> None:
+    assert broken({"require": "noise"}, noisy("ldp", **little)) == ["require"]
+    assert broken({}, noisy("ddp", **little), UNEQUAL, ONE_ROW) == ["unequal_sums", "min_rows"]
+    assert not broken({}, noisy("ddp"), UNEQUAL, ONE_ROW)
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        UNEQUAL,
+        {"nodes": {"1": {"train": {"epochs": 1000}}}},
+        {"attack": {"name": "sign-flip", "seats": [2]}},
+        {"partition": {"shift": "scale", "shift_strength": 1e6}},
+        {"partition": {"concepts": 2}},
+    ],
+)
+@pytest.mark.parametrize("sums", [SUM, HOOD])
+def test_members_of_a_sum_must_train_alike(sums: dict[str, Any], tables: dict[str, Any]) -> None:
+    assert broken({}, sums, tables) == ["unequal_sums"]
+    assert not broken({"unequal_sums": True}, sums, tables)
+    assert not broken({}, sums, {"nodes": {"2": {"train": {"lr": 0.1, "checkpoint_seconds": 5.0}}}})
+
+
+@pytest.mark.parametrize(
+    ("tables", "site"),
+    [
+        (ONE_ROW, {}),
+        ({"train": {"batch_size": 3, "steps": 3}}, {}),
+        ({"train": {"batch_size": 9, "within_seconds": 1e-9}}, {}),
+        ({"course": {"name": "fedprox", "stragglers": 0.5}, "train": {"batch_size": 1, "steps": 100}}, {}),
+        ({"train": {"batch_size": 9, "drop_last": True}}, {"rows": 17}),
+        ({}, {"rows": 9}),
+        ({}, {"rows": 20, "repeats": 11}),
+    ],
+)
+def test_too_few_rows_behind_an_update(tables: dict[str, Any], site: dict[str, int]) -> None:
+    assert broken({}, tables, **site) == ["min_rows?"]
+    assert broken({}, tables, SUM, **site) == broken({"min_rows": 10}, tables, **site) == ["min_rows"]
+    assert not broken({"min_rows": 1}, tables, SUM, **site)
+
+
+def test_too_few_rows_behind_other_things() -> None:
+    ten = {"min_rows": 10}
+    assert not broken(ten, measured_rows=1)
+    assert broken(ten, {"course": {"evaluate": "clients"}}, measured_rows=9) == ["min_rows"]
+    assert broken(ten, {"course": {"name": "fedex", "over": {"batch_size": [1, 32], "steps": [1]}}}) == ["min_rows"]
+    assert broken(ten, trains=False, scaling_rows=9) == ["min_rows"]
+    assert broken(ten, VERTICAL, {"course": {"min_rows": 0}}) == ["min_rows"]
+
+
+@given(st.integers(1, 40), st.integers(1, 12), st.integers(0, 6), st.booleans())
+def test_rows_behind_an_update_are_those_of_its_batches(rows: int, size: int, steps: int, drop_last: bool) -> None:
+    found = Terms({"course": {}, "train": {"batch_size": size, "steps": steps, "drop_last": drop_last}})
+    numbers = torch.arange(rows)
+    shard = Dataset("", numbers[:, None].float(), numbers, (), numbers, numbers[:0]).train
+    used = len({int(row) for _, y in batches(shard, found.trains.general, seed=1) for row in y})
+    assert found.rows_behind(1, rows) == used or (drop_last and found.rows_behind(1, rows) < used)
+
+
+def test_columns() -> None:
+    policy = {"columns": ("Age", "diagnosis")}
+    assert not broken(policy, columns=("age ", "diagnosis"))
+    assert broken(policy, columns=("age", "name")) == broken(policy, columns=None) == ["columns"]
+    assert broken(policy, {"data": {"names": ["age", "diagnosis"]}}, columns=("age",)) == ["columns"]
+    assert broken(policy, columns=("age",), own_code=True) == ["columns?"]
+
+
+@pytest.mark.parametrize(
+    "tables", [SUM, noisy("ldp"), noisy("cdp"), VERTICAL, *({"course": {"name": n}} for n in ("dpsgd", "fedper"))]
+)
+def test_a_client_with_its_own_code_plays_only_what_it_can_protect(tables: dict[str, Any]) -> None:
+    assert broken({}, tables, own_code=True) == ["own"]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "setting"),
+    [
+        ([SUM], [], "course.privacy"),
+        ([SUM], [{"course": {"privacy": "secagg"}}], "course.privacy"),
+        ([SUM, {"topology": {"n": 9}}], [SUM], "topology.n"),
+        ([SUM], [SUM, UNEQUAL], "[nodes]"),
+        ([noisy("ldp")], [noisy("cdp")], "privacy.mode"),
+        ([noisy("ddp")], [SUM], "privacy.mode"),
+        ([noisy("ldp")], [noisy("ldp", epsilon=9.0)], "privacy.epsilon"),
+        ([noisy("ldp", noise_multiplier=2.0)], [noisy("ldp", noise_multiplier=1.0)], "privacy.epsilon"),
+        ([], [{"course": {"evaluate": "clients"}}], "course.evaluate"),
+        ([], [{"course": {"coordinator": "elect"}}], "course.coordinator"),
+        ([], [{"course": {"name": "dpsgd"}}], "course.name"),
+        ([{"course": {"name": "local"}}], [], "course.name"),
+        ([], [ONE_ROW], "train.batch_size and train.steps"),
+        ([{"data": {"drop": ["name"]}}], [], "data.drop"),
+        ([VERTICAL], [VERTICAL, {"course": {"min_rows": 1}}], "course.min_rows"),
+    ],
+)
+def test_a_course_that_protects_less(before: list[Any], after: list[Any], setting: str) -> None:
+    assert setting in terms(*after).weaker_than(terms(*before), 10)
+    assert not terms(*before).weaker_than(terms(*before), 10)
+
+
+@pytest.mark.parametrize(
+    "after", [SUM, noisy("ldp"), {"course": {"rounds": 99, "name": "fedprox"}}, {"topology": {"n": 2}}, UNEQUAL]
+)
+def test_a_course_that_protects_no_less(after: dict[str, Any]) -> None:
+    assert not terms(after).weaker_than(terms(), 10)

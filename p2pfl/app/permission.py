@@ -46,8 +46,7 @@ def host_part(
     refuse_foreign_code(course, allowed)
     if not source and course.data.source not in SOURCES:
         raise ConfigError(
-            f"data.source of the course is {course.data.source!r}, which belongs to another host; "
-            "name this host's own data with --data PATH"
+            "data.source of the course belongs to another host; name this host's own data with --data PATH"
         )
     data = replace(course.data, source=source or course.data.source)
     model = replace(course.model, start=start)

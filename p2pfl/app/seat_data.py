@@ -140,9 +140,10 @@ def why_without_data(config: Config[Any], holders: Sequence[int], seat: int, *, 
 def told_kind(config: Config[Any], dataset: Dataset) -> DataKind:
     """The description of the data that other hosts receive.
 
-    It leaves out the means of features where one data set is partitioned, because every host has the whole set.
+    It leaves out the means of features where one data set is partitioned, because every host has the whole set, and
+    the mean of ratings where the course hides such figures.
     """
-    kind = kind_of(dataset)
+    kind = replace(kind_of(dataset), level=0.0) if hides_figures(config) else kind_of(dataset)
     return kind if config.partition.scheme == "own" else replace(kind, scaling=None)
 
 

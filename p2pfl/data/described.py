@@ -5,7 +5,7 @@ from __future__ import annotations
 import unicodedata
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl.data.scaling import LARGE
 
@@ -28,6 +28,8 @@ class ColumnRead:
     """Cells without a value."""
     size: float = 0.0
     """For numbers: their root mean square."""
+    rows: tuple[int, ...] = field(default=(), compare=False)
+    """For categories: the number of rows with each."""
 
     def describe(self, most: int = 8) -> str:
         """Describes the column's content, with up to `most` of its values.

@@ -6,16 +6,28 @@ This module does not import torch.
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import dataclass
 
 from p2pfl.data.scaling import Scaling
 from p2pfl.errors import require
 
-__all__ = ["DataKind"]
+__all__ = ["DataKind", "is_withheld", "placeholder"]
 
 _MOST_WEIGHTS = 1 << 28  # of a single layer from the inputs to the classes: 1 GiB
 _MOST_TOKENS = 1 << 22
+_PLACEHOLDER = re.compile(r"(?:^|=)\(withheld \d+\)\Z")
 _MOST_RATED = 1 << 26  # users and items together
+
+
+def placeholder(number: int) -> str:
+    """The name that a description has for a class or a category whose value stays at its site."""
+    return f"(withheld {number})"
+
+
+def is_withheld(name: str) -> bool:
+    """Whether the name of a class, a category or its feature is a placeholder."""
+    return _PLACEHOLDER.search(name) is not None
 
 
 @dataclass(frozen=True, slots=True)

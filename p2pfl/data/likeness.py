@@ -8,7 +8,8 @@ from dataclasses import dataclass, replace
 import torch
 
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.kind import DataKind
+from p2pfl.data.kind import DataKind, is_withheld
+from p2pfl.data.withheld import matched
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["Likeness", "kind_of", "with_labels"]
@@ -34,6 +35,10 @@ class Likeness:
 
         Raises ConfigError, with both lists, for other columns and for unknown classes.
         """
+        kind, notes = matched(self.kind, dataset)
+        return replace(self, kind=kind)._fit(replace(dataset, notes=(*dataset.notes, *notes)), whose)
+
+    def _fit(self, dataset: Dataset, whose: str) -> Dataset:
         features, classes, shape = self.kind.features, self.kind.classes, self.kind.shape
         if features and dataset.features and dataset.features != features:
             dataset = self._with_columns(dataset, whose)
@@ -73,15 +78,18 @@ class Likeness:
 
     def _with_columns(self, dataset: Dataset, whose: str) -> Dataset:
         places = {name: place for place, name in enumerate(dataset.features)}
-        odd = sorted(places.keys() ^ set(self.kind.features))
+        absent = {name for name in self.kind.features if is_withheld(name) and name not in places}  # always 0 here
+        odd = sorted(places.keys() ^ (set(self.kind.features) - absent))
         if odd or len(places) < len(dataset.features):
             name = odd[0] if odd else next(name for name in dataset.features if dataset.features.count(name) > 1)
             one, other = (whose, self.whose) if name in places else (self.whose, whose)
             lists = f"{whose} has {_listed(dataset.features)}; {self.whose} has {_listed(self.kind.features)}"
             mend = "leave the column out with data.drop, or list the same values in data.categories on all hosts"
             raise ConfigError(f"the column {name!r} is in the data of {one}, but not of {other}: {lists}; {mend}")
-        order = torch.tensor([places[name] for name in self.kind.features])
-        return replace(dataset.with_inputs(lambda x: x.index_select(1, order)), features=self.kind.features)
+        order = torch.tensor([places.get(name, 0) for name in self.kind.features])
+        zeros = torch.tensor([name in absent for name in self.kind.features])
+        ordered = dataset.with_inputs(lambda x: x.index_select(1, order).masked_fill_(zeros, 0))
+        return replace(ordered, features=self.kind.features)
 
 
 def kind_of(dataset: Dataset) -> DataKind:

@@ -396,7 +396,8 @@ def _encode(column: Column, spec: DataSpec) -> _Encoded:
             mend = "remove the line, or list the values of the column in data.categories"
             raise column.error(len(column.cells) - 1, f"is {column.cells[-1]!r}, which looks like a total", mend)
         features = tuple(f"{name}={each}" for each in names)
-        return _Encoded(features, codes, ColumnRead(name, "categories", names, gaps), notes)
+        rows = tuple(np.bincount(codes + 1, minlength=len(names) + 1)[1:].tolist())
+        return _Encoded(features, codes, ColumnRead(name, "categories", names, gaps, rows=rows), notes)
     missing = np.isnan(values) if gaps else np.zeros(0, np.bool_)
     if gaps and missing.all():
         raise ConfigError(f"{column.path}: column {name!r} is completely empty; list it in data.drop")

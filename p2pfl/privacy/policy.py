@@ -27,6 +27,10 @@ class Policy:
     default is 10. Without a policy file or this option, a course without a secure sum only causes a warning."""
     columns: tuple[str, ...] = ()
     """The columns of this site's table that may be used. All others are left out. Empty: all may be used."""
+    values: tuple[str, ...] = ()
+    """Values of categories and classes that may leave this site although the course does not list them, as
+    COLUMN=VALUE, or COLUMN=* for all of a column. Others leave only if min_rows rows share them, and never in a course
+    with noise."""
     code: tuple[str, ...] = ()
     """Names in a peer's course that this host may run, open or download: import paths such as my_model:Net, and names
     or folders of pretrained models. The code itself always comes from this host."""
@@ -51,6 +55,8 @@ class Policy:
     def __post_init__(self) -> None:
         _ = self.floors  # checks their values
         require(self.rows >= 1, f"min_rows is {self.min_rows}; it must be at least 1")
+        for value in self.values:
+            require("=" in value, f"values has {value!r}; write the column too, as in diagnosis={value}")
         require(self.epsilon_max >= 0, f"epsilon_max is {self.epsilon_max}; it must not be negative")
         require(0 < self.epsilon_delta < 1, f"epsilon_delta is {self.epsilon_delta}; it must be between 0 and 1")
 
@@ -81,6 +87,10 @@ class Policy:
     def allows_column(self, name: str) -> bool:
         """Whether a column may be used. Letter case and surrounding spaces do not matter."""
         return not self.columns or _folded(name) in map(_folded, self.columns)
+
+    def lists_value(self, column: str, value: str) -> bool:
+        """Whether the site's user has allowed this value of a category or class to leave."""
+        return not {_folded(f"{column}={value}"), _folded(f"{column}=*")}.isdisjoint(map(_folded, self.values))
 
 
 def _folded(name: str) -> str:

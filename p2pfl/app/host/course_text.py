@@ -12,10 +12,10 @@ import orjson
 from p2pfl.app.build import Setup
 from p2pfl.app.config import Config, course_hash, from_mapping, to_mapping
 from p2pfl.app.host.added_settings import portable
-from p2pfl.app.host.joining import check_names
+from p2pfl.app.host.joining import check_names, is_local_source
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.references import refuse_algorithm
-from p2pfl.app.seat_data import told_kind
+from p2pfl.data.kind import DataKind
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.params import frozen_hash, model_hash
 
@@ -24,18 +24,25 @@ __all__ = ["check_model", "draft_of", "read_course", "text_of"]
 
 def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
     """The course for other nodes, as far as it is known without data. `hub`: the peer id of its registrar."""
-    model = replace(config.model, start="given" if config.model.start else "")  # others need not know the file
-    text = orjson.dumps(portable(to_mapping(replace(config, model=model)))).decode()
+    source = config.data.source
+    if is_local_source(source):  # others need not know the files of this host
+        source = "./data.txt" if config.data.is_plain_text else "./data"
+    public = replace(
+        config,
+        data=replace(config.data, source=source),
+        model=replace(config.model, start="given" if config.model.start else ""),
+        availability=replace(config.availability, trace=""),
+    )
+    text = orjson.dumps(portable(to_mapping(public))).decode()
     return CourseText(text, course_hash(config), hub, run, draft=True)
 
 
-def text_of(setup: Setup, hub: str, run: str) -> CourseText:
-    """The complete course for other nodes. It takes long for a large model."""
+def text_of(setup: Setup, hub: str, run: str, kind: DataKind) -> CourseText:
+    """The complete course for other nodes, with this description of the data. It takes long for a large model."""
     unsent = _unsent(setup, started=bool(setup.config.model.start))
     course = replace(draft_of(setup.config, hub, run), layout=setup.plain_layout, frozen=unsent, draft=False)
     if setup.parts:
         return course
-    kind = told_kind(setup.config, setup.dataset)
     rest = replace(kind, features=(), classes=())
     return replace(
         course, shape=setup.model.layout.digest, columns=list(kind.features), classes=list(kind.classes), data=rest

@@ -106,12 +106,11 @@ class Enrolment:
         seats = build_topology(config.topology, COURSES[config.course.name]).n
         if not 0 <= own.seat < seats:
             raise ConfigError(f"--seat is {own.seat}; the course has seats 0 to {seats - 1}")
-        setup, first = None, own.grant is None or own.grant.registrar == self.node.id
-        blank = self._site.is_absent(config, own.seat)
+        setup, blank = None, self._site.is_absent(config, own.seat)
         facts = self._site.before_reading(config, own.seat)
         self.vetting.check(terms_of(config), replace(facts, columns=()) if blank else facts)
         if not blank:
-            setup = await self._prepared(config, own.seat, like, describes=first)
+            setup = await self._prepared(config, own.seat, like, describes=before is None)
         elif like is not None:
             setup = await self._site.read(config, own.seat, like, blank=True)
         signer, run = self.node.transport.signer, secrets.token_hex(8) if before is None else before.mark.run
@@ -120,7 +119,7 @@ class Enrolment:
             own = OwnSeat(own.seat, grant)
         if setup is None:
             return await self._found_without_data(config, run, own, before)
-        course = await self._told(setup, run, own.grant, before)
+        course = await self._told(setup, run, own, before)
         enrolled = await self._opened(setup, course, own, before)
         self._receive(config, course, own, enrolled.kept.journal)
         return enrolled
@@ -134,7 +133,7 @@ class Enrolment:
 
         async def adopt(kind: DataKind) -> CourseText:
             setup = await self._site.read(config, own.seat, Likeness(kind, "the first client"), blank=True)
-            course = await self._told(setup, run, own.grant)
+            course = await self._told(setup, run, own)
             await Agreement(course.kind, setup.config.data.standardise).keep(kept.journal)
             described.set_result((setup, course))
             return course
@@ -267,7 +266,7 @@ class Enrolment:
             if setup is None:
                 course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
             else:
-                ours = told_kind(setup.config, setup.dataset)
+                ours = self._site.description(setup, own.seat)
                 course = await ask_registrar(self.node, draft.registrar, DescribeData(ours))
                 setup = setup if course.kind == ours else None  # before a restart it may have described other data
             if course.run == draft.run:
@@ -301,15 +300,19 @@ class Enrolment:
             return None
         mark, (config, like) = before.mark, _as_begun(self._stored(before), before)
         setup = await self._site.read(config, mark.seat, like, blank=self._site.is_absent(config, mark.seat))
-        course = await self._told(setup, mark.run, mark.grant, before)
-        return await self._opened(setup, course, OwnSeat(mark.seat, mark.grant), before)
+        own = OwnSeat(mark.seat, mark.grant)
+        return await self._opened(setup, await self._told(setup, mark.run, own, before), own, before)
 
-    async def _told(self, setup: Setup, run: str, grant: Grant | None, before: Begun | None = None) -> CourseText:
-        """The course as this node sends it to peers. `grant`: this node's seat, signed by the run's first node."""
+    async def _told(self, setup: Setup, run: str, own: OwnSeat, before: Begun | None = None) -> CourseText:
+        """The course as this node sends it to peers: the hub's own text, if this node has stored it."""
         if before is not None and (stored := stored_text(before.journal)) is not None:
             return stored
-        course = await asyncio.to_thread(text_of, setup, self.node.id if grant is None else grant.registrar, run)
-        return course.signed(self.node.transport.signer)
+        hub = self.node.id if own.grant is None else own.grant.registrar
+        blank = not len(setup.dataset.test_indices)  # a client has described the data
+        kind = (
+            told_kind(setup.config, setup.dataset) if blank or setup.parts else self._site.description(setup, own.seat)
+        )
+        return (await asyncio.to_thread(text_of, setup, hub, run, kind)).signed(self.node.transport.signer)
 
     def _own_part(self, course: CourseText) -> Config[Any]:
         """The peers' course, with this host's own data source and code."""
@@ -361,9 +364,11 @@ class Enrolment:
 
     async def _enrolled(self, setup: Setup, course: CourseText, kept: Kept, *, received: bool) -> Enrolled:
         """Store the hosts' agreement about their data. `received`: the course is the hub's, and is stored too."""
-        enrolled = Enrolled(setup, CourseServer(course), kept)
+        enrolled, kind = Enrolled(setup, CourseServer(course), kept), course.kind
+        if not setup.parts:  # with this host's own values in place of withheld ones
+            kind = replace(kind, features=setup.dataset.features, classes=setup.dataset.classes)
         try:
-            await Agreement(course.kind, setup.config.data.standardise).keep(kept.journal)
+            await Agreement(kind, setup.config.data.standardise).keep(kept.journal)
             if received:
                 await store_course(kept.journal, course)
         except BaseException:

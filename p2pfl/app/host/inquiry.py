@@ -19,7 +19,9 @@ __all__ = ["DescribeData", "FetchDraft", "Inquiry"]
 
 
 class FetchDraft(Request[CourseText]):
-    """Send me the draft of the course, as far as it is known without any data."""
+    """Send me the draft of the course, as far as it is known without any data. See FetchCourse."""
+
+    placeholders: bool = False
 
 
 class DescribeData(Request[CourseText]):
@@ -45,7 +47,7 @@ class Inquiry:
 
     @FetchDraft.handler
     async def fetch(self, ask: FetchDraft, peer: Peer) -> CourseText:
-        return self._whole or self.draft
+        return (self._whole or self.draft).for_peer(placeholders=ask.placeholders)
 
     @DescribeData.handler
     async def describe(self, ask: DescribeData, peer: Peer) -> CourseText:

@@ -34,6 +34,7 @@ __all__ = [
     "differences",
     "fetch_course",
     "fetch_from_hub",
+    "is_local_source",
     "short_name",
     "take_seat",
 ]
@@ -64,10 +65,15 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
             if (train := {name: value for name, value in table["train"].items() if name != _CHECKPOINTS})
         }
     agreed["data"] = {**agreed["data"], "standardise": agreed["data"].get("standardise") is True}
-    if any(mark in agreed["data"]["source"] for mark in "/.{:"):
+    if is_local_source(agreed["data"]["source"]):
         agreed["data"]["source"] = "local files"
     encoded = msgspec.json.encode(agreed, order="sorted")
     return hashlib.blake2b(encoded, digest_size=16, person=b"p2pfl-course").hexdigest()
+
+
+def is_local_source(source: str) -> bool:
+    """Whether `data.source` is a path or a function, which each host names for itself."""
+    return any(mark in source for mark in "/.{:")
 
 
 def short_name(algorithm: str) -> str:
@@ -154,11 +160,11 @@ def _refusal(peer: Peer, error: Exception) -> str:
 
 async def _asked(peer: Peer, *, drafts: bool) -> CourseText:
     try:
-        return await peer.ask(FetchCourse())
+        return await peer.ask(FetchCourse(placeholders=True))
     except RemoteUnready as unready:
         if drafts:
             with suppress(RemoteError):
-                return await peer.ask(FetchDraft())
+                return await peer.ask(FetchDraft(placeholders=True))
         raise unready from None
 
 

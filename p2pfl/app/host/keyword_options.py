@@ -58,6 +58,7 @@ class NodeKeywords(TypedDict, total=False):
     require: Literal["secure-sum", "noise"]
     min_rows: int
     columns: str | Sequence[str]
+    values: str | Sequence[str]
     code: str | Sequence[str]
     unequal_sums: bool
     min_cohort: int

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from p2pfl.crypto.signing import Signer
-from p2pfl.data.kind import DataKind
+from p2pfl.data.kind import DataKind, is_withheld
+from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import Laid
 from p2pfl.node.events import Trouble
@@ -64,6 +65,12 @@ class CourseText(Message):
     """The registrar's signature of all other fields, so that any node can pass the course on. Empty from an older
     p2pfl, and where ids prove nothing."""
 
+    def for_peer(self, *, placeholders: bool) -> CourseText:
+        """This course. Raises CourseError if it has placeholders, and the peer is too old for them."""
+        if not placeholders and any(map(is_withheld, (*self.columns, *self.classes))):
+            raise CourseError("the course withholds rare values, which needs a newer p2pfl; upgrade the asking host")
+        return self
+
     def signed(self, signer: Signer | None) -> CourseText:
         """The same course, signed if `signer` belongs to its registrar."""
         if signer is None or signer.peer_id != self.registrar:
@@ -89,7 +96,9 @@ class CourseText(Message):
 
 
 class FetchCourse(Request[CourseText]):
-    """Send me the course."""
+    """Send me the course. `placeholders`: I can match withheld values to my own."""
+
+    placeholders: bool = False
 
 
 class Seated(Message):
@@ -140,7 +149,7 @@ class CourseServer:
 
     @FetchCourse.handler
     async def fetch(self, ask: FetchCourse, peer: Peer) -> CourseText:
-        return self._course
+        return self._course.for_peer(placeholders=ask.placeholders)
 
 
 @dataclass

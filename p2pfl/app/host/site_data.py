@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import math
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -15,13 +16,16 @@ from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, to_mapping
 from p2pfl.app.console import Display
 from p2pfl.app.host.options import LocalData, NodeOptions
+from p2pfl.app.live.words import counted
 from p2pfl.app.seat_data import settled, told_kind, why_without_data
 from p2pfl.app.site.rules import SiteFacts, columns_of
 from p2pfl.app.site.terms import Terms
 from p2pfl.compute.inline import Inline
+from p2pfl.data.kind import DataKind
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import DataSpec, is_table
+from p2pfl.data.withheld import Values, unlisted_values, withhold
 
 __all__ = ["SiteData", "holders_of", "terms_of"]
 
@@ -81,13 +85,51 @@ class SiteData:
         named = self._used(spec, dataset.features, labelled=not setup.parts or seat == 0)
         columns = () if spec.source in SOURCES else named if dataset.columns or spec.text else None
         facts = SiteFacts(seat=seat, trains=seat in setup.shards, own_course=self.own_course, columns=columns)
-        if describes and not setup.parts and told_kind(setup.config, dataset).scaling is not None:
-            facts = replace(facts, scaling_rows=len(dataset.train_indices))
+        if describes and not setup.parts:
+            facts = self._describing(setup, facts)
         if (learner := setup.learner(seat, Inline())).shard is None:
             return facts
         rows, measured = learner.shard.indices.numpy(), learner.measured.indices.numpy()
         repeats = len(rows) - len(np.unique(rows))
         return replace(facts, rows=len(rows), repeats=repeats, measured_rows=len(np.unique(measured)))
+
+    def description(self, setup: Setup, seat: int) -> DataKind:
+        """The description of this host's own data that may leave it. Prints which columns have withheld values."""
+        withheld = self._withheld(setup, seat)
+        for column, values in withheld.items():
+            where, setting = (f"column {column!r}", "categories") if column else ("the classes", "labels")
+            self.display.line(
+                f"note: {counted(len(values), 'value')} of {where} must not leave this site (see min_rows), so others "
+                f"get placeholders; if they may leave, list all values in data.{setting}"
+            )
+        return withhold(told_kind(setup.config, setup.dataset), withheld)
+
+    def _hides_values(self, setup: Setup, seat: int) -> bool:
+        """Whether noise protects this host's data. The noise of a course does not cover a server's test examples."""
+        return self.options.require == "noise" or (seat in setup.shards and not setup.config.privacy.plain)
+
+    def _withheld(self, setup: Setup, seat: int) -> Values:
+        spec, policy = self._own(setup.config), self.options
+        if spec.source in SOURCES:  # public data
+            return {}
+        least = math.inf if self._hides_values(setup, seat) else policy.rows
+        return unlisted_values(
+            setup.dataset, spec, lambda column, value, rows: rows >= least or policy.lists_value(column, value)
+        )
+
+    def _describing(self, setup: Setup, facts: SiteFacts) -> SiteFacts:
+        """Add the facts about the description of this host's data."""
+        assert facts.seat is not None
+        config, dataset, label = setup.config, setup.dataset, self._own(setup.config).label
+        if told_kind(config, dataset).scaling is not None:
+            facts = replace(facts, scaling_rows=len(dataset.train_indices))
+        if self._hides_values(setup, facts.seat) and config.partition.scheme == "own":
+            unlisted = {column or label: values for column, values in self._withheld(setup, facts.seat).items()}
+            facts = replace(facts, unlisted=unlisted, label=label)
+        if (path := _table_of(config.data, facts.seat)) and not (self.own_course or self.options.columns):
+            names = {name.casefold() for name in (*config.data.names, *_column_names(path))}
+            facts = replace(facts, doubtful_names=any(each.name.casefold() not in names for each in dataset.columns))
+        return facts
 
     def _own(self, config: Config[Any]) -> DataSpec:
         """The table [data] for this host's file, which may have another name for the label."""
@@ -99,11 +141,20 @@ class SiteData:
 
     def _barred(self, spec: DataSpec, seat: int) -> tuple[str, ...]:
         """The columns of this host's table that the course would read, but the policy does not allow."""
-        path = Path(spec.source.replace("{seat}", str(seat))).expanduser()
-        if not (self.options.columns and is_table(path) and path.is_file()):
+        if not self.options.columns or (path := _table_of(spec, seat)) is None:
             return ()
-        from p2pfl.data.tables import column_names  # noqa: PLC0415 - loads polars, for tables only
-
         named = (spec.label, spec.group, spec.text)  # `before_reading` covers them
-        there = spec.names or column_names(path, [name for name in (*named, *spec.drop) if name])
+        there = spec.names or _column_names(path, [name for name in (*named, *spec.drop) if name])
         return tuple(name for name in there if not (name in (*named, *spec.drop) or self.options.allows_column(name)))
+
+
+def _table_of(spec: DataSpec, seat: int) -> Path | None:
+    """The file of a seat, if it is a table."""
+    path = Path(spec.source.replace("{seat}", str(seat))).expanduser()
+    return path if is_table(path) and path.is_file() else None
+
+
+def _column_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
+    from p2pfl.data.tables import column_names  # noqa: PLC0415 - loads polars, for tables only
+
+    return column_names(path, wanted)

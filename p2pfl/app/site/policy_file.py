@@ -33,6 +33,9 @@ min_rows = 10
 # The columns that may be used. All others are left out. Without this line, all may be used.
 # columns = ["age", "pressure", "diagnosis"]
 
+# Values of categories and classes that may leave although they are rare, or the course has noise.
+# values = ["diagnosis=ill", "diagnosis=healthy", "sex=*"]
+
 # Code and pretrained models of this host that a course may use.
 # code = ["my_model:Net"]
 

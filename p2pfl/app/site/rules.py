@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+import orjson
 
 from p2pfl.app.site.terms import WEAK_EPSILON, Terms
 from p2pfl.privacy.policy import Policy
@@ -36,6 +39,11 @@ class SiteFacts:
     """The rows behind the means and deviations that it would send; None if it sends none."""
     columns: tuple[str, ...] | None = ()
     """The columns that would be used; None for data whose columns cannot be checked."""
+    unlisted: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """By column: values that its description would need, but that must not leave. Even their number tells too much."""
+    label: str = ""
+    doubtful_names: bool = False
+    """Whether its description would have names of columns that may be the cells of a row."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +58,7 @@ class Breach:
 
 def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
-    checks = (_abilities, _sums, _noise, _rows, _columns)
+    checks = (_abilities, _sums, _noise, _rows, _columns, _values)
     return [breach for check in checks for breach in check(policy, terms, site)]
 
 
@@ -175,3 +183,21 @@ def _columns(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     elif site.own_code:
         own = "your own code reads the data, so it must keep to the policy's columns itself"
         yield Breach("columns", own, binding=False)
+
+
+def _values(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    for column, values in site.unlisted.items():
+        shown = ", ".join(orjson.dumps(value).decode() for value in values[:_SHOWN]) + ", ..." * (len(values) > _SHOWN)
+        setting = "data.labels" if column == site.label else f"data.categories.{column}"
+        fix = f"set {setting} = [{shown}]" if site.own_course else f"ask the hub to list them in {setting}"
+        yield Breach(
+            "values",
+            f"with noise, only listed values leave this site, but nobody lists those of {column!r}; {fix}, or allow "
+            f"them with --values {shlex.quote(f'{column}=*')}",
+        )
+    if site.doubtful_names:
+        yield Breach(
+            "columns",
+            "the course makes this host take another row for the header than the one that its table suggests, and that "
+            "row would leave as names of columns; if it is the header, list its names with --columns",
+        )

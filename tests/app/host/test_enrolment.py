@@ -23,6 +23,7 @@ from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
 from p2pfl.app.host.resume import Kept, begin
 from p2pfl.app.results.run_folder import unfinished
+from p2pfl.data.kind import DataKind
 from p2pfl.errors import ConfigError
 from p2pfl.journal.journal import Commit
 from p2pfl.link.memory import MemoryNetwork
@@ -342,7 +343,7 @@ def test_hosts_with_another_model_are_told_so(tmp_path: Path) -> None:
     def course_of(name: str, lines: str) -> tuple[Setup, CourseText]:
         (tmp_path / name).write_text(lines)
         setup = prepare(replace(CONFIG, data=replace(CONFIG.data, source=str(tmp_path / name))))
-        return setup, text_of(setup, "hub", "run")
+        return setup, text_of(setup, "hub", "run", DataKind())
 
     rows = "".join(f"{age},{age % 7},{'ill' if age % 2 else 'well'}\n" for age in range(20, 60))
     setup, course = course_of("a.csv", f"age,iron,label\n{rows}")

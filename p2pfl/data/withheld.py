@@ -1,0 +1,118 @@
+"""Keeps values of categories and classes out of a description of data, and matches such a description to own data.
+
+A placeholder stands for a withheld value, so that all hosts still build the same model. Values are in sorted order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import groupby
+
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.kind import DataKind, is_withheld, placeholder
+from p2pfl.data.specs import DataSpec
+
+__all__ = ["Values", "matched", "unlisted_values", "withhold"]
+
+Values = Mapping[str | None, Sequence[str]]
+"""Values by the name of their column. None stands for the classes."""
+
+
+def unlisted_values(dataset: Dataset, spec: DataSpec, may_leave: Callable[[str, str, int], bool]) -> Values:
+    """The values that the course does not list, and for which `may_leave(column, value, rows)` is false."""
+    found: dict[str | None, list[str]] = {}
+    for column, value, rows in _counted(dataset, spec):
+        if not may_leave(spec.label if column is None else column, value, rows):
+            found.setdefault(column, []).append(value)
+    return found
+
+
+def _counted(dataset: Dataset, spec: DataSpec) -> Iterator[tuple[str | None, str, int]]:
+    """Each value that was found in the data, with its column and the number of its rows."""
+    numbered = dataset.classes == tuple(map(str, range(len(dataset.classes))))  # tells no more than the model's shape
+    if not (spec.labels or numbered):
+        counts = dataset.y.flatten().long().clamp(min=-1).add(1).bincount(minlength=len(dataset.classes) + 1)[1:]
+        yield from ((None, name, rows) for name, rows in zip(dataset.classes, counts.tolist(), strict=True))
+    for column in dataset.columns:
+        if column.kind == "categories" and not spec.categories.get(column.name):
+            yield from ((column.name, *each) for each in zip(column.values, column.rows, strict=True))
+
+
+def withhold(kind: DataKind, values: Values) -> DataKind:
+    """The description with a placeholder for each of these values."""
+    classes = {value: placeholder(number) for number, value in enumerate(values.get(None, ()), 1)}
+    features = {
+        f"{column}={value}": f"{column}={placeholder(number)}"
+        for column, withheld in values.items()
+        for number, value in enumerate(withheld, 1)
+        if column is not None
+    }
+    return _renamed(kind, features, classes)
+
+
+def matched(kind: DataKind, dataset: Dataset) -> tuple[DataKind, list[str]]:
+    """The description with values of these data for its placeholders, and a note for each column with such a guess.
+
+    A value takes the placeholder that has its place in the sorted order, if that leaves no choice.
+    """
+    classes, features, notes = _guesses(kind.classes, dataset.classes), {}, []
+    if classes:
+        notes.append(_note("the classes", classes, "data.labels"))
+    for column in (each for each in dataset.columns if each.kind == "categories"):
+        start = f"{column.name}="
+        theirs = [name.removeprefix(start) for name in kind.features if name.startswith(start)]
+        if guesses := _guesses(theirs, column.values):
+            features |= {start + unknown: start + value for unknown, value in guesses.items()}
+            notes.append(_note(f"column {column.name!r}", guesses, "data.categories"))
+    return _renamed(kind, features, classes), notes
+
+
+def _guesses(theirs: Sequence[str], own: Sequence[str]) -> dict[str, str]:
+    """Own values by the placeholders that they take.
+
+    >>> _guesses(["a", placeholder(1), "m", placeholder(2)], ["a", "z"])
+    {'(withheld 2)': 'z'}
+    """
+    named = {value for value in theirs if not is_withheld(value)}
+    if len(named) == len(theirs) or named.issuperset(own):
+        return {}
+    free = dict(_gaps(_in_order({*named, *own}), named))
+    gaps = ((unknown, free.get(before, [])) for before, unknown in _gaps(theirs, named))
+    return {
+        a: b for unknown, values in gaps if len(unknown) == len(values) for a, b in zip(unknown, values, strict=True)
+    }
+
+
+def _gaps(values: Sequence[str], named: set[str]) -> Iterator[tuple[str | None, list[str]]]:
+    """Each run of values that are not named, with the named one before it."""
+    before = None
+    for is_named, run in groupby(values, named.__contains__):
+        if is_named:
+            *_, before = run
+        else:
+            yield before, list(run)
+
+
+def _in_order(values: set[str]) -> list[str]:
+    """Sort as the readers do: as numbers if all are numbers."""
+    try:
+        return sorted(sorted(values), key=float)
+    except ValueError:
+        return sorted(values)
+
+
+def _renamed(kind: DataKind, features: Mapping[str, str], classes: Mapping[str, str]) -> DataKind:
+    return replace(
+        kind,
+        features=tuple(features.get(name, name) for name in kind.features),
+        classes=tuple(classes.get(name, name) for name in kind.classes),
+    )
+
+
+def _note(where: str, guesses: Mapping[str, str], setting: str) -> str:
+    values = ", ".join(map(repr, [*guesses.values()][:8]))
+    return (
+        f"another site withholds rare values of {where}, and this host assumes by their order that they are {values}; "
+        f"to be sure, list all values in {setting}"
+    )

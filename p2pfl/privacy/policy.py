@@ -34,6 +34,10 @@ class Policy:
     code: tuple[str, ...] = ()
     """Names in a peer's course that this host may run, open or download: import paths such as my_model:Net, and names
     or folders of pretrained models. The code itself always comes from this host."""
+    seeds: Literal["auto", "secret", "course"] = "auto"
+    """The seeds of training code. `secret`: only this site knows them, which noise of the code's own needs. `course`:
+    they follow from the course, so a run equals its simulation. `auto`: secret for p2pfl.join, --fit and --flower,
+    unless train.function names the same code."""
     unequal_sums: bool = False
     """Accept a secure sum whose members the course makes train differently. Such a sum can be nearly the update of
     one site."""

@@ -70,7 +70,7 @@ def client_command(arguments: list[str]) -> int:
         return run_player(options.node, lambda node: ArrayClient(node, app.fit, app.score, entered=_entering(app)))
     fit = load_callable("--fit", options.fit)
     score = load_callable("--score", options.score) if options.score else None
-    return run_player(options.node, lambda node: ArrayClient(node, fit, score))
+    return run_player(options.node, lambda node: ArrayClient(node, fit, score, path=options.fit))
 
 
 def _entering(app: FlowerApp) -> Callable[[JoinedCourse], None]:

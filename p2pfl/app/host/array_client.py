@@ -65,13 +65,17 @@ class ArrayClient:
         *,
         check: Callable[[CourseText], None] | None = None,
         entered: Callable[[JoinedCourse], None] | None = None,
+        path: str = "",
     ) -> None:
         """`fit`, `score`: see ArrayTrainer. `check`: called before the client asks for a seat; raises an error if this
-        host cannot take part in the course. `entered`: called when the client has a seat.
+        host cannot take part in the course. `entered`: called when the client has a seat. `path`: the import
+        path of `fit`, if it has one.
 
         Raises UserError for invalid keys and trust policies.
         """
+        self.trainer: ArrayTrainer | None = None
         self._options = options
+        self._path = path
         self._fit = fit
         self._score = score
         self._check = check
@@ -95,7 +99,7 @@ class ArrayClient:
                 course, kept = over or await self._join(node)
                 held.enter_context(kept.folder)
                 held.enter_context(tracked(kept.folder.path, self._options.track, self._display.line))
-                trainer = self._trainer(course, kept)
+                trainer = self.trainer = self._trainer(course, kept)
                 self._display.line(f"seat {kept.mark.seat}")
                 self._station.board.begin(CourseFacts.of_client(_checked(course), kept.mark.seat), kept.folder)
                 played = await play(node, kept, self._display, (CourseServer(course), trainer))
@@ -170,6 +174,8 @@ class ArrayClient:
         self._vetting.check(terms, self._facts(course, kept.mark.seat))
         trainer.check_rows = lambda rows: self._vetting.check(terms, self._facts(course, kept.mark.seat, rows or None))
         trainer.duties = Duties.of(settings["name"], settings["rounds"], settings.get("evaluate", "none"))
+        named = bool(self._path) and self._path == trains[kept.mark.seat].function
+        trainer.secret = self._vetting.secret(kept.mark, named_by_course=named)
         return trainer
 
 

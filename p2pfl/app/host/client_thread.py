@@ -56,6 +56,7 @@ class TrainingRequest:
 class EvaluationRequest:
     """The server asks for an evaluation of these weights: the number of examples, and metrics by name."""
 
+    seed: int
     weights: dict[str, Floats]
     answer: asyncio.Future[tuple[int, Metrics]]
 
@@ -196,5 +197,6 @@ class ClientThread:
 
     async def _score(self, weights: dict[str, Floats]) -> tuple[int, Metrics]:
         answer: asyncio.Future[tuple[int, Metrics]] = asyncio.get_running_loop().create_future()
-        self._items.put_nowait(EvaluationRequest(weights, answer))
+        assert self._client is not None and self._client.trainer is not None
+        self._items.put_nowait(EvaluationRequest(self._client.trainer.evaluation_seed, weights, answer))
         return await answer

@@ -69,11 +69,17 @@ class Enrolment:
     """Gets one host into a run."""
 
     def __init__(
-        self, node: Node, options: NodeOptions, config: Config[Any] | None, data: LocalData, display: Display
+        self,
+        node: Node,
+        options: NodeOptions,
+        config: Config[Any] | None,
+        data: LocalData,
+        display: Display,
+        vetting: Vetting | None = None,
     ) -> None:
         """`config`: its own course file, if it has one."""
         self.node, self.options, self.config, self.data, self.display = node, options, config, data, display
-        self.vetting = Vetting(node, options, display)
+        self.vetting = vetting or Vetting(node, options, display)
         self._site = SiteData(options, data, display, own_course=config is not None)
 
     async def enrol(self) -> Enrolled:

@@ -60,6 +60,7 @@ class NodeKeywords(TypedDict, total=False):
     columns: str | Sequence[str]
     values: str | Sequence[str]
     code: str | Sequence[str]
+    seeds: Literal["auto", "secret", "course"]
     unequal_sums: bool
     min_cohort: int
     min_threshold: float

@@ -26,6 +26,7 @@ from p2pfl.app.host.options import LocalData, NodeOptions, host_command
 from p2pfl.app.host.play import Played, play, report, retell
 from p2pfl.app.host.process import NodeProcess, run_player
 from p2pfl.app.host.supervisor import supervise
+from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.live.of_setup import facts_of
 from p2pfl.app.permission import code_notes
 from p2pfl.app.results.kept_models import ModelKeeper
@@ -35,6 +36,7 @@ from p2pfl.app.trained_model import inputs_of
 from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.checkpointed import Checkpointed
 from p2pfl.compute.meter import FlopMeter
+from p2pfl.compute.secret_seeds import SecretSeeds
 from p2pfl.errors import CourseError
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.arrays import ArrayLayout
@@ -70,6 +72,7 @@ class TrainerNode:
             unsaid=(RoundCommitted,),  # people already see the end of each round
         )
         self._display = self._station.display
+        self._vetting = Vetting(self.node, options, self._display)
 
     @property
     def node(self) -> Node:
@@ -85,7 +88,9 @@ class TrainerNode:
                     course = None if config is None else course_hash(config)
                     if (told := retell(self._options, node.id, self._display, course)) is not None:
                         return told
-                    enrolled = await Enrolment(node, self._options, config, self._data, self._display).enrol()
+                    enrolled = await Enrolment(
+                        node, self._options, config, self._data, self._display, self._vetting
+                    ).enrol()
                     held.callback(enrolled.close)
                     held.enter_context(tracked(enrolled.kept.folder.path, self._options.track, self._display.line))
                     enrolled.kept.folder.inputs(inputs_of(enrolled.setup))
@@ -125,6 +130,8 @@ class TrainerNode:
         if seconds := self._checkpoint_seconds(config, seat):
             plan = Checkpoints(str(kept.folder.path), seconds)
             compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))
+        if secret := self._vetting.secret(kept.mark, named_by_course=True):
+            compute = SecretSeeds(compute, secret)
         return setup.roles(
             seat,
             compute,

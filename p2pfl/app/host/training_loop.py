@@ -87,7 +87,7 @@ class Round:
         """The number of rounds of the course."""
         self.seed = training.seed
         """The seed of this round and client. The default generators of Python, numpy and torch have been seeded with
-        it."""
+        it. Other sites cannot compute it, unless the policy has `seeds = "course"`."""
         self.settings = entry.settings
         """The training settings of the course for this client, such as `lr` and `epochs`. You need not follow them."""
         self.is_done = False
@@ -262,7 +262,7 @@ class Rounds:
             case EvaluationRequest():
                 assert self._evaluate is not None
                 self._weights.load(item.weights)
-                with seeded(0):  # all evaluations draw the same random numbers
+                with seeded(item.seed):
                     found = self._evaluate()
                 self._client.answer(item, _rating(found))
             case Ended():

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+
+import orjson
 
 from p2pfl.app.console import Display
 from p2pfl.app.host.joining import ask_registrar
 from p2pfl.app.host.process import SiteOptions
 from p2pfl.app.host.registrar import CourseText, Decline
 from p2pfl.app.host.resume import interrupted
+from p2pfl.app.results.run_folder import RunMark
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import LinkError, PolicyError, RemoteError
@@ -57,6 +61,18 @@ class Vetting:
                 "it anyway, read its terms with --dry-run, and start again with --fresh",
                 ("no less protection than in the run before",),
             )
+
+    def secret(self, mark: RunMark, *, named_by_course: bool) -> bytes:
+        """The secret for the seeds of training code in a run; empty if the course's seed alone decides.
+
+        It follows from this node's key, so a restart draws the same numbers, and another run draws others.
+        """
+        signer, seeds = self.node.transport.signer, self.options.seeds
+        if seeds == "course" or (seeds == "auto" and named_by_course):
+            return b""
+        assert signer is not None, "a host has a key"
+        signature = signer.sign(b"p2pfl seeds v1\0" + orjson.dumps([mark.run, mark.course]))  # never sent
+        return hashlib.blake2b(signature.encode(), digest_size=32).digest()
 
     @asynccontextmanager
     async def declining(self, hub: str, *, new: bool) -> AsyncIterator[None]:

@@ -39,6 +39,9 @@ min_rows = 10
 # Code and pretrained models of this host that a course may use.
 # code = ["my_model:Net"]
 
+# "secret" hides the random numbers of training from others. Set it if code that the course names adds noise.
+# seeds = "secret"
+
 # Accept a secure sum whose members train differently. Such a sum can be nearly the update of one site.
 # unequal_sums = true
 

@@ -5,6 +5,7 @@ If the process has not loaded torch, as a client that trains with numpy only, to
 
 from __future__ import annotations
 
+import hashlib
 import random
 import sys
 import threading
@@ -14,10 +15,26 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-__all__ = ["drawn_from", "reseed", "seeded"]
+__all__ = ["SecretSeed", "drawn_from", "reseed", "secret_seed", "seeded"]
 
 # A thread that has seeded the generators blocks all others until it has restored them. It may seed them again.
 _generators = threading.RLock()
+_TWISTER = slice(24, 24 + 8 * 624)  # in the state of torch's generator: its 624 words, of 8 bytes each
+
+
+class SecretSeed(int):
+    """A seed that others must not find. torch would use only 32 of its bits, few enough to try them all."""
+
+
+def secret_seed(secret: bytes, seed: int, model: str) -> int:
+    """Mix a secret into a seed; without one, return the seed. `model`: the hash of the model that is trained.
+
+    Equal noise in two updates would cancel in their difference. So another model gets other random numbers.
+    """
+    if not secret:
+        return seed
+    mixed = hashlib.blake2b(f"{seed}/{model}".encode(), digest_size=8, key=secret, person=b"p2pfl-secret")
+    return SecretSeed(int.from_bytes(mixed.digest()) >> 1)
 
 
 @contextmanager
@@ -32,6 +49,7 @@ def seeded(seed: int) -> Iterator[None]:
         np.random.seed(_words(seed))
         if default is not None:
             _torch().default_generator.manual_seed(seed)
+            _widen(seed)
         for device in devices:
             device.seed(seed)
         try:
@@ -51,6 +69,16 @@ def reseed(seed: int) -> None:
     np.random.seed(_words(seed))
     if _torch() is not None:
         _torch().manual_seed(seed)
+        _widen(seed)
+
+
+def _widen(seed: int) -> None:
+    """Fill the whole state of torch's generator from a secret seed."""
+    if isinstance(seed, SecretSeed):
+        state = _state()
+        words = np.frombuffer(hashlib.shake_256(seed.to_bytes(8)).digest(4 * 624), np.uint32)
+        state.numpy()[_TWISTER] = words.astype(np.uint64).view(np.uint8)
+        _torch().random.set_rng_state(state)
 
 
 @contextmanager

@@ -45,7 +45,7 @@ from p2pfl.learn.bfloat16 import narrow, widen
 from p2pfl.learn.import_path import taken
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import TrainSpecs
-from p2pfl.learn.training.seeded import seeded
+from p2pfl.learn.training.seeded import secret_seed, seeded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.aside import aside
@@ -91,6 +91,10 @@ class ArrayTrainer:
         """
         self.duties = Duties()
         """The requests that it answers."""
+        self.secret = b""
+        """Mixed into all seeds, so that the server cannot compute noise that the functions add."""
+        self.evaluation_seed = 0
+        """The seed of the latest evaluation. Without a secret, all evaluations draw the same random numbers."""
         self.check_rows: Callable[[int], None] = lambda rows: None
         """Gets the number of examples behind each update and evaluation. If it raises an error, nothing is sent."""
         self.params: Floats | None = None
@@ -133,8 +137,10 @@ class ArrayTrainer:
         require_seat(peer, self.server)
         self.duties.check_training(ask.round)
         received, node = await aside(self.layout.numel, self._vector, ask.params), peer.node
-        key = f"{ask.round}/{await asyncio.to_thread(vector_hash, received)}"
-        return await self._owed.update(node, key, partial(self._train, received, ask.round, node.seat))
+        model = await asyncio.to_thread(vector_hash, received)
+        seed = secret_seed(self.secret, seed_of(self._seed, "fit", ask.round, node.seat), model)
+        training = partial(self._train, received, seed, ask.round, node.seat)
+        return await self._owed.update(node, f"{ask.round}/{model}", training)
 
     @Evaluate.handler
     async def evaluate(self, ask: Evaluate, peer: Peer) -> Score:
@@ -142,11 +148,13 @@ class ArrayTrainer:
         self.duties.check_evaluation(ask.round)
         if self._score is None:
             return Score(Rating({}, 0), {})
-        weights = self.layout.views(await aside(self.layout.numel, self._vector, ask.params))
+        received = await aside(self.layout.numel, self._vector, ask.params)
+        weights = self.layout.views(received)
+        self.evaluation_seed = secret_seed(self.secret, 0, await asyncio.to_thread(vector_hash, received))
         if inspect.iscoroutinefunction(self._score):
             found = await self._score(weights)
         else:
-            found = await self._on_thread(_seeded, self._score, weights)
+            found = await self._on_thread(_seeded, self.evaluation_seed, self._score, weights)
         rating = _rating(found)
         self.check_rows(rating.num_examples)
         return Score(rating, {})
@@ -189,12 +197,12 @@ class ArrayTrainer:
         # run_in_executor, because an event loop with a virtual clock waits for it
         return asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
 
-    async def _train(self, received: Floats, round: int, seat: int | None) -> Update:
+    async def _train(self, received: Floats, seed: int, round: int, seat: int | None) -> Update:
         try:
             if inspect.iscoroutinefunction(self._function):
-                update = await self._awaited(received, round, seat)
+                update = await self._awaited(received, seed, round, seat)
             else:
-                update = await self._on_thread(self._fit, received, round, seat)
+                update = await self._on_thread(self._fit, received, seed, round, seat)
             self.check_rows(update.num_examples)
         except Exception as error:
             self.failure = None if self._succeeded else str(error)
@@ -202,8 +210,8 @@ class ArrayTrainer:
         self._succeeded, self.failure = True, None
         return update
 
-    def _fit(self, received: Floats, round: int, seat: int | None) -> Update:
-        flat, seed = received.copy(), seed_of(self._seed, "fit", round, seat)
+    def _fit(self, received: Floats, seed: int, round: int, seat: int | None) -> Update:
+        flat = received.copy()
         try:
             with seeded(seed):
                 found = self._function(**self._arguments(flat, seed, round, seat))
@@ -211,8 +219,8 @@ class ArrayTrainer:
             raise _failed(error) from error
         return self._update(flat, round, found)
 
-    async def _awaited(self, received: Floats, round: int, seat: int | None) -> Update:
-        flat, seed = await asyncio.to_thread(received.copy), seed_of(self._seed, "fit", round, seat)
+    async def _awaited(self, received: Floats, seed: int, round: int, seat: int | None) -> Update:
+        flat = await asyncio.to_thread(received.copy)
         try:
             found = await self._function(**self._arguments(flat, seed, round, seat))
         except Exception as error:  # as above
@@ -277,7 +285,7 @@ def _rating(found: Any) -> Rating:
     return Rating({name: value for name, value in finite.items() if value is not None}, operator.index(count))
 
 
-def _seeded(function: Callable[..., Any], *arguments: object) -> Any:
-    """Call a function with a fixed seed, so that all evaluations draw the same random numbers."""
-    with seeded(0):
+def _seeded(seed: int, function: Callable[..., Any], *arguments: object) -> Any:
+    """Call a function with the default generators seeded."""
+    with seeded(seed):
         return function(*arguments)

@@ -20,6 +20,7 @@ import p2pfl
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.errors import ConfigError
+from p2pfl.rounds.seeds import seed_of
 from tests.chaos.record import committed
 from tests.end_to_end.process import places
 
@@ -220,3 +221,32 @@ def test_mistakes_before_a_loop(tmp_path: Path) -> None:
         p2pfl.join("hub:7700", arrays(), identity=tmp_path / "broken.key"),
     ):
         pass
+
+
+async def test_the_server_cannot_compute_what_a_loop_draws(tmp_path: Path) -> None:
+    async def drawn(name: str, **policy: Any) -> list[float]:
+        """What a loop draws in three rounds and evaluations. It is stopped in the second round, which it repeats."""
+        (folder := tmp_path / name).mkdir()
+        found, model = [], arrays()
+
+        def evaluate(_: Any) -> tuple[int, dict[str, float]]:
+            found.append(torch.randn(()).item())
+            return 20, {}
+
+        async with hub(folder, COURSE.replace("rounds = 3", "rounds = 3\nmin_clients = 1")) as (address, run):
+            for last in (2, None):
+                async with p2pfl.join(address, model, evaluate=evaluate, **mine(tmp_path), **policy) as rounds:
+                    async for round in rounds:
+                        found.append(torch.randn(()).item())
+                        if round.number == last:
+                            break
+                        model["1.bias"][...] = round.number
+                        round.done(20)
+            await run
+        assert found.pop(2) == found[2]
+        return found
+
+    public = await drawn("public", seeds="course")
+    assert public[0] == torch.randn((), generator=torch.Generator().manual_seed(seed_of(0, "fit", 0, 1))).item()
+    first, second = await drawn("first"), await drawn("second")
+    assert len({*public, *first, *second}) == 4 + 6 + 6, "equal noise in two runs would cancel"

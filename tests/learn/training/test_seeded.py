@@ -13,7 +13,7 @@ from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.backends import fit_one
-from p2pfl.learn.training.seeded import drawn_from, seeded
+from p2pfl.learn.training.seeded import SecretSeed, drawn_from, reseed, seeded
 from p2pfl.learn.training.train import Fit
 
 DRAWS = {
@@ -81,3 +81,16 @@ def test_the_generators_go_on_where_they_stood(draw) -> None:
     with drawn_from() as drawn:
         draw()
     assert drawn == [True]
+
+
+def test_torch_uses_all_bits_of_a_secret_seed() -> None:
+    def drawn(seed: int) -> list[float]:
+        with seeded(seed):
+            first = torch.randn(10_000)
+        reseed(seed)
+        assert torch.equal(first, torch.randn(10_000))
+        assert abs(first.mean()) < 0.05 and abs(first.std() - 1) < 0.05
+        return first.tolist()
+
+    assert drawn(7) == drawn(7 + 2**32), "torch's own seeding"
+    assert drawn(7) != drawn(SecretSeed(7)) != drawn(SecretSeed(7 + 2**32))

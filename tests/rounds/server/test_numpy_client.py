@@ -320,8 +320,8 @@ def test_what_the_function_draws_is_seeded() -> None:
         return params, 1, 0.0
 
     found = [
-        bytes(ArrayTrainer(fit, TINY, TrainSpec(), seed=seed)._fit(np.zeros(6, "<f4"), round, 1).params[MODEL])
-        for seed, round in ((1, 0), (1, 0), (1, 1), (2, 0))
+        bytes(ArrayTrainer(fit, TINY, TrainSpec())._fit(np.zeros(6, "<f4"), seed, 0, 1).params[MODEL])
+        for seed in (1, 1, 2, 3)
     ]
     assert found[0] == found[1]
     assert len(set(found)) == 3

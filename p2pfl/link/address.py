@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from p2pfl.errors import ConfigError
 
-__all__ = ["PATH", "Address", "is_loopback", "parse_address"]
+__all__ = ["PATH", "Address", "ip_of", "is_loopback", "parse_address"]
 
 PATH = "/p2pfl/v1"
 LOOPBACK = "127.0.0.1"
@@ -73,14 +73,21 @@ def parse_address(text: str, *, tls: bool = False) -> Address:
 
 def is_loopback(host: str) -> bool:
     """Whether a host is certainly this machine: localhost or a loopback address."""
-    if host == "localhost":
-        return True
+    address = ip_of(host)
+    return host == "localhost" if address is None else address.is_loopback
+
+
+def ip_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """The IP address of a host, without its zone, and as IPv4 if it is IPv4-mapped. None for a name.
+
+    >>> str(ip_of("::ffff:192.0.2.1")), str(ip_of("fe80::1%eth0")), ip_of("hub")
+    ('192.0.2.1', 'fe80::1', None)
+    """
     try:
-        address = ipaddress.ip_address(host)
+        address = ipaddress.ip_address(host.partition("%")[0] if ":" in host else host)
     except ValueError:
-        return False
-    mapped = address.ipv4_mapped if address.version == 6 else None
-    return (mapped or address).is_loopback
+        return None
+    return (address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else address
 
 
 def _wrong(text: str, reason: str) -> ConfigError:

@@ -185,7 +185,7 @@ class DialsHearsay(Protocol):
     def heard(self, address: str, *, near: bool) -> str:
         """The address to dial for one from a peer's record. Raises PeerUnreachable if it is not allowed.
 
-        `near`: the peer runs on this machine, so loopback addresses are allowed.
+        `near`: the peer runs on this machine, so all addresses of this machine are allowed.
         """
 
     async def dial_heard(self, address: str, expect: str | None, *, near: bool) -> Link:

@@ -7,10 +7,10 @@ import ipaddress
 from dataclasses import dataclass, replace
 
 from p2pfl.errors import PeerUnreachable
-from p2pfl.link.address import Address
-from p2pfl.link.hearsay import heard_address
+from p2pfl.link.address import Address, is_loopback
+from p2pfl.link.hearsay import heard_address, why_not_own
 
-__all__ = ["Endpoints", "endpoints_of", "foreign_ip"]
+__all__ = ["Endpoints", "endpoints_of", "foreign_ip", "network_ip"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Endpoints:
             return []
         labels = [self.dialled] if self.local.port == bound.port else []
         labels.append(replace(self.local, port=bound.port).label)
-        found = filter(None, map(foreign_ip, labels))
+        found = filter(None, map(network_ip, labels))
         return list(dict.fromkeys(str(replace(bound, host=each.host, port=each.port)) for each in found))
 
 
@@ -51,9 +51,15 @@ def foreign_ip(label: str) -> Address | None:
     >>> foreign_ip("192.0.2.1:7700").port, foreign_ip("127.0.0.1:7700"), foreign_ip("hub:7700")
     (7700, None, None)
     """
+    found = network_ip(label)
+    return None if found is None or why_not_own(found) else found
+
+
+def network_ip(label: str) -> Address | None:
+    """Parse "IP:port" of this or another machine. None for a host name, and for all that other machines do not dial."""
     try:
-        told = heard_address(label, tls=False, near=False)
+        told = heard_address(label, tls=False, near=True)
         host = str(ipaddress.ip_address(told.host))
     except (PeerUnreachable, ValueError):
         return None
-    return Address(host, told.port) if told.port and "%" not in host else None
+    return Address(host, told.port) if told.port and "%" not in host and not is_loopback(host) else None

@@ -1,12 +1,14 @@
 """Checks the addresses that peers pass on, so that no peer can choose what a node connects to in its own network.
 
 A peer can choose only the host and the port. Addresses from the user are not checked here.
+
+Services of this machine often trust what comes from the machine itself. So only a peer on this machine may name a
+loopback address. Any peer may name a network address of this machine, but only with a port at which a node listens.
 """
 
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import re
 import socket
 from collections.abc import Callable
@@ -14,9 +16,11 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.errors import ConfigError, PeerUnreachable
-from p2pfl.link.address import PATH, Address, is_loopback, parse_address
+from p2pfl.link.address import PATH, Address, ip_of, is_loopback, parse_address
+from p2pfl.link.interfaces import is_own_address
+from p2pfl.link.port_signs import node_listens_at
 
-__all__ = ["check_advertised", "guarded_socket", "heard_address", "is_heard_path", "resolve_heard"]
+__all__ = ["check_advertised", "guarded_socket", "heard_address", "is_heard_path", "resolve_heard", "why_not_own"]
 
 _PREFIX = re.compile(r"(/[A-Za-z0-9_-]{1,64}){0,8}")
 
@@ -51,7 +55,7 @@ def heard_address(text: str, *, tls: bool, near: bool) -> Address:
         told = parse_address(text, tls=tls)
     except ConfigError as error:
         raise PeerUnreachable(f"a peer passed on a malformed address: {error}") from error
-    if why := _why_not(told.host, near):
+    if why := _why_not(told, near):
         raise PeerUnreachable(f"{told.label} is not dialled: {why}")
     return replace(told, tls=tls or told.tls, path=told.path if is_heard_path(told.path) else PATH)
 
@@ -61,7 +65,7 @@ def guarded_socket(*, near: bool) -> Callable[[tuple[Any, ...]], socket.socket]:
 
     def make(found: tuple[Any, ...]) -> socket.socket:
         family, kind, protocol, _, where = found
-        _check_resolved(str(where[0]), near)
+        _check_resolved(Address(str(where[0]), where[1]), near)
         return socket.socket(family, kind, protocol)
 
     return make
@@ -70,25 +74,33 @@ def guarded_socket(*, near: bool) -> Callable[[tuple[Any, ...]], socket.socket]:
 async def resolve_heard(told: Address, *, near: bool) -> Address:
     """Replace the name in a peer's address by its first IP address. Raises OSError if that is not allowed."""
     found = await asyncio.get_running_loop().getaddrinfo(told.host, told.port, type=socket.SOCK_STREAM)
-    host = str(found[0][4][0])
-    _check_resolved(host, near)
-    return replace(told, host=host)
+    resolved = replace(told, host=str(found[0][4][0]))
+    _check_resolved(resolved, near)
+    return resolved
 
 
-def _check_resolved(host: str, near: bool) -> None:
-    if why := _why_not(host, near, resolved=True):
-        raise OSError(f"its name resolves to {host}; {why}")
+def why_not_own(target: Address) -> str:
+    """The reason not to dial an IP address for a peer elsewhere: it may lead to another service of this machine."""
+    try:
+        if not is_own_address(target.host) or node_listens_at(target.host, target.port):
+            return ""
+    except OSError as error:
+        return f"the system does not tell whether it is an address of this machine ({error.strerror})"
+    return "it is an address of this machine, and no node is known at that port; if one is there, add it to --peers"
 
 
-def _why_not(host: str, near: bool, *, resolved: bool = False) -> str:
-    """The reason why a host from a peer is not dialled. Empty if it may be."""
-    if is_loopback(host) or host.endswith(".localhost"):
+def _check_resolved(target: Address, near: bool) -> None:
+    if why := _why_not(target, near, resolved=True):
+        raise OSError(f"its name resolves to {target.host}; {why}")
+
+
+def _why_not(target: Address, near: bool, *, resolved: bool = False) -> str:
+    """The reason why an address from a peer is not dialled. Empty if it may be."""
+    if is_loopback(target.host) or target.host.endswith(".localhost"):
         mend = "let it listen on an address of its network, or --advertise one"
         return "" if near else f"only the peer's own machine can reach this address; {mend}"
-    try:
-        address = ipaddress.ip_address(host.partition("%")[0])
-    except ValueError:
+    if (address := ip_of(target.host)) is None:
         return "it is not an IP address" if resolved else ""
-    address = (address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else address
-    special = address.is_link_local or address.is_unspecified or address.is_multicast or address.is_reserved
-    return "link-local, unspecified, multicast and reserved addresses of peers are not allowed" if special else ""
+    if address.is_link_local or address.is_unspecified or address.is_multicast or address.is_reserved:
+        return "link-local, unspecified, multicast and reserved addresses of peers are not allowed"
+    return "" if near else why_not_own(target)

@@ -1,17 +1,22 @@
-"""Finds the address at which other machines can reach this one. It asks only the system, and sends nothing."""
+"""Finds the network addresses of this machine. It asks only the system, and sends nothing."""
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["own_host"]
+from p2pfl.link.address import ip_of
+
+__all__ = ["is_own_address", "own_host"]
 
 _GET_ADDRESS = 0xC0206921 if sys.platform == "darwin" else 0x8915  # SIOCGIFADDR
 _ROUTES = Path("/proc/net/route")  # Linux only
+_NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL, errno.ENETUNREACH, errno.EHOSTUNREACH)
+_ANY_PORT = 9
 
 
 def own_host() -> str:
@@ -32,6 +37,26 @@ def own_host() -> str:
                 if not (found.is_loopback or found.is_link_local):
                     return str(found)
     return ""
+
+
+def is_own_address(host: str) -> bool:
+    """Whether an IP address belongs to any interface of this machine now. Raises OSError if the system cannot tell."""
+    address = ip_of(host)
+    if address is None:
+        return False
+    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as bound, socket.socket(family, socket.SOCK_DGRAM) as free:
+            bound.bind((str(address), 0))
+            # With ip_nonlocal_bind, every address can be bound. But IPv4 has no route from a foreign one, and IPv6
+            # never chooses it as the source. For UDP, `connect` only looks up the route.
+            asked = bound if address.version == 4 else free
+            asked.connect((str(address), _ANY_PORT))
+            return ip_of(asked.getsockname()[0]) == address
+    except OSError as error:
+        if error.errno in _NOT_HERE:
+            return False
+        raise
 
 
 def _default_interfaces() -> list[str]:

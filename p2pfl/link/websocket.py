@@ -43,8 +43,9 @@ from p2pfl.link.channel import MAX_RECORD, SecureChannel
 from p2pfl.link.door import Door
 from p2pfl.link.endpoints import Endpoints
 from p2pfl.link.handshaking import TunnelLink, greet, return_greeting, shake
-from p2pfl.link.hearsay import heard_address
+from p2pfl.link.hearsay import heard_address, why_not_own
 from p2pfl.link.pages import Pages, open_port, peer_host, refusal
+from p2pfl.link.port_signs import put_up_signs
 from p2pfl.link.proxy import proxy_for
 from p2pfl.link.punching import punch
 from p2pfl.link.revocation import Revocation
@@ -148,6 +149,9 @@ class WebSocketTransport:
         if is_loopback(source) and not self._established[wire].here:
             raise PeerUnreachable("the link came through a proxy on this machine, so the peer's own address is unknown")
         target = Address(source, port, tls=self._tls is not None)
+        # the link may have come through a proxy on this machine, which dialled one of its network addresses
+        if not self._established[wire].here and (why := why_not_own(target)):
+            raise PeerUnreachable(f"{target.label} is not dialled: {why}")
         await (await self._dial(target, link.remote, None)).close()
 
     async def _dial(
@@ -370,11 +374,13 @@ class WebSocketListener:
         names = [bound.getsockname() for bound in opened.sockets]
         self.wildcards = [replace(where, host=host, port=port) for host, port, *_ in names if host in ("0.0.0.0", "::")]
         self._opened = opened
+        self._signs = put_up_signs(opened.sockets)
         self._server = server
         self._established = established
 
     async def close(self) -> None:
         """Accept no new links; see Listener. Running handshakes are cancelled."""
+        self._signs.close()
         self._opened.close()
         carrying = {wire.transport for wire in self._established if isinstance(wire, BinarySocket)}
         for connection in self._server.connections:

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import doctest
+import errno
 import socket
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from p2pfl.crypto.identity import Identity
+from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, PeerUnreachable
 from p2pfl.link import hearsay
+from p2pfl.link.address import Address, ip_of, parse_address
 from p2pfl.link.base import Link
-from p2pfl.link.hearsay import check_advertised, guarded_socket, heard_address, is_heard_path
+from p2pfl.link.endpoints import Endpoints, foreign_ip
+from p2pfl.link.hearsay import check_advertised, guarded_socket, heard_address, is_heard_path, resolve_heard
+from p2pfl.link.interfaces import own_host
 from p2pfl.link.trust import Open
 from p2pfl.link.websocket import WebSocketTransport
+from tests.link.kit import Inbox
+from tests.link.test_websocket import end
 
 
 @pytest.mark.parametrize(
@@ -58,6 +66,76 @@ def test_a_name_is_checked_where_it_leads_to() -> None:
         with pytest.raises(OSError, match=f"its name resolves to {where}"):
             guarded_socket(near=False)(found)
     guarded_socket(near=True)((socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", 80))).close()
+
+
+@pytest.fixture
+def _two_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This machine has two network addresses, and a node listens at port 7700 of both."""
+    monkeypatch.setattr(hearsay, "is_own_address", lambda host: str(ip_of(host)) in ("203.0.113.5", "2001:db8::5"))
+    monkeypatch.setattr(hearsay, "node_listens_at", lambda host, port: port == 7700)
+
+
+@pytest.mark.usefixtures("_two_addresses")
+@pytest.mark.parametrize("host", ["203.0.113.5", "2001:db8::5", "::ffff:203.0.113.5", "::ffff:cb00:7105"])
+async def test_a_peer_elsewhere_names_this_machine_only_with_the_port_of_a_node(
+    host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = Address(host, 5432)
+    with pytest.raises(PeerUnreachable, match="an address of this machine"):
+        heard_address(service.label, tls=False, near=False)
+    assert foreign_ip(service.label) is None
+    resolved = (socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, 5432))
+    with pytest.raises(OSError, match="an address of this machine"):
+        guarded_socket(near=False)(resolved)
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", AsyncMock(return_value=[resolved]))
+    with pytest.raises(OSError, match="an address of this machine"):
+        await resolve_heard(Address("db.example", 5432), near=False)
+    assert heard_address(service.label, tls=False, near=True) == service
+    for allowed in (Address(host, 7700), Address("203.0.113.6", 5432)):
+        assert heard_address(allowed.label, tls=False, near=False) == allowed
+
+
+@pytest.mark.usefixtures("_two_addresses")
+def test_a_node_still_learns_its_own_network_address() -> None:
+    ends = Endpoints(Address("203.0.113.5", 40000), Address("203.0.113.6", 7700))
+    assert ends.leading_to(Address("0.0.0.0", 7701)) == ["ws://203.0.113.5:7701/p2pfl/v1"]
+
+
+def test_an_address_that_cannot_be_checked_is_not_dialled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hearsay, "is_own_address", Mock(side_effect=OSError(errno.EMFILE, "too many files")))
+    with pytest.raises(PeerUnreachable, match="too many files"):
+        heard_address("203.0.113.6:7700", tls=False, near=False)
+
+
+@pytest.mark.sockets
+async def test_nodes_of_one_machine_meet_at_its_network_address_and_other_services_get_no_connection() -> None:
+    if not (host := own_host()):
+        pytest.skip("this machine is in no network")
+    links: asyncio.Queue[Link] = asyncio.Queue()
+    key = NetworkKey.generate()
+    one, other = (
+        WebSocketTransport(Identity.generate(), trust=Open(insecure_open=True), network_key=key) for _ in "ab"
+    )
+    doors = [await each.listen(f"{host}:0", links.put_nowait) for each in (one, other)]
+    dialled = await other.dial_heard(doors[0].addresses[0], one.peer_id, near=False)
+    accepted = await links.get()
+    with socket.create_server((host, 0)) as service:
+        service.setblocking(False)
+        port = service.getsockname()[1]
+        with pytest.raises(PeerUnreachable, match="an address of this machine"):
+            await other.dial_heard(f"{host}:{port}", one.peer_id, near=False)
+        with pytest.raises(PeerUnreachable, match="an address of this machine"):
+            await one.dial_back(accepted, port)
+        with pytest.raises(BlockingIOError):
+            service.accept()
+    back = asyncio.create_task(one.dial_back(accepted, parse_address(doors[1].addresses[0]).port))
+    (answered := await links.get()).start(Inbox())
+    await back
+    await end(dialled, accepted, answered)
+    for door in doors:
+        await door.close()
+    with pytest.raises(PeerUnreachable, match="an address of this machine"):
+        other.heard(doors[0].addresses[0], near=False)
 
 
 def test_paths() -> None:

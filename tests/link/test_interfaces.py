@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import socket
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
 from p2pfl.link import interfaces
-from p2pfl.link.interfaces import own_host
+from p2pfl.link.interfaces import is_own_address, own_host
 
 
 def test_this_machine_can_listen_on_its_own_address() -> None:
@@ -42,3 +44,26 @@ def test_the_default_route_chooses(
     assert own_host() == host
     addresses.clear()
     assert own_host() == ""
+
+
+def test_all_addresses_of_the_interfaces_are_own() -> None:
+    table = Path("/proc/net/if_inet6")
+    rows = [line.split() for line in table.read_text().splitlines()] if table.exists() else []
+    routable = [socket.inet_ntop(socket.AF_INET6, bytes.fromhex(row[0])) for row in rows if row[3] == "00"]
+    first = own_host() or "127.0.0.1"
+    assert all(map(is_own_address, (first, f"::ffff:{first}", *routable)))
+    assert not any(map(is_own_address, ("203.0.113.77", "2001:db8::77", "hub.example")))
+
+
+def test_an_address_is_not_own_only_because_it_can_be_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Linux binds every address with ip_nonlocal_bind, which load balancers set."""
+    made = MagicMock()
+    asked = made.return_value.__enter__.return_value
+    monkeypatch.setattr(socket, "socket", made)
+    asked.getsockname.return_value = ("2001:db8::5", 40000, 0, 0)
+    assert is_own_address("2001:db8::5") and not is_own_address("2001:db8::6")
+    asked.connect.side_effect = OSError(errno.ENETUNREACH, "no route")
+    assert not is_own_address("203.0.113.6")
+    made.side_effect = OSError(errno.EMFILE, "too many files")
+    with pytest.raises(OSError, match="too many files"):
+        is_own_address("203.0.113.6")

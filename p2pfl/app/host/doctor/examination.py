@@ -11,7 +11,7 @@ from p2pfl.app.host.doctor.finding import Finding, Problem, trouble_of_dial, tro
 from p2pfl.app.host.doctor.reach import Knock, TcpResult
 from p2pfl.errors import ConfigError, LinkError, RemoteError
 from p2pfl.link.base import Link
-from p2pfl.link.endpoints import foreign_ip
+from p2pfl.link.endpoints import network_ip
 from p2pfl.node.diagnostics.probe import Bandwidth, Describe, Description, DialBack, Software, time_link
 from p2pfl.node.membership import Membership, Spread
 from p2pfl.node.node import Node
@@ -173,7 +173,7 @@ class Examination:
                 astray[address] = str(trouble)
             elif not here and all(knock.loopback for knock in knocks if knock.answer is TcpResult.OPEN):
                 astray[address] = "it is a loopback address"
-        if any(foreign_ip(first) and first not in astray for first in description.addresses[:1]):
+        if any(network_ip(first) and first not in astray for first in description.addresses[:1]):
             # peers dial that IP address first, and need no name
             return {address: why for address, why in astray.items() if why != Problem.NAME}
         return astray

@@ -18,7 +18,13 @@ import tyro
 
 from p2pfl.app.catalogue import COURSES
 from p2pfl.app.host.joining import agreed_hash
-from p2pfl.app.references import origin, refuse_algorithm
+from p2pfl.app.references import (
+    advice_for_programs,
+    references,
+    refuse_algorithm_of,
+    refuse_references_of,
+    run_folder_of,
+)
 from p2pfl.attacks.spec import AttackSpec
 from p2pfl.data.specs import DataSpec, Option, PartitionSpec
 from p2pfl.errors import ConfigError, require
@@ -43,6 +49,7 @@ __all__ = [
     "from_mapping",
     "is_course_file",
     "load_config",
+    "read_config",
     "stored_course",
     "to_mapping",
     "with_topology",
@@ -121,21 +128,31 @@ def load_config(
 
     `course`: the algorithm, instead of the one in the file. The file's table [course] must suit it. `profile`: a world
     profile. It replaces everything that the file says about network, devices and availability. `check`: see
-    `from_mapping`. `code`: import paths of algorithms that a file outside the working folder may have.
+    `from_mapping`. `code`: import paths of algorithms that a file outside the working folder may have, and of all code
+    that a run from somebody else may have.
     """
-    path = Path(path)
+    path, allowed = Path(path), [*code, course] if course else code
+    with advice_for_programs():
+        config = read_config(path, course, profile, check=check, code=code)
+        if run_folder_of(path) is not None:
+            refuse_references_of(path, references(to_mapping(config), config.course), allowed)
+    return config
+
+
+def read_config(path: Path, course: str, profile: str, *, check: bool, code: Collection[str]) -> Config[Any]:
+    """As `load_config`, but only the algorithm needs permission. The caller must call `refuse_code_from_elsewhere`."""
+    named = path
     if path.is_dir():
         path = path / "course.json"
     elif path.parent == Path() and not path.suffix and not path.exists():
-        path = included().get(path.name, path)
+        named = path = included().get(path.name, path)
     given = _read(path)
     if course and isinstance(given.get("course"), dict):
         given["course"]["name"] = course
     if profile:
         filled = PROFILES.get(profile, {})
         given = {name: table for name, table in given.items() if name not in filled} | {"world": {"profile": profile}}
-    if whose := origin(path):
-        refuse_algorithm(whose, given, [*code, course] if course else code)
+    refuse_algorithm_of(named, given, [*code, course] if course else code)
     try:
         return with_topology(from_mapping(given, check=check), path.parent)
     except ConfigError as error:
@@ -150,8 +167,7 @@ def stored_course(folder: Path, code: Collection[str] = ()) -> Config[Any]:
     import paths of algorithms that it may have.
     """
     given = _read(folder / "course.json")
-    if whose := origin(folder):
-        refuse_algorithm(whose, given, code)
+    refuse_algorithm_of(folder, given, code)
     return from_mapping(given, check=False)
 
 

@@ -89,13 +89,13 @@ def parse_course(options: Any, file: Path, arguments: list[str], program: str, *
     Options can change the algorithm, the world profile and the topology file. Raises ConfigError for a missing file, an
     unknown option, or code that needs --code, and SystemExit after --help.
     """
-    from p2pfl.app.config import check_config, load_config, with_topology  # noqa: PLC0415 - loads torch, which `parse` does not need
+    from p2pfl.app.config import check_config, read_config, with_topology  # noqa: PLC0415 - loads torch, which `parse` does not need
     from p2pfl.app.permission import refuse_code_from_elsewhere  # noqa: PLC0415 - the same
 
     arguments = _spelt_out(arguments)
     typed, code = last_value("--course.name", arguments), _all("--code", arguments)
     code += [name for each in defaults.values() for name in getattr(each, "code", ())]
-    config = load_config(file, typed, last_value("--world.profile", arguments), check=False, code=code)
+    config = read_config(file, typed, last_value("--world.profile", arguments), check=False, code=code)
     parsed = parse(options[type(config.course)], arguments, program, options(config=config, **defaults))
     check_config(parsed.config)  # and not the file alone: an option may resolve a conflict in it
     refuse_code_from_elsewhere(file, config, (*code, *([typed] if typed else [])), parsed.config)
@@ -107,7 +107,7 @@ def parse_course(options: Any, file: Path, arguments: list[str], program: str, *
 
 def add_code(parser: ArgumentParser) -> None:
     """Add the option --code to an argparse parser."""
-    words = "code that a course file outside the working folder may run, such as my_model:Net"
+    words = "code that a run or a course file from elsewhere may run, such as my_model:Net"
     parser.add_argument("--code", nargs="+", action="extend", default=[], help=words)
 
 

@@ -6,14 +6,13 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import Any
 
 import msgspec
 
 from p2pfl.app.config import Config, course_hash, to_mapping
 from p2pfl.app.host.joining import differences
-from p2pfl.app.references import GUARDED, HARMLESS, UNKNOWN, Reach, origin, references, refuse
-from p2pfl.app.results.run_folder import is_of_hosts
+from p2pfl.app.references import GUARDED, HARMLESS, Reach, references, refuse, refuse_references_of
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError
 
@@ -81,17 +80,13 @@ def refuse_foreign_code(config: Config[Any], allowed: Collection[str]) -> None:
 def refuse_code_from_elsewhere(
     file: Path, read: Config[Any], allowed: Collection[str], used: Config[Any] | None = None
 ) -> None:
-    """Raise ConfigError if a course file from elsewhere names code that the user has not allowed; see `origin`.
+    """Raise ConfigError if a course file or run folder from elsewhere names code that the user has not allowed.
 
     `read`: the course as the file has it; `used`: the same after the options of the command line. Values that these
     options set need no permission.
     """
-    if not (course := origin(file)):
-        return
     known = set(reaches(read))
-    named = [reach for reach in reaches(used or read) if reach in known]
-    of_hosts = is_of_hosts(file if file.is_dir() else file.parent)
-    refuse(course, (reach for reach in named if of_hosts or reach.is_code), allowed)
+    refuse_references_of(file, (reach for reach in reaches(used or read) if reach in known), allowed)
 
 
 def code_notes(config: Config[Any]) -> list[str]:
@@ -102,19 +97,4 @@ def code_notes(config: Config[Any]) -> list[str]:
 
 def reaches(config: Config[Any]) -> Iterator[Reach]:
     """Find every field of a course that names code, pretrained models or files."""
-    for reach in references(to_mapping(config)):
-        if reach.what != UNKNOWN or not _is_harmless(config.course, reach):
-            yield reach
-
-
-def _is_harmless(settings: Any, reach: Reach) -> bool:
-    """Whether a setting of a user's own algorithm is as this host's code has it, or one of the choices in the code."""
-    table, _, name = reach.field.partition(".")
-    kind = get_type_hints(type(settings)).get(name)
-    if table != "course" or kind is None:
-        return False
-    usual = getattr(type(settings)(), name)
-    return reach.value in (usual if isinstance(usual, tuple) else (usual,)) or Literal in (
-        get_origin(kind),
-        *map(get_origin, get_args(kind)),
-    )
+    return references(to_mapping(config), config.course)

@@ -13,11 +13,14 @@ import os
 import re
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-from p2pfl.app.results.run_folder import is_of_hosts
+from p2pfl.app.results.run_folder import MODEL, is_of_hosts
+from p2pfl.app.results.seal import is_sealed, seal
+from p2pfl.app.user_code import is_in_working_folder, may_be_in
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.learn.models.builtin import MODELS
@@ -28,15 +31,23 @@ __all__ = [
     "UNKNOWN",
     "NeedsPermission",
     "Reach",
+    "advice_for_programs",
     "origin",
     "references",
     "refuse",
     "refuse_algorithm",
+    "refuse_algorithm_of",
+    "refuse_references_of",
+    "run_folder_of",
+    "seal_code",
 ]
 
 
 class NeedsPermission(PolicyError):
     """A course names something that the user has not allowed with --code."""
+
+    code: tuple[str, ...] = ()
+    """All names that the course needs."""
 
     def __init__(self, sentence: str) -> None:
         super().__init__(sentence, ("code",))
@@ -172,16 +183,34 @@ HARMLESS = frozenset(
 """Fields that never make a host import, open or download anything, whatever their text is."""
 
 
-def references(tables: Mapping[str, Any]) -> Iterator[Reach]:
-    """Find every field of a course that names code, pretrained models or files. `tables`: the complete course."""
+def references(tables: Mapping[str, Any], settings: object = None) -> Iterator[Reach]:
+    """Find every field of a course that names code, pretrained models or files.
+
+    `tables`: the complete course; `settings`: its table [course] as it was read, to recognise harmless texts.
+    """
     model = tables["model"]
     usual = _usual_weights(model["name"])
     for path, value in _texts(tables, ()):
         layers = usual and path == ("model", "parameters", "modules")  # of a built-in model, which opens no such file
         if not layers and (what := _guard_of(path)(value)):
-            yield Reach(".".join(path), value, what)
+            reach = Reach(".".join(path), value, what)
+            if what != UNKNOWN or settings is None or not _is_harmless(settings, reach):
+                yield reach
     if usual and "pretrained" not in model["parameters"]:
         yield Reach("model.parameters.pretrained", usual, _pretrained(usual))
+
+
+def _is_harmless(settings: Any, reach: Reach) -> bool:
+    """Whether a setting of a user's own algorithm is as this host's code has it, or one of the choices in the code."""
+    table, _, name = reach.field.partition(".")
+    kind = get_type_hints(type(settings)).get(name)
+    if table != "course" or kind is None:
+        return False
+    usual = getattr(type(settings)(), name)
+    return reach.value in (usual if isinstance(usual, tuple) else (usual,)) or Literal in (
+        get_origin(kind),
+        *map(get_origin, get_args(kind)),
+    )
 
 
 def refuse_algorithm(course: str, tables: Mapping[str, Any], allowed: Collection[str]) -> None:
@@ -189,7 +218,20 @@ def refuse_algorithm(course: str, tables: Mapping[str, Any], allowed: Collection
 
     Call this before the course is read, because that imports its algorithm. `course`: describes it in the error.
     """
-    named = list(_code_at_once(tables))
+    _refuse_algorithm(course, list(_code_at_once(tables)), allowed)
+
+
+def refuse_algorithm_of(file: Path, tables: Mapping[str, Any], allowed: Collection[str]) -> None:
+    """As `refuse_algorithm`, for the tables in a course file or run folder."""
+    _refuse_algorithm(origin(file), _needing_permission(file, list(_code_at_once(tables))), allowed)
+
+
+def refuse_references_of(file: Path, named: Iterable[Reach], allowed: Collection[str]) -> None:
+    """Raise NeedsPermission if one of these references of a course file or run folder needs --code, and lacks it."""
+    refuse(origin(file), _needing_permission(file, list(named)), allowed)
+
+
+def _refuse_algorithm(course: str, named: list[Reach], allowed: Collection[str]) -> None:
     if any(reach.field == "course.name" and reach.value not in allowed for reach in named):
         refuse(course, named, allowed)
 
@@ -206,15 +248,49 @@ def _code_at_once(tables: Mapping[str, Any]) -> Iterator[Reach]:
 
 
 def origin(file: Path) -> str:
-    """Describe a course file or run folder that is not the user's own; empty if it is.
+    """Describe a course file or run folder that may not be the user's own; empty if it is.
 
-    Files below the working folder and the examples of p2pfl count as the user's own. The stored course of a run with
-    other hosts may come from one of them.
+    Course files below the working folder and the examples of p2pfl count as the user's own. A run folder may have been
+    sent by somebody, and the stored course of a run with other hosts may come from one of them.
     """
-    folder = file if file.is_dir() else file.parent
-    if is_of_hosts(folder):
+    folder = run_folder_of(file)
+    if folder is not None and is_of_hosts(folder):
         return f"the course of {folder}, a run with other hosts,"
-    return "" if _is_own(file) else f"{file}, which is outside the working folder,"
+    if not _is_own(file):
+        return f"{file}, which is outside the working folder,"
+    return "" if folder is None else f"the course of {folder}, a run that may come from somebody else,"
+
+
+def run_folder_of(file: Path) -> Path | None:
+    """The run folder that a path names, or that has this file; None for another course file."""
+    if file.is_dir():
+        return file
+    folder = file.parent
+    # In the working folder, course.json without the other files of a run is a course file like any other.
+    stored = folder.resolve() != Path.cwd().resolve() or any((folder / name).exists() for name in (MODEL, "log.txt"))
+    return folder if is_of_hosts(folder) or (stored and (folder / "course.json").exists()) else None
+
+
+def seal_code(folder: Path, tables: Mapping[str, Any]) -> None:
+    """Let the code of a simulation that the user has started run later without --code. `tables`: the stored course."""
+    if any(reach.is_code for reach in references(tables)):
+        seal(folder, tables)
+
+
+def _needing_permission(file: Path, named: list[Reach]) -> list[Reach]:
+    """The references of a course file or run folder that need --code. What its sender can forge only adds to them."""
+    folder, code = run_folder_of(file), [reach for reach in named if reach.is_code]
+    if folder is None:
+        return [] if _is_own(file) else code
+    if is_of_hosts(folder):
+        return named
+    if code and file in (folder, folder / "course.json") and is_sealed(folder):
+        # the folder may have come back from somebody, with its seal and with other code
+        return [reach for reach in code if may_be_in(reach.value, folder)]
+    if len(code) < len(named) or not _is_own(file):  # the user's code may load a file that the course names
+        return code
+    # Older releases sealed nothing. Their runs keep the code that the user has beside the course files.
+    return [reach for reach in code if may_be_in(reach.value, folder) or not is_in_working_folder(reach.value)]
 
 
 def _is_own(file: Path) -> bool:
@@ -239,7 +315,19 @@ def refuse(course: str, named: Iterable[Reach], allowed: Collection[str]) -> Non
         raise ConfigError(f"{course} has {first.field} {first.value!r}; a name may contain printable characters only")
     said = ", ".join(f"{reach.field} {reach.value!r} ({reach.what})" for reach in refused)
     words = " ".join(shlex.quote(name) for name in (*allowed, *names))
-    raise NeedsPermission(f"{course} has {said}; if you trust this, allow it with --code {words}")
+    error = NeedsPermission(f"{course} has {said}; if you trust this, allow it with --code {words}")
+    error.code = (*allowed, *names)
+    raise error
+
+
+@contextmanager
+def advice_for_programs() -> Iterator[None]:
+    """Add to NeedsPermission what a program has to write. A traceback shows this note, and a command does not."""
+    try:
+        yield
+    except NeedsPermission as error:
+        error.add_note(f"In Python, give code={[*error.code]!r} to p2pfl.load_run or p2pfl.load_config.")
+        raise
 
 
 def _texts(value: Any, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str]]:

@@ -21,6 +21,7 @@ from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, stored_course
 from p2pfl.app.host.agreement import Agreement
 from p2pfl.app.permission import refuse_code_from_elsewhere
+from p2pfl.app.references import advice_for_programs
 from p2pfl.app.results.model_inputs import INPUTS, WHOLE, ModelInputs, read_inputs
 from p2pfl.app.results.run_folder import MODEL, SEATS, RunMark, read_mark
 from p2pfl.app.seat_data import hides_figures
@@ -223,7 +224,8 @@ def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = 
         model = p2pfl.load_run("runs/mine")
         model(x).argmax(1)
     """
-    found = open_run(Path(folder), code, seat)
+    with advice_for_programs():
+        found = open_run(Path(folder), code, seat)
     module, layout = found.model.module, found.model.layout
     for tensor, view in zip(layout.tensors(module), layout.views(found.params), strict=True):
         tensor.data = view

@@ -33,9 +33,11 @@ from p2pfl.app.exit_codes import Exit
 from p2pfl.app.options import parse_options
 from p2pfl.app.permission import code_notes
 from p2pfl.app.profile import Profile, profile_table, profiling
+from p2pfl.app.references import seal_code
 from p2pfl.app.results.json_lines import object_of
 from p2pfl.app.results.kept_models import ModelKeeper
 from p2pfl.app.results.run_folder import CHECKPOINT, REPORT, RunFolder, set_aside
+from p2pfl.app.results.seal import is_sealed
 from p2pfl.app.results.tracking import TrackerName, check_trackers, tracked
 from p2pfl.app.run_report import figures_of
 from p2pfl.app.simulate import Outcome, simulate
@@ -82,7 +84,7 @@ class SimulateOptions(Generic[SettingsT]):
 
     config: Annotated[Config[SettingsT], tyro.conf.arg(name="")]
     code: tuple[str, ...] = ()
-    """Code that a course file outside the working folder may run, such as my_model:Net."""
+    """Code that a run or a course file from elsewhere may run, such as my_model:Net."""
     runs: Path = Path("runs")
     """Folder in which run folders are made."""
     run: str = ""
@@ -287,10 +289,15 @@ def _start(options: SimulateOptions[Any], where: Path) -> Checkpoint:
 
 
 def _folder(options: SimulateOptions[Any], where: Path, start: Checkpoint) -> RunFolder:
+    course, own = to_mapping(options.config), not options.resume or is_sealed(where)
     if options.resume:
-        return RunFolder.reopen(where, start.standing.round, to_mapping(options.config))
-    set_aside(options.runs, options.run)
-    return RunFolder(options.runs, to_mapping(options.config), options.run)
+        folder = RunFolder.reopen(where, start.standing.round, course)
+    else:
+        set_aside(options.runs, options.run)
+        folder = RunFolder(options.runs, course, options.run)
+    if own:
+        seal_code(folder.path, course)
+    return folder
 
 
 def _show_round(display: Display, folder: RunFolder, done: Round, classes: int) -> None:

@@ -2,6 +2,7 @@
 
 runs/fedavg-1a2b3c-20260102-030405/
     course.json          the course with all defaults; `p2pfl simulate` accepts it as a course file
+    course.seal          simulation with code only: proves that this user has started the course; see seal.py
     metrics.jsonl        one object per round
     clients.jsonl        one object per client and evaluation, if `metrics.clients` has `each`
     log.txt              one line per event
@@ -55,6 +56,7 @@ __all__ = [
     "CHECKPOINT",
     "MODEL",
     "REPORT",
+    "SEAL",
     "SEATS",
     "SENT",
     "STATUS",
@@ -71,7 +73,7 @@ __all__ = [
 
 log = logging.getLogger("p2pfl.app")
 CHECKPOINT, MODEL, REPORT = "checkpoint.safetensors", "model.safetensors", "report.json"
-SEATS = "seats.safetensors"
+SEATS, SEAL = "seats.safetensors", "course.seal"
 STATUS, SENT = "status.json", "sent.jsonl"
 _MARKS = ("run.json", "run-copy.json")
 _LOG, _CLIENTS = "log.txt", "clients.jsonl"
@@ -80,7 +82,7 @@ _PASSING = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # temporary problems of a di
 _OF_TRACKERS = ("tracker-*.json", "events.out.tfevents.*")  # see trackers.py
 _OF_A_RUN = (
     CHECKPOINT, MODEL, SEATS, INPUTS, *_MARKS, REPORT, _CLIENTS, f"{LEDGER}*", "round-*", "kept-*", "models/*",
-    "adapter_*", STATUS, SENT, *_OF_TRACKERS,
+    "adapter_*", STATUS, SENT, SEAL, *_OF_TRACKERS,
 )  # fmt: skip
 
 

@@ -17,6 +17,7 @@ import msgspec
 from p2pfl.app.build import prepare
 from p2pfl.app.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.config import from_mapping
+from p2pfl.app.references import seal_code
 from p2pfl.app.results.run_folder import CHECKPOINT, RunFolder
 from p2pfl.app.run_report import figures_of
 from p2pfl.app.simulate import simulate
@@ -65,6 +66,7 @@ def play(task: Task, ended: Callable[[Round], None]) -> list[Round]:
     else:
         start = Checkpoint(RunTotals(every=task.every))
         folder = RunFolder(path.parent, task.course, path.name)
+        seal_code(path, task.course)
     with folder:
         if start.standing.round >= task.rounds:  # the process was killed after the checkpoint but before its answer
             return [Round(**row) for row in folder.earlier]

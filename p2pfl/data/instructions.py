@@ -18,8 +18,8 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.records import Record, Split, read_records, records_in_memory
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.streams import Given
-from p2pfl.data.tokens import PADDING, open_tokenizer
-from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
+from p2pfl.data.tokens import PADDING, import_transformers, open_tokenizer
+from p2pfl.errors import ConfigError, require
 
 __all__ = ["read_instructions"]
 
@@ -104,13 +104,10 @@ class _ChatTemplate:
     """The chat template of a pretrained model."""
 
     def __init__(self, tokenizer: str) -> None:
-        try:
-            from transformers import AutoTokenizer  # noqa: PLC0415 - optional, and takes seconds
-        except ImportError as error:
-            raise MissingPackage("a chat template", pip_install("transformers>=5.0", "jinja2")) from error
+        transformers = import_transformers("a chat template", "jinja2")
         self._name = tokenizer
         try:
-            self._tokenizer: Any = AutoTokenizer.from_pretrained(
+            self._tokenizer: Any = transformers.AutoTokenizer.from_pretrained(
                 str(Path(tokenizer).expanduser()) if Path(tokenizer).expanduser().is_dir() else tokenizer,
                 trust_remote_code=False,
             )

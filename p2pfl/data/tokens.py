@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,10 +13,29 @@ from torch import Tensor
 
 from p2pfl.errors import ConfigError, MissingPackage, pip_install
 
-__all__ = ["PADDING", "Passages", "has_tokenizer", "open_tokenizer", "same_tokens", "token_rows"]
+__all__ = ["PADDING", "Passages", "has_tokenizer", "import_transformers", "open_tokenizer", "same_tokens", "token_rows"]
 
 PADDING = -100
 """Fills up short rows, in inputs and in targets. torch's cross_entropy ignores it."""
+
+_OLDEST = (5, 3)  # older versions run code that the config.json of a model names: CVE-2026-4372
+_TRANSFORMERS = f"transformers>={_OLDEST[0]}.{_OLDEST[1]}"
+
+
+def import_transformers(need: str, *others: str) -> Any:
+    """The package `transformers`. Raises MissingPackage if it is missing or too old.
+
+    `need`: what needs it; `others`: more packages for the command that installs it.
+    """
+    install = pip_install(_TRANSFORMERS, *others)
+    try:
+        import transformers  # noqa: PLC0415 - optional, and takes seconds
+    except ImportError as error:
+        raise MissingPackage(need, install) from error
+    version = transformers.__version__
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < _OLDEST:
+        raise MissingPackage(f"{need}, which is not safe with transformers {version},", install)
+    return transformers
 
 
 def token_rows(tokenizer: str, texts: Sequence[str], window: int) -> Tensor:
@@ -90,7 +110,7 @@ def open_tokenizer(name: str) -> Any:
         from huggingface_hub import hf_hub_download  # noqa: PLC0415 - optional, as the next
         from tokenizers import Tokenizer  # noqa: PLC0415
     except ImportError as error:
-        raise MissingPackage("data.tokenizer", pip_install("transformers>=5.0")) from error
+        raise MissingPackage("data.tokenizer", pip_install(_TRANSFORMERS)) from error
     folder = Path(name).expanduser()
     try:
         file = folder / "tokenizer.json" if folder.is_dir() else hf_hub_download(name, "tokenizer.json")

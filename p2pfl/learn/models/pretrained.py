@@ -17,9 +17,10 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.data.specs import choose
-from p2pfl.data.tokens import PADDING, has_tokenizer, same_tokens
-from p2pfl.errors import ConfigError, MissingPackage, pip_install, require, unknown
+from p2pfl.data.tokens import PADDING, has_tokenizer, import_transformers, same_tokens
+from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.learn.models.adapters import Adapters, saved_name
+from p2pfl.learn.models.hub_code import plain_config, without_hub_code
 from p2pfl.learn.models.quantized import QUANTIZED, quantize
 from p2pfl.learn.models.saved_names import SavedNames
 
@@ -48,7 +49,8 @@ class _Pretrained(SavedNames):
             model.disable_input_require_grads()  # only the reentrant kind needs them
         body = model.base_model
         if adapters.rank:
-            model, self._settings = adapters.add_to(model)
+            with without_hub_code():  # peft imports bitsandbytes
+                model, self._settings = adapters.add_to(model)
             self._settings |= {"modules_to_save": list(head)} if head else {}
         for layer in map(model.get_submodule, head):
             layer.requires_grad_()
@@ -214,8 +216,7 @@ class TextClassifier(_Pretrained):
         """`pretrained`: an encoder of the Hugging Face hub, or its folder. The others are as in LanguageModel."""
         adapters = _adapters(base, checkpointing, rank=rank, **settings)
         choose("model.parameters.method of a text-classifier", adapters.method, ("lora", "ia3"))
-        classes = {"num_labels": outputs, "ignore_mismatched_sizes": True}  # it may have other classes
-        model = _load("AutoModelForSequenceClassification", pretrained, base, **classes)
+        model = _load("AutoModelForSequenceClassification", pretrained, base, num_labels=outputs)
         head = [name for name, _ in model.named_children() if name != model.base_model_prefix]
         super().__init__(model, adapters, base, checkpointing, head)
         self.padding = self.model.config.pad_token_id
@@ -235,24 +236,21 @@ class TextClassifier(_Pretrained):
 
 
 def _load(kind: str, name: str, base: str, **settings: object) -> Any:
-    """Load a pretrained model.
+    """Load a pretrained model. `settings`: replace those of its configuration.
 
-    Raises ConfigError if the name cannot be loaded, MissingPackage without `transformers`.
+    Raises ConfigError if the name cannot be loaded, MissingPackage without a safe version of `transformers`.
     """
+    transformers = import_transformers("a pretrained model", "peft>=0.18")
     try:
-        import transformers  # noqa: PLC0415 - optional, and takes seconds
-    except ImportError as error:
-        raise MissingPackage("a pretrained model", pip_install("transformers>=5.0", "peft>=0.18")) from error
-    loader = getattr(transformers, kind)
-    try:
-        with _quiet(transformers.utils.logging):
-            module: nn.Module = loader.from_pretrained(
+        with without_hub_code(), _quiet(transformers.utils.logging):
+            module: nn.Module = getattr(transformers, kind).from_pretrained(
                 name,
+                config=plain_config(transformers, name, **settings),
                 dtype=torch.float32 if base == "float32" else torch.bfloat16,
                 use_safetensors=True,
                 trust_remote_code=False,
                 use_kernels=False,  # they are code from the hub
-                **settings,
+                ignore_mismatched_sizes=bool(settings),  # it may have other classes
             )
     except (OSError, ValueError) as error:
         reason = str(error).strip().splitlines()[0].rstrip(".")

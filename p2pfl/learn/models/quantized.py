@@ -6,6 +6,8 @@ threads share them, they move to a device, and the digest of the frozen weights 
 
 from __future__ import annotations
 
+import sys
+from contextlib import nullcontext
 from importlib import import_module
 from typing import Any
 
@@ -14,6 +16,7 @@ from torch import Tensor, nn
 
 from p2pfl.errors import MissingPackage, pip_install
 from p2pfl.learn.models.adapters import linear_layers
+from p2pfl.learn.models.hub_code import without_hub_code
 
 __all__ = ["QUANTIZED", "quantize"]
 
@@ -29,7 +32,8 @@ def quantize(module: nn.Module, form: str) -> None:
 
 def _functions() -> Any:
     try:
-        return import_module("bitsandbytes").functional
+        with nullcontext() if "bitsandbytes" in sys.modules else without_hub_code():
+            return import_module("bitsandbytes").functional
     except ImportError as error:
         raise MissingPackage("model.parameters.base in 8 or 4 bits", pip_install("bitsandbytes>=0.49")) from error
 

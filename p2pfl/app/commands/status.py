@@ -41,6 +41,7 @@ _MOST_BYTES = 16 << 20  # of one status
 _ENDED = ("finished", "stopped")
 _REFUSALS: dict[int, str] = {
     HTTPStatus.UNAUTHORIZED: "needs its token; copy the node's token file, and name it with --live-token FILE",
+    HTTPStatus.FORBIDDEN: "answers only its own user; start it with --live-token FILE, and give a copy of it here",
     HTTPStatus.NOT_FOUND: (
         "shows no status to this machine, or runs an older p2pfl; start it with --live-token FILE, and give a copy of "
         "that file here. On its own machine, give its run folder or :PORT"

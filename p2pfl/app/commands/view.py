@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import secrets
 import signal
 import sys
 import threading
@@ -19,9 +18,11 @@ from urllib.parse import urlencode
 from p2pfl.app.live.routes import live_routes
 from p2pfl.app.live.sent import read_sent
 from p2pfl.app.live.stored_runs import answer_about, folder_named, runs_in
+from p2pfl.app.live.token_file import new_token
 from p2pfl.app.results.compare import run_names
 from p2pfl.errors import require
 from p2pfl.link.address import Address, is_loopback, parse_address
+from p2pfl.link.local_users import tells_users
 from p2pfl.link.pages import PagePort, Pages
 from p2pfl.rounds.stopping import BETTER, Goal
 
@@ -56,7 +57,7 @@ def _folders(paths: Sequence[Path]) -> tuple[dict[str, Path], list[str]]:
 
 
 async def _serve(where: Address, folders: Mapping[str, Path], chosen: list[str], goal: Goal, *, browser: bool) -> None:
-    token = "" if is_loopback(where.host) else secrets.token_urlsafe(24)
+    token = "" if is_loopback(where.host) and tells_users() else new_token()
     routes = live_routes(
         None,
         partial(answer_about, folders, goal=goal),

@@ -51,7 +51,7 @@ class MonitorOptions:
     0.0.0.0:9400 opens /healthz and /metrics to all machines that can reach it."""
     live_token: Path | None = None
     """A file with a token; it is created if it does not exist. The live page and p2pfl status ADDRESS then need the
-    token, and work from any machine. Without it, they work from this machine only."""
+    token, and work from any machine. Without it, they work only for this user on this machine."""
 
     def __post_init__(self) -> None:
         both = self.metrics_open and self.metrics_off
@@ -81,7 +81,7 @@ class Monitor:
         self.metrics = NodeMetrics(node, self._lag, self.progress, self.board)
         makers = {"/healthz": self._health, "/metrics": lambda: Page(self.metrics.exposition(), CONTENT_TYPE)}
         self.open_here = not (token or proxied or options.metrics_off)
-        """Whether this machine gets the live page on the node's own port without a token."""
+        """Whether the node's user gets the live page on the node's own port without a token."""
         routes = self._routes(local=self.open_here)
         self.pages = Pages({} if options.metrics_off else makers, public=options.metrics_open, routes=routes)
         """The pages for the node's own port."""

@@ -18,6 +18,7 @@ from p2pfl.app.live.page import page_html, page_policy
 from p2pfl.app.live.status import NodeStatus, SentItem
 from p2pfl.errors import UserError
 from p2pfl.link.address import Address
+from p2pfl.link.local_users import is_own_user, tells_users
 from p2pfl.link.pages import PageRoute, is_loopback, peer_host, refusal
 from p2pfl.link.visitors import proxy_header, why_foreign
 
@@ -27,6 +28,12 @@ _EVERY_SECONDS = 1.0
 _WRITE_SECONDS = 30.0  # a reader that takes nothing for so long is dropped
 # A port counts streams among its connections without a link. These limits leave room for peers.
 _MOST_STREAMS, _MOST_STREAMS_OF_A_HOST = 16, 4
+_STORED = ("/live/runs", "/live/sent")
+_OTHER_USER = "only the user who runs p2pfl may read this; for others, start the node with --live-token FILE"
+_UNKNOWN_USER = (
+    "this system does not tell which user connects; open stored runs with p2pfl view, or start the node with "
+    "--live-token FILE"
+)
 _HEADERS = {
     "Cache-Control": "no-store",
     "Referrer-Policy": "no-referrer",
@@ -49,7 +56,8 @@ def live_routes(
 
     - `status`: the status now; None if there are only stored runs.
     - `runs(names)`, `sent(run, skip)`: called on another thread. They raise LookupError for an unknown run.
-    - `token`: admits readers from anywhere. `local`: whether this machine is admitted without it.
+    - `token`: admits readers from anywhere. `local`: whether this process's user is admitted without it, on
+      this machine. Where the system does not tell who connects, all its users get the status, and none the stored runs.
     - `ended`: once it is set, each stream sends a last event.
     """
     routes: dict[str, PageRoute] = {"/live": _page, "/live/runs": partial(_runs, runs)}
@@ -62,9 +70,11 @@ def live_routes(
 
 
 async def _guarded(route: PageRoute, token: str, request: web.BaseRequest, *, local: bool) -> web.StreamResponse:
-    if not (local and _is_local(request)):
+    here = local and _is_local(request)
+    why = await _why_not_for_user(request) if here else ""
+    if why or not here:
         if not token:
-            return refusal(HTTPStatus.NOT_FOUND)
+            return refusal(HTTPStatus.FORBIDDEN, reason=why) if here else refusal(HTTPStatus.NOT_FOUND)
         given = request.query.get("token") or request.headers.get(hdrs.AUTHORIZATION, "").removeprefix("Bearer ")
         if not secrets.compare_digest(given.encode(errors="replace"), token.encode()):
             reason = "the token is missing or wrong; add ?token= and the content of the node's --live-token file"
@@ -72,6 +82,16 @@ async def _guarded(route: PageRoute, token: str, request: web.BaseRequest, *, lo
     if request.method != hdrs.METH_GET:
         return refusal(HTTPStatus.METHOD_NOT_ALLOWED, {hdrs.ALLOW: hdrs.METH_GET})
     return await route(request)
+
+
+async def _why_not_for_user(request: web.BaseRequest) -> str:
+    """The reason why a request from this machine needs the token. Other users cannot read the run folders either."""
+    if request.path == "/live":  # the page has no data, and shows the reason
+        return ""
+    if not tells_users():
+        return _UNKNOWN_USER if request.path in _STORED else ""
+    source, target = request.get_extra_info("peername"), request.get_extra_info("sockname")
+    return "" if source and target and await asyncio.to_thread(is_own_user, source[:2], target[:2]) else _OTHER_USER
 
 
 def _is_local(request: web.BaseRequest) -> bool:

@@ -22,10 +22,11 @@ from p2pfl.app.live.routes import live_routes
 from p2pfl.app.live.sent import read_sent
 from p2pfl.app.live.status import NodeStatus, Phrase
 from p2pfl.app.live.stored_runs import folder_named, runs_answer, runs_in
-from p2pfl.app.live.token_file import own_token
+from p2pfl.app.live.token_file import new_token, own_token
 from p2pfl.app.results.run_folder import RunFolder
 from p2pfl.errors import ListenFailed
 from p2pfl.link.address import Address
+from p2pfl.link.local_users import tells_users
 from p2pfl.link.pages import PagePort, Pages
 from p2pfl.node.events import Event, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
@@ -46,7 +47,8 @@ class LiveSimulation:
         """`round_seconds`: the least real time for a round."""
         self.url = ""
         self.status = NodeStatus(time=time.time(), simulated=True, sentence=[Phrase("The simulation is starting")])
-        self._path = "/live?token=TOKEN" if token else "/live"
+        secret = own_token(token) or ("" if tells_users() else new_token())
+        self._path = f"/live?token={'TOKEN' if token else secret}" if secret else "/live"
         self._round_seconds = round_seconds
         self._board: StatusBoard | None = None
         self._ended = asyncio.Event()
@@ -55,7 +57,7 @@ class LiveSimulation:
             lambda: self.status,
             partial(runs_answer, runs),
             lambda run, skip: read_sent(folder_named(runs_in(runs), run or self.status.run), skip),
-            own_token(token),
+            secret,
             local=token is None,
             ended=self._ended,
         )

@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pfl.crypto.keyfile import read_secret, write_secret
 from p2pfl.errors import require
 
-__all__ = ["own_token", "read_token"]
+__all__ = ["new_token", "own_token", "read_token"]
 
 _OPTION = "--live-token"
 
@@ -25,10 +25,15 @@ def read_token(path: Path) -> str:
     return token
 
 
+def new_token() -> str:
+    """A random token."""
+    return secrets.token_urlsafe(24)
+
+
 def own_token(path: Path | None) -> str:
     """The token of this node; empty without a path. Creates the file if it does not exist. Raises UserError."""
     if path is None:
         return ""
     if not path.exists():
-        write_secret(path, f"{secrets.token_urlsafe(24)}\n".encode(), _OPTION)
+        write_secret(path, f"{new_token()}\n".encode(), _OPTION)
     return read_token(path)

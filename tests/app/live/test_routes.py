@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -19,6 +19,7 @@ from aiohttp.test_utils import make_mocked_request
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.monitor import MonitorOptions
 from p2pfl.app.host.process import NodeProcess, StationOptions
+from p2pfl.app.live import routes, simulated
 from p2pfl.app.live.routes import live_routes
 from p2pfl.app.live.status import MemberStatus, NodeStatus, Phrase
 from p2pfl.link.address import Address, parse_address
@@ -107,6 +108,36 @@ async def test_a_token_admits_from_anywhere_and_nothing_else_does(capsys: Output
         for arguments in ([url, "--live-token", str(file)], [f"{url}/live?token={token}"]):
             assert await asyncio.to_thread(main, ["status", *arguments, "--json"]) == 0
             assert orjson.loads(capsys.readouterr().out)["state"] == "starting"
+
+
+@sockets
+async def test_other_users_of_the_machine_read_nothing(capsys: Output, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with listening() as url:
+        other = os.geteuid() + 1
+        monkeypatch.setattr(routes, "tells_users", lambda: True)
+        monkeypatch.setattr(os, "geteuid", lambda: other)  # the node's user from now on
+        assert await codes(url, PATHS[1:]) == {403}
+        assert await asyncio.to_thread(main, ["status", url]) == 2
+        assert "--live-token" in capsys.readouterr().err
+    port = await PagePort.open(Address("127.0.0.1", 0), Pages(routes=live_routes(None, list, token="secret")))
+    with closing(port):
+        assert await codes(port.address, ("/live/runs",)) == {401}
+        assert await codes(port.address, ("/live/runs",), params={"token": "secret"}) == {200}
+
+
+@sockets
+async def test_stored_runs_need_a_token_where_the_system_does_not_tell_who_connects(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for module in (routes, simulated):
+        monkeypatch.setattr(module, "tells_users", lambda: False)
+    async with listening() as url:
+        assert await codes(url, PATHS[:3]) == {200}
+        assert await codes(url, PATHS[3:]) == {403}
+    with simulated.LiveSimulation(Address("127.0.0.1", 0), Path("runs"), None, 0.0) as live:
+        url, token = live.url.split("/live?token=")
+        assert await codes(url, PATHS[3:]) == {401}
+        assert await codes(url, ("/live/runs",), params={"token": token}) == {200}
 
 
 @sockets

@@ -39,8 +39,9 @@ function connect() {
   };
   live.source.onerror = async () => {
     live.source.close(); // `watchNode` tries again
-    if (live.status || (await fetch(routeUrl("events"), { method: "HEAD" }).catch(() => null))?.status !== 404) return;
-    live.offered = false; // `p2pfl view` has stored runs only
+    const answer = live.status ? null : await fetch(routeUrl("events"), { method: "HEAD" }).catch(() => null);
+    if (![403, 404].includes(answer?.status)) return;
+    live.offered = false; // `p2pfl view` has stored runs only; another user gets the reason in their place
     if (stored.answer) render();
     else navigate();
   };

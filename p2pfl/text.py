@@ -7,10 +7,11 @@ shown. So it is safe to print in a terminal, a log, a table of `rich` or a sprea
 from __future__ import annotations
 
 import codecs
+import json
 import re
 import unicodedata
 
-__all__ = ["cell", "decode_text", "one_line", "plain", "printable"]
+__all__ = ["cell", "decode_text", "json_line", "name_cell", "one_line", "plain", "printable"]
 
 _ANSI = re.compile(
     r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"  # colours, the cursor
@@ -34,6 +35,8 @@ _MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
+_FORMULA = re.compile(r'(?:^|(?<=;))(?=[\s"]*[=+@-])')
+_OF_WORDS = re.compile(r"[\u00a0\u200c\u200d\u202f\u3000]")  # spaces and joiners that languages need
 _UNSEEN = ("Cc", "Cf", "Cs")  # control characters, invisible formatting such as bidirectional overrides, surrogates
 
 
@@ -74,6 +77,31 @@ def cell(value: object) -> object:
     ("'=1+1", -1.5, 'digits')
     """
     return f"'{value}" if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r")) else value
+
+
+def name_cell(value: object) -> object:
+    """A value for a CSV file that a peer may have chosen: on one line, and no formula for any spreadsheet.
+
+    Some spreadsheets split lines at semicolons, or skip spaces before a formula.
+
+    >>> name_cell("\\x1b[0m=1+1"), name_cell("ill; =1+1"), name_cell(-1.5)
+    ("'=1+1", "ill;' =1+1", -1.5)
+    """
+    if not isinstance(value, str):
+        return value
+    return _FORMULA.sub("'", value if _OF_WORDS.sub("", value).isprintable() else one_line(value))
+
+
+def json_line(encoded: bytes) -> str:
+    """JSON with the same value, as a line for a terminal. Encoders escape only the control characters of ASCII.
+
+    >>> json_line('["ä\\x9b"]'.encode())
+    '["ä\\\\u009b"]\\n'
+    """
+    text = encoded.decode()
+    if not text.isprintable():
+        text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text)
+    return f"{text}\n"
 
 
 def decode_text(content: bytes, errors: str = "strict") -> str:

@@ -18,7 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.errors import ConfigError
-from p2pfl.text import printable
+from p2pfl.text import json_line, printable
 
 __all__ = ["Display", "plain_console", "spread_table", "table", "writing"]
 
@@ -60,7 +60,7 @@ class Display:
         """Print one JSON object, with --json only."""
         if self._json:
             with self._lossy():
-                sys.stdout.write(orjson.dumps({"kind": kind, **values}).decode() + "\n")
+                sys.stdout.write(json_line(orjson.dumps({"kind": kind, **values})))
                 sys.stdout.flush()
 
     def step(self, done: int, text: str, total: int | None = None) -> None:

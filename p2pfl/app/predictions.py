@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain, count
 from typing import TextIO
 
@@ -15,7 +15,7 @@ from torch import Tensor
 
 from p2pfl.app.trained_model import TrainedModel
 from p2pfl.errors import ConfigError
-from p2pfl.text import cell
+from p2pfl.text import cell, name_cell, printable
 
 __all__ = ["outputs_of", "predictions", "write_table"]
 
@@ -23,6 +23,8 @@ _BATCH = 512
 _DIGITS = 6
 _NUMBER = re.compile(r"[+-]?[\d.,]+(?:[eE][+-]?\d+)?%?")
 """Text that a spreadsheet reads as a number. A minus before it is no formula."""
+_CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
+"""What a terminal obeys. Cells of the data without it keep their tabs, line breaks and special spaces."""
 
 
 def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
@@ -74,20 +76,24 @@ def write_table(
 ) -> None:
     """Write a CSV file with the columns in `cells`, and beside them the predictions of all rows in `whole`.
 
-    Text stays text in a spreadsheet.
+    Text stays text in a spreadsheet and in a terminal, because names of classes and columns may come from a peer.
     """
-    names = [*cells]
-    for name in found:
+    names: list[object] = []
+    for name in (_cell(each, name_cell) for each in (*cells, *found)):
         others = (f"{name} {number}" for number in count(2))
         names.append(next(each for each in chain([name], others) if each not in names))
     writer = csv.writer(file, lineterminator="\n")
-    writer.writerow(_cell(name) for name in names)
+    writer.writerow(names)
     rows = zip(*(column if isinstance(column, Sequence) else list(column) for column in cells.values()), strict=True)
-    predicted = iter(zip(*found.values(), strict=True))
+    predicted = ([_cell(value, name_cell) for value in row] for row in zip(*found.values(), strict=True))
     nothing = ("",) * len(found)
     for row, is_whole in zip(rows, whole.tolist(), strict=True):
-        writer.writerow(_cell(value) for value in (*row, *(next(predicted) if is_whole else nothing)))
+        writer.writerow((*map(_data_cell, row), *(next(predicted) if is_whole else nothing)))
 
 
-def _cell(value: object) -> object:
-    return value if isinstance(value, str) and _NUMBER.fullmatch(value) else cell(value)
+def _data_cell(value: object) -> object:
+    return _cell(printable(value) if isinstance(value, str) and _CONTROL.search(value) else value, cell)
+
+
+def _cell(value: object, as_text: Callable[[object], object]) -> object:
+    return value if isinstance(value, str) and _NUMBER.fullmatch(value) else as_text(value)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.build import Setup
-from p2pfl.app.commands.predict import SEAT_HELP
+from p2pfl.app.commands.predict import SEAT_HELP, tell_notes
 from p2pfl.app.config import Config
 from p2pfl.app.joint_model import JointModel, is_joint, joint_examples, open_parts, own_tests
 from p2pfl.app.new_examples import labelled_examples
@@ -31,6 +31,7 @@ from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.evaluation.metrics import check_metrics, measure
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import OF_ANSWERS, MetricsSpec
+from p2pfl.text import json_line, one_line
 
 __all__ = ["evaluate_command"]
 
@@ -70,18 +71,18 @@ def evaluate_command(arguments: list[str]) -> int:
         count, found = (_joint_on_own if joint else _on_own)(options)
     if options.json:
         row = {"run": str(options.run), "data": options.data, "num_examples": count, "metrics": found}
-        sys.stdout.write(orjson.dumps(row).decode() + "\n")
+        sys.stdout.write(json_line(orjson.dumps(row)))
         return 0
     sys.stdout.write(f"{count} examples\n")
     for name, value in found.items():
-        sys.stdout.write(f"{name} {value:.4f}\n")
+        sys.stdout.write(f"{one_line(name)} {value:.4f}\n")
     return 0
 
 
 def _on_new(options: argparse.Namespace) -> Measured:
     trained = open_run(options.run, options.code, options.seat)
     dataset, notes = labelled_examples(options.data, trained)
-    _tell(notes)
+    tell_notes(notes)
     return _measured(options, trained.config, trained.model, trained.params, dataset.test)
 
 
@@ -104,7 +105,7 @@ def _measured(options: argparse.Namespace, config: Config[Any], model: Model, pa
         check_metrics(own, shard.dataset)
         check_language_metrics(own, config.data, model)
     if set(own) & set(OF_ANSWERS):
-        _tell([f"the model answers the questions in {len(shard)} rows, which may take minutes"])
+        tell_notes([f"the model answers the questions in {len(shard)} rows, which may take minutes"])
     found = evaluate(model.initial if options.untrained else params, model, shard, own=own)
     return found.num_examples, found.figures
 
@@ -114,7 +115,7 @@ def _by_user(options: argparse.Namespace) -> Measured:
     trained = open_run(options.run, options.code, seat=1)
     if options.data:
         dataset, notes = labelled_examples(options.data, trained)
-        _tell(notes)
+        tell_notes(notes)
     else:
         dataset = _setup(options, trained.config).dataset
     x, y = dataset.batch(dataset.test_indices)
@@ -126,7 +127,7 @@ def _by_user(options: argparse.Namespace) -> Measured:
 def _joint_on_new(options: argparse.Namespace) -> Measured:
     model = open_parts(options.run, options.code)
     examples = joint_examples(options.data, model, labelled=True)
-    _tell(examples.notes)
+    tell_notes(examples.notes)
     assert examples.labels is not None, "they were asked for"
     examples.labels.require()
     classes = examples.labels.codes(model.classes, "the data of the run")[examples.whole]
@@ -151,8 +152,3 @@ def _setup(options: argparse.Namespace, config: Config[Any]) -> Setup:
         raise ConfigError(
             f"the data of {options.run} cannot be read again: {error}; name others with --data"
         ) from error
-
-
-def _tell(notes: Sequence[str]) -> None:
-    for note in notes:
-        sys.stderr.write(f"note: {note}\n")

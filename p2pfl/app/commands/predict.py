@@ -22,8 +22,9 @@ from p2pfl.app.trained_model import open_run
 from p2pfl.app.user_models import has_user_models, outputs_by_user
 from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
+from p2pfl.text import one_line
 
-__all__ = ["SEAT_HELP", "predict_command"]
+__all__ = ["SEAT_HELP", "predict_command", "tell_notes"]
 
 SEAT_HELP = "use the model of this node of a simulation, for algorithms that give each a model of its own"
 
@@ -84,7 +85,7 @@ def _single(options: argparse.Namespace) -> Found:
     by_user = options.seat is None and has_user_models(options.run, options.code)
     trained = open_run(options.run, options.code, 1 if by_user else options.seat)
     examples = new_examples(options.data, trained)
-    _tell(examples.notes)
+    tell_notes(examples.notes)
     outputs = (outputs_by_user if by_user else outputs_of)(trained, examples.x[examples.whole])
     return examples.cells, predictions(outputs, trained.kind.classes), examples.whole
 
@@ -92,7 +93,7 @@ def _single(options: argparse.Namespace) -> Found:
 def _joint(options: argparse.Namespace) -> Found:
     model = open_parts(options.run, options.code)
     examples = joint_examples(options.data, model)
-    _tell(examples.notes)
+    tell_notes(examples.notes)
     return examples.cells, predictions(model.scores(examples.x), model.classes), examples.whole
 
 
@@ -107,6 +108,7 @@ def _of_parties(options: argparse.Namespace, rest: list[str]) -> tuple[int, Foun
     return code, None if found is None else (found.cells, predictions(found.scores, found.classes), found.whole)
 
 
-def _tell(notes: Sequence[str]) -> None:
+def tell_notes(notes: Sequence[str]) -> None:
+    """Print notes about data. They may quote names that a peer chose."""
     for note in notes:
-        sys.stderr.write(f"note: {note}\n")
+        sys.stderr.write(f"note: {one_line(note)}\n")

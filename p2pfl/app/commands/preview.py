@@ -18,6 +18,7 @@ from p2pfl.app.permission import code_notes, refuse_code_from_elsewhere
 from p2pfl.compute.inline import Inline
 from p2pfl.data.skew import PartitionReport
 from p2pfl.errors import ConfigError, require
+from p2pfl.text import one_line
 
 __all__ = ["check_command", "data_command"]
 
@@ -37,7 +38,7 @@ def data_command(arguments: list[str]) -> int:
     setup = prepare(config)
     console = Console(highlight=False, soft_wrap=True)
     for note in code_notes(config):
-        console.print(f"note: {note}", markup=False)
+        console.print(f"note: {one_line(note)}", markup=False)
     _show_columns(console, setup)
     if setup.parts:
         require(
@@ -49,7 +50,7 @@ def data_command(arguments: list[str]) -> int:
         console.print(table(f"{len(held)} parties, by seat; 0 has the labels", ["seat", "rows", "columns"], held))
         return 0
     report = PartitionReport.of(list(setup.shards.values()))
-    console.print(repr(setup.dataset), markup=False)
+    console.print(one_line(repr(setup.dataset)), markup=False)
     rows = report.table()
     columns = list(rows[0])
     shown = [[f"{row[column]:g}" for column in columns] for row in rows]
@@ -78,7 +79,7 @@ def _show_columns(console: Console, setup: Setup) -> None:
     if rows:
         console.print(table(f"columns of {dataset.name}", ["column", "read as", "values", "missing cells"], rows))
     for note in data_notes(setup)[bool(rows) :]:  # the first note repeats the table above
-        console.print(f"note: {note}", markup=False)
+        console.print(f"note: {one_line(note)}", markup=False)
 
 
 def _more(setup: Setup) -> dict[str, list[str]]:
@@ -117,7 +118,7 @@ def check_command(arguments: list[str]) -> int:
             options.to.write_text(draw_svg(flow) if options.to.suffix == ".svg" else draw(flow), encoding="utf-8")
         sys.stdout.write(f"drawn in {options.to}\n")
     for note in () if config is None else (*code_notes(config), *privacy_notes(config), *attack_notes(config)):
-        sys.stdout.write(f"note: {note}\n")
+        sys.stdout.write(f"note: {one_line(note)}\n")
     for problem in flow.problems:
         sys.stderr.write(f"error: {problem}\n")
     if not flow.problems:

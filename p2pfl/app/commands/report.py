@@ -22,7 +22,7 @@ from p2pfl.errors import require
 from p2pfl.learn.evaluation.fairness import spreads, summaries
 from p2pfl.learn.specs import MetricsSpec
 from p2pfl.rounds.stopping import BETTER, Goal
-from p2pfl.text import cell
+from p2pfl.text import json_line, name_cell, one_line
 
 __all__ = ["report_command"]
 
@@ -61,19 +61,20 @@ def _tell(options: argparse.Namespace, results: list[Result], summaries: list[Su
     columns, rows = _cells(summaries, reached)
     for result in results:
         if result.torn:
-            sys.stderr.write(f"note: {result.torn} lines of {result.path / 'metrics.jsonl'} cannot be read\n")
+            file = one_line(str(result.path / "metrics.jsonl"))
+            sys.stderr.write(f"note: {result.torn} lines of {file} cannot be read\n")
     if options.html is not None:
         _write("--html", options.html, page(f"{goal.by} of {len(results)} runs", columns, rows, results, goal))
     if options.csv is not None:
         _write("--csv", options.csv, _csv(summaries))
     if options.json:
         for summary in summaries:
-            sys.stdout.write(orjson.dumps(asdict(summary)).decode() + "\n")
+            sys.stdout.write(json_line(orjson.dumps(asdict(summary))))
     elif str(options.csv) != "-":
         console = plain_console()
         console.print(_fitting(console, f"by {goal.by}", columns, rows))
         for run, found in _over_nodes(results).items():
-            console.print(f"run {run}, spread over those of its nodes that you gave:", markup=False)
+            console.print(f"run {one_line(run)}, spread over those of its nodes that you gave:", markup=False)
             console.print(spread_table(found))
 
 
@@ -122,8 +123,8 @@ def _csv(summaries: Sequence[Summary]) -> str:
     text = io.StringIO()
     columns = list(dict.fromkeys(name for row in rows for name in row))
     writer = csv.DictWriter(text, columns, lineterminator="\n")
-    writer.writerow({name: cell(name) for name in columns})
-    writer.writerows({name: cell(value) for name, value in row.items()} for row in rows)
+    writer.writerow({name: name_cell(name) for name in columns})
+    writer.writerows({name: name_cell(value) for name, value in row.items()} for row in rows)
     return text.getvalue()
 
 

@@ -16,7 +16,7 @@ from rich.filesize import decimal
 from p2pfl.app.results.json_lines import object_of, rows_of
 from p2pfl.app.results.run_folder import REPORT, reserved
 from p2pfl.errors import ConfigError, JournalError, require
-from p2pfl.text import one_line
+from p2pfl.text import json_line, one_line
 
 __all__ = ["runs_command"]
 
@@ -102,7 +102,7 @@ def _read(folder: Path) -> RunEntry:
 def _show(runs: list[RunEntry], options: argparse.Namespace) -> None:
     """Print the runs. Names are never shortened, because users copy them."""
     if options.json:
-        sys.stdout.writelines(f"{orjson.dumps(asdict(run)).decode()}\n" for run in runs)
+        sys.stdout.writelines(json_line(orjson.dumps(asdict(run))) for run in runs)
         return
     rows = [("run", "state", "algorithm", "round", "changed", "size")] if runs else []
     for run in runs:

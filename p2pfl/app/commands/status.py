@@ -30,6 +30,7 @@ from p2pfl.errors import ConfigError, PeerUnreachable, require
 from p2pfl.link.address import PATH, parse_address
 from p2pfl.link.pages import system_words
 from p2pfl.link.tls import TlsSettings
+from p2pfl.text import json_line
 
 __all__ = ["status_command"]
 
@@ -77,8 +78,8 @@ async def _show(statuses: Statuses, *, watch: bool, as_json: bool) -> None:
                 if screen is not None:
                     screen.update(Text(status_text(status)), refresh=True)
                 else:
-                    text = msgspec.json.encode(status).decode() if as_json else status_text(status) + "\n" * watch
-                    sys.stdout.write(f"{text}\n")
+                    text = json_line(msgspec.json.encode(status)) if as_json else f"{status_text(status)}\n"
+                    sys.stdout.write(text + "\n" * (watch and not as_json))
                     sys.stdout.flush()
                 if not watch or status.state == "finished":
                     return

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         MissingPackage,
         P2pflError,
         PeerUnreachable,
+        PolicyError,
         RemoteError,
         RemoteProtocolError,
         UnknownRequest,
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
     from p2pfl.node.settings import NodeSettings
     from p2pfl.topology.graph import Topology
     from p2pfl.wire.message import Message, Request, Stream, Vocabulary
+    from p2pfl.wire.reveals import Reveals
     from p2pfl.wire.tensor import Tensors, TensorSpec
 
     __version__: str
@@ -69,7 +71,8 @@ __all__ = [
     "IdentityError", "LinkClosed", "LinkError", "Listening", "MemoryNetwork", "Message", "MessageError",
     "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings", "P2pflError",
     "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached",
-    "RemoteError", "RemoteProtocolError", "Replies", "Request", "RoundEnded", "RoundStarted", "Stream",
+    "PolicyError", "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded",
+    "RoundStarted", "Stream",
     "TensorSpec", "Tensors", "Topology", "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError",
     "Vocabulary", "Waiting", "WebSocketTransport", "join", "load_config", "load_run", "mount", "prepare", "simulate",
 ]  # fmt: skip
@@ -103,10 +106,12 @@ _HOMES = {
     "PeerRefused": "p2pfl.node.events",
     "PeerUnreachable": "p2pfl.errors",
     "PeerUnreached": "p2pfl.node.events",
+    "PolicyError": "p2pfl.errors",
     "RemoteError": "p2pfl.errors",
     "RemoteProtocolError": "p2pfl.errors",
     "Replies": "p2pfl.node.replies",
     "Request": "p2pfl.wire.message",
+    "Reveals": "p2pfl.wire.reveals",
     "RoundEnded": "p2pfl.node.events",
     "RoundStarted": "p2pfl.node.events",
     "Stream": "p2pfl.wire.message",

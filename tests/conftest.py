@@ -8,6 +8,7 @@ import random
 import secrets
 import tempfile
 from collections.abc import Callable, Mapping
+from pathlib import Path
 
 import hypothesis
 import pytest
@@ -17,7 +18,7 @@ from p2pfl.sim.loop import VirtualLoop
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for each core, makes small models slow
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
 # Hosts that tests start keep their privacy ledgers here, and never where the user has theirs.
-os.environ["XDG_DATA_HOME"] = f"{tempfile.gettempdir()}/p2pfl-tests-{os.getpid()}"
+os.environ["XDG_DATA_HOME"] = _DATA_HOME = f"{tempfile.gettempdir()}/p2pfl-tests-{os.getpid()}"
 hypothesis.settings.register_profile("p2pfl", deadline=None)  # a machine may be busy
 hypothesis.settings.load_profile("p2pfl")
 
@@ -29,6 +30,13 @@ def repeatable_secrets(request: pytest.FixtureRequest, monkeypatch: pytest.Monke
     """
     draw = random.Random(request.node.nodeid).randbytes
     monkeypatch.setattr(secrets, "token_bytes", lambda size=None: draw(size or secrets.DEFAULT_ENTROPY))
+
+
+@pytest.fixture(autouse=True)
+def unused_models() -> None:
+    """A client refuses a model that it has given a sum from in any run. Many tests begin with the same one."""
+    for record in Path(_DATA_HOME, "p2pfl", "privacy").glob("*.sums"):
+        record.unlink()
 
 
 def pytest_asyncio_loop_factories(

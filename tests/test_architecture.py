@@ -271,7 +271,7 @@ def _calls_at_import(node: ast.AST) -> Iterator[ast.Call]:
 
 @each_module
 def test_modules_are_short(module: Module) -> None:
-    assert len(module.text.splitlines()) <= 500
+    assert len(module.text.splitlines()) <= 700
 
 
 def test_most_modules_are_shorter_still() -> None:

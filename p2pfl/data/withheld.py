@@ -56,7 +56,8 @@ def matched(kind: DataKind, dataset: Dataset) -> tuple[DataKind, list[str]]:
 
     A value takes the placeholder that has its place in the sorted order, if that leaves no choice.
     """
-    classes, features, notes = _guesses(kind.classes, dataset.classes), {}, []
+    classes, notes = _guesses(kind.classes, dataset.classes), []
+    features: dict[str, str] = {}
     if classes:
         notes.append(_note("the classes", classes, "data.labels"))
     for column in (each for each in dataset.columns if each.kind == "categories"):

@@ -181,6 +181,7 @@ class MemoryTransport:
     """Connects one node to a MemoryNetwork. Addresses are names: "memory:<name>", or just the name."""
 
     scheme = "memory:<peer id>"
+    in_process = True  # nothing leaves, so peers get the whole text of every error
 
     def __init__(
         self, network: MemoryNetwork, peer_id: str, caps: dict[str, object] | None = None, signer: Signer | None = None

@@ -8,6 +8,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from typing import Any, NamedTuple, Protocol
 
+import orjson
+
 from p2pfl.errors import (
     LinkError,
     LinkSilent,
@@ -27,6 +29,7 @@ from p2pfl.node.turns import Turns
 from p2pfl.wire.codec import Body, Incoming, MismatchError, unpack
 from p2pfl.wire.message import Message
 from p2pfl.wire.packet import Packet
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.session import Asked, Cancelled, Credited, Failed, Farewell, Pinged, Ponged, Replied, Session
 
 __all__ = ["LINK_LOST", "Connection", "Sink"]
@@ -141,8 +144,7 @@ class Connection:
 
     def tell(self, body: Body) -> Packet:
         """Send a statement; check `may_tell` before. Raises MessageError if it is over the link's limits."""
-        if self._dispatch.tap is not None:
-            self._dispatch.tap.sending(self.peer.id, body)
+        self._dispatch.release(self.peer.id, body)
         packet = self.session.tell(body)
         try:
             self.link.send(packet)
@@ -162,8 +164,7 @@ class Connection:
 
         Raises MessageError if it is over the link's limits.
         """
-        if self._dispatch.tap is not None:
-            self._dispatch.tap.sending(self.peer.id, body)
+        self._dispatch.release(self.peer.id, body)
         number, packet = self.session.ask(body)
         try:
             self.link.send(packet)
@@ -384,13 +385,14 @@ class Connection:
 
     def _send_answer(self, number: int, body: Body | None, reason: str, failure: type[RemoteError]) -> None:
         if body is not None:
-            if self._dispatch.tap is not None:
-                self._dispatch.tap.sending(self.peer.id, body)
             try:
+                self._dispatch.release(self.peer.id, body)
                 self.link.send(self.session.reply(number, body))
                 return
             except MessageError as error:
                 reason = f"the reply cannot be sent: {error}"
+        if failure is RemoteError:  # the others only say that this node does not know the request
+            self._dispatch.release(self.peer.id, Body("failure", orjson.dumps(reason), (), (), Reveals.FAILURE))
         self.link.send(self.session.fail(number, reason, failure))
 
     def _handled(self, task: asyncio.Task[None]) -> None:

@@ -4,17 +4,29 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import NamedTuple, Protocol
 
-from p2pfl.errors import CourseError, MessageError, RemoteError, RemoteProtocolError, RemoteUnready, UnknownRequest
+from p2pfl.errors import (
+    ComputeError,
+    CourseError,
+    JournalError,
+    LinkError,
+    MessageError,
+    PrivacySpent,
+    RemoteError,
+    RemoteProtocolError,
+    RemoteUnready,
+    UnknownRequest,
+)
 from p2pfl.node.events import Event, HandlerFailed
 from p2pfl.node.streams import Sender, Streams
 from p2pfl.text import plain
 from p2pfl.wire.codec import Body, Incoming, MismatchError, announced, decode, encode
 from p2pfl.wire.fields import has_tensors
 from p2pfl.wire.message import Message, ReplyTypes, Request, Vocabulary, answer_of, handlers_of
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, schema_bytes
 
 __all__ = ["Dispatch", "HandlerError", "MessageTap"]
@@ -78,6 +90,9 @@ class Dispatch:
         self.failures = 0  # number of handlers that raised
         self.expecting = False  # more roles will be added, so messages without a handler are no violation yet
         self.tap: MessageTap | None = None
+        self.barred: Collection[Reveals | None] = ()  # kinds of messages that must not leave; None: undeclared ones
+        # errors of which peers get only the kind, because their text may quote data or name files
+        self.private: tuple[type[Exception], ...] = (ComputeError, JournalError, PrivacySpent)
         self._roles: list[object] = []
         self._table: Mapping[str, _Entry] = {}
         self._emit = emit
@@ -91,6 +106,14 @@ class Dispatch:
         wanted = [*self._roles, *roles]
         self._table = _table_of(tuple(map(type, wanted)))
         self._roles = wanted
+
+    def release(self, peer: str, body: Body) -> None:
+        """Let a message leave this node. All messages pass here first. Raises MessageError for a barred one."""
+        if body.reveals in self.barred:
+            what = "declares nothing that it reveals" if body.reveals is None else f"reveals {body.reveals.value!r}"
+            raise MessageError(f"{body.tag} {what}, which the course and the policy of this site do not allow")
+        if self.tap is not None:
+            self.tap.sending(peer, body)
 
     def admit(self, head: bytes, sizes: tuple[int, ...]) -> bool | None:
         """Whether the tensors of a message were agreed, and are no larger than two models; see Receiver.
@@ -230,4 +253,7 @@ class Dispatch:
             refusal = isinstance(error, CourseError)  # its message is enough, without a traceback
             log.error("handler of %s failed: %s%s", entry.kind.tag, reason, ending, exc_info=None if refusal else error)
             self._emit(HandlerFailed(peer.id, entry.kind.tag, reason + ending))
+        for_peers = isinstance(error, (CourseError, LinkError)) and not isinstance(error, PrivacySpent)
+        if isinstance(error, self.private) and not for_peers:
+            reason = f"{type(error).__name__}; the log of that node has the details"
         return HandlerError(reason)

@@ -182,7 +182,7 @@ class MessageIgnored(Trouble):
 
 @dataclass(frozen=True, slots=True)
 class HandlerFailed(Trouble):
-    """A handler of this node raised an error. The peer was sent `reason`.
+    """A handler of this node raised an error. On hosts, the peer may get only the kind of `reason`.
 
     The log has the traceback, except for a CourseError.
     """

@@ -88,6 +88,8 @@ class Node:
         self.settings = settings or NodeSettings()
         self.id = self.transport.peer_id
         self.dispatch = RelayDispatch(self.emit)
+        if getattr(self.transport, "in_process", False):
+            self.dispatch.private = ()
         self.members = members or Membership(Member(self.id, name, (), seat))
         self._roles: list[object] = []
         self._listen = _addresses("listen", listen)

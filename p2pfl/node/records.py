@@ -10,6 +10,7 @@ import msgspec
 
 from p2pfl.errors import ImpossibleValue
 from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
 
 if TYPE_CHECKING:
     from p2pfl.crypto.signing import Signer  # which loads nacl: only nodes that sign need it
@@ -82,7 +83,7 @@ class Member:
         return b"p2pfl member v1\0" + msgspec.json.encode(said)
 
 
-class Roster(Message):
+class Roster(Message, reveals=Reveals.NODE):
     """Records that are new to the sender. Raises ValueError if they are too many or too large."""
 
     members: list[Member]

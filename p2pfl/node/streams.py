@@ -25,6 +25,7 @@ from p2pfl.errors import LinkError, MessageError, P2pflError, RemoteProtocolErro
 from p2pfl.node.handling import patiently
 from p2pfl.wire.codec import Body, Incoming, MismatchError, decode, encode
 from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["STREAMED", "STREAM_NUMBER", "WINDOW", "Reader", "Sender", "StreamEnded", "Streams", "Taken"]
 
@@ -34,14 +35,14 @@ _PART = "stream/part"
 STREAM_NUMBER = "stream number"  # a field of the request; the space keeps it apart from the fields of any message
 
 
-class Taken(Message, tag="stream/taken"):
+class Taken(Message, tag="stream/taken", reveals=Reveals.NOTHING):
     """The reader has read `parts` parts since the start of the stream."""
 
     stream: int
     parts: int
 
 
-class StreamEnded(Message, tag="stream/ended"):
+class StreamEnded(Message, tag="stream/ended", reveals=Reveals.NOTHING):
     """The reply to a request whose answer is a stream."""
 
     parts: int  # total number of parts
@@ -231,4 +232,4 @@ def _wrapped(body: Body, stream: int, number: int) -> Body:
     """Wrap a message as a part of a stream."""
     tag = orjson.dumps(body.tag)
     json = b'{"stream":%d,"number":%d,"tag":%b,"part":%b}' % (stream, number, tag, body.json)
-    return Body(_PART, json, body.buffers, body.long)
+    return Body(_PART, json, body.buffers, body.long, body.reveals)

@@ -10,6 +10,7 @@ from p2pfl.errors import AggregationAborted, require
 
 if TYPE_CHECKING:
     from p2pfl.privacy.secagg import SessionRoster
+    from p2pfl.privacy.sum_record import SumRecord
     from p2pfl.privacy.thresholds import ThresholdPlan
 
 __all__ = ["Floors"]
@@ -28,6 +29,8 @@ class Floors:
     sessions_per_hour: int = 0
     """The largest number of sessions; 0 for no limit."""
     admits: Callable[[str], bool] = field(default=lambda peer: True)
+    record: SumRecord | None = None
+    """The sums of all runs with this client's data; None: only those of this process count."""
 
     def __post_init__(self) -> None:
         require(self.min_cohort >= 3, f"min_cohort is {self.min_cohort}; it must be at least 3, or a sum hides nothing")

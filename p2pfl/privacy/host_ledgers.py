@@ -17,6 +17,7 @@ from pathlib import Path
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.ledger import Limit, PrivacyLedger
+from p2pfl.privacy.sum_record import SumRecord
 
 __all__ = ["USUAL_DATA", "HostLedgers", "usual_folder"]
 
@@ -45,6 +46,10 @@ class HostLedgers:
         """The ledger of this host's data, for a node in this seat. Raises ConfigError and JournalError."""
         name = f"data-{self.data}"
         return PrivacyLedger(name, self._folder / f"{name}.ledger", self.limit, seat)
+
+    def sums(self, run: str, node: str) -> SumRecord:
+        """The record of secure sums with this host's data, for a node in a run. Raises JournalError."""
+        return SumRecord(self._folder / f"data-{self.data}.sums", run, node)
 
     def of_run(self, run: str) -> PrivacyLedger:
         """The ledger of a server that adds noise to the clients' updates. The clients also charge their own ledgers."""

@@ -23,7 +23,7 @@ import orjson
 
 from p2pfl.errors import ImpossibleValue, MessageError, RemoteProtocolError
 from p2pfl.wire.fields import WIRE_TYPES, is_fixed
-from p2pfl.wire.message import Message
+from p2pfl.wire.message import Message, reveals_of
 from p2pfl.wire.packet import Body, Incoming, Packet
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, describe, parse, schema_bytes
 
@@ -65,10 +65,11 @@ def encode(message: Message) -> Body:
         raise MessageError(f"{message.tag}.{error.where}: {error.why}") from None
     except (TypeError, RecursionError) as error:
         raise MessageError(f"{message.tag} is nested too deeply: {error}") from error
+    reveals = reveals_of(type(message))
     if bytes in map(type, buffers):
         long = [at for at, buffer in enumerate(buffers) if type(buffer) is bytes]
-        return Body(message.tag, json, tuple(map(memoryview, buffers)), long)
-    return Body(message.tag, json, tuple(buffers))  # type: ignore[arg-type]  # there are no bytes among them
+        return Body(message.tag, json, tuple(map(memoryview, buffers)), long, reveals)
+    return Body(message.tag, json, tuple(buffers), (), reveals)  # type: ignore[arg-type]  # it has no bytes
 
 
 def decode(kind: type[MessageT], incoming: Incoming, agreed: Schemas = frozenset()) -> MessageT:

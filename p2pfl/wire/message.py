@@ -43,10 +43,11 @@ from typing import (
 
 from p2pfl.errors import MessageError
 from p2pfl.wire.fields import check_fields
+from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "Handler", "Message", "ReplyTypes", "Request", "Statement", "Stream", "Vocabulary", "answer_of", "handled_by",
-    "handlers_of", "replies_to", "reply_type", "statement",
+    "handlers_of", "replies_to", "reply_type", "reveals_of", "statement",
 ]  # fmt: skip
 
 RoleT = TypeVar("RoleT")
@@ -63,16 +64,19 @@ class Message:
 
     Fields may be bool, int, float, str, bytes, None, enums, lists, tuples, dicts with str keys, dataclasses of these,
     and `Tensors`. The tag on the wire is the class's name, or the one in `class Update(Message, tag="update/2")`.
+    The keyword `reveals` declares what it can tell of its sender's data; see Reveals.
     """
 
     tag: ClassVar[str]
+    _reveals: ClassVar[Reveals | None] = None
     _is_asked: ClassVar[Literal[False]]  # only for type checkers: see Statement
 
-    def __init_subclass__(cls, *, tag: str | None = None) -> None:
+    def __init_subclass__(cls, *, tag: str | None = None, reveals: Reveals | None = None) -> None:
         super().__init_subclass__()
         if "tag" in inspect.get_annotations(cls):
             raise MessageError(f"{cls.__name__} has a field named tag, which every message type has already; rename it")
         cls.tag = tag or cls.__name__
+        cls._reveals = reveals  # not inherited, because a subclass may have more fields
         dataclass(frozen=True)(cls)
 
     @overload
@@ -178,6 +182,11 @@ class Request(Message, Generic[ReplyT]):
         """
         _mark(method, cls)
         return method
+
+
+def reveals_of(kind: type[Message]) -> Reveals | None:
+    """The declaration of a message type; None if it has none."""
+    return kind._reveals
 
 
 def _mark(method: Callable[..., object], kind: type[Message]) -> None:

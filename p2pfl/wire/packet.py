@@ -8,6 +8,7 @@ from typing import Any
 import orjson
 
 from p2pfl.errors import MessageError
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["Body", "Incoming", "Packet"]
 
@@ -38,10 +39,18 @@ class Incoming:
 class Body:
     """An encoded message. It can be sent to any number of peers."""
 
-    __slots__ = ("_content", "_tail", "buffers", "bulk", "json", "long", "tag")
+    __slots__ = ("_content", "_tail", "buffers", "bulk", "json", "long", "reveals", "tag")
 
-    def __init__(self, tag: str, json: bytes, buffers: tuple[memoryview, ...], long: Sequence[int] = ()) -> None:
-        """`long`: as for Incoming."""
+    def __init__(
+        self,
+        tag: str,
+        json: bytes,
+        buffers: tuple[memoryview, ...],
+        long: Sequence[int] = (),
+        reveals: Reveals | None = None,
+    ) -> None:
+        """`long`: as for Incoming. `reveals`: the declaration of its type, which is not sent."""
+        self.reveals = reveals
         self.tag = tag
         self.json = json
         self.buffers = buffers

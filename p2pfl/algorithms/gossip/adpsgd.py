@@ -37,6 +37,7 @@ from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["ADPSGD", "AdpsgdSettings", "Pair", "Swap", "Swapped"]
@@ -58,13 +59,13 @@ class AdpsgdSettings(GossipSettings):
             raise ConfigError(f"course.patience_seconds is {self.patience_seconds}; it must be above 0")
 
 
-class Swapped(Message):
+class Swapped(Message, reveals=Reveals.OWN_MODEL):
     """The model of the answering node, from before it moved."""
 
     params: Tensors
 
 
-class Swap(Request[Swapped]):
+class Swap(Request[Swapped], reveals=Reveals.OWN_MODEL):
     """Asks the receiver to average its model with the sender's."""
 
     params: Tensors

@@ -49,6 +49,7 @@ from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.gossip.token_account import Generalized, Proactive, Randomized, Simple, TokenAccount, TokenStrategy
 from p2pfl.rounds.learner import Learner
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["GOSSIP_LEARNING", "AgedModel", "Forwarder", "GossipLearningSettings", "merged"]
 
@@ -96,7 +97,7 @@ class GossipLearningSettings(GossipSettings):
         return Proactive()
 
 
-class AgedModel(Model):
+class AgedModel(Model, reveals=Reveals.OWN_MODEL):
     """A model, and the number of training steps that made it."""
 
     age: int

@@ -27,6 +27,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.gossip.activity_view import SharedView
 from p2pfl.rounds.gossip.sampled import Answer, Sampled, SamplingSettings, Trained, sampling
 from p2pfl.wire.message import Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["PLEXUS", "Accepted", "Participant", "PlexusSettings", "Push"]
@@ -46,13 +47,13 @@ class PlexusSettings(SamplingSettings):
         require(0 < share <= 1, f"course.success_fraction is {share}; it must lie in (0, 1]")
 
 
-class Accepted(Answer):
+class Accepted(Answer, reveals=Reveals.NOTHING):
     """The answer to Push: whether the node takes part in the round."""
 
     taken: bool
 
 
-class Push(Request[Accepted]):
+class Push(Request[Accepted], reveals=Reveals.COMMON_MODEL):
     """The receiver is in the sample of this round (from 0), and should train this model."""
 
     round: int

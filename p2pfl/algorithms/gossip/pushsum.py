@@ -44,6 +44,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["PUSHSUM", "Give", "MassLost", "OfferResult", "Pusher", "PushsumSettings", "Receipt"]
@@ -82,13 +83,13 @@ class OfferResult(StrEnum):
     REFUSED = "refused"  # the receiver has finished, so the share stays with the sender
 
 
-class Receipt(Message):
+class Receipt(Message, reveals=Reveals.NOTHING):
     """The answer to Give."""
 
     outcome: OfferResult
 
 
-class Give(Request[Receipt]):
+class Give(Request[Receipt], reveals=Reveals.OWN_MODEL):
     """Offers a share of the sender's mass: a part of x and of w, split off in this round (from 0).
 
     A share in doubt is offered again later; `now` is the sender's current round.

@@ -46,6 +46,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, as_tensor
 from p2pfl.rounds.vertical.parties import Guest, Host, Noted, VerticalSettings, array_of, needs_star, rows_of, tensor_of
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["VERTICAL_BOOST", "BoostGuest", "BoostHost", "BoostSettings"]
@@ -101,7 +102,7 @@ class BoostSettings(VerticalSettings):
         return max(self.min_child_weight, self.min_rows / 4)
 
 
-class Grow(Request[Noted]):
+class Grow(Request[Noted], reveals=Reveals.RESIDUALS):
     """Begin a new tree. The message contains both derivatives for some training rows, encrypted."""
 
     round: int
@@ -109,14 +110,14 @@ class Grow(Request[Noted]):
     derivatives: Tensors
 
 
-class Tallied(Message):
+class Tallied(Message, reveals=Reveals.COLUMN_SUMS):
     """The packed sums for each requested node, each column and each bin."""
 
     columns: int
     sums: Tensors
 
 
-class Tally(Request[Tallied]):
+class Tally(Request[Tallied], reveals=Reveals.ROWS):
     """Add up the derivatives by bins. `nodes`: the node of each row, from 0 to `many` - 1; -1: no node."""
 
     round: int
@@ -124,13 +125,13 @@ class Tally(Request[Tallied]):
     nodes: Tensors
 
 
-class Sides(Message):
+class Sides(Message, reveals=Reveals.ROW_VALUES):
     """For each row of the course, 1 if it goes to the right; 0 for rows that were not requested."""
 
     right: Tensors
 
 
-class SplitNodes(Request[Sides], tag="Split"):
+class SplitNodes(Request[Sides], tag="Split", reveals=Reveals.ROWS):
     """Split these nodes.
 
     `choices`: the place in the tree, the column and the bin of each split; `places`: the place of each row, or -1.
@@ -141,7 +142,7 @@ class SplitNodes(Request[Sides], tag="Split"):
     places: Tensors
 
 
-class Keep(Request[Noted]):
+class Keep(Request[Noted], reveals=Reveals.NOTHING):
     """The tree is complete. Save it."""
 
     round: int

@@ -62,6 +62,7 @@ from p2pfl.rounds.vertical.parties import (
     tensor_of,
 )
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["VERTICAL_LOGISTIC", "LogisticGuest", "LogisticHost", "LogisticSettings"]
@@ -111,26 +112,26 @@ class LogisticSettings(VerticalSettings):
         )
 
 
-class Scores(Message):
+class Scores(Message, reveals=Reveals.ROW_VALUES):
     """For each row of the course, the sender's columns times its coefficients."""
 
     scores: Tensors
 
 
-class GiveScores(Request[Scores]):
+class GiveScores(Request[Scores], reveals=Reveals.NOTHING):
     """Asks for the current scores of a host."""
 
     round: int
 
 
-class Weighed(Message):
+class Weighed(Message, reveals=Reveals.COLUMN_SUMS):
     """The packed sums for all columns, encrypted with the guest's key and masked by the host."""
 
     columns: int
     sums: Tensors
 
 
-class Weigh(Request[Weighed]):
+class Weigh(Request[Weighed], reveals=Reveals.RESIDUALS):
     """Compute the sums of these encrypted residuals times each column.
 
     `rows`: the training rows that they belong to.
@@ -141,7 +142,7 @@ class Weigh(Request[Weighed]):
     residuals: Tensors
 
 
-class Step(Request[Scores]):
+class Step(Request[Scores], reveals=Reveals.COLUMN_SUMS):
     """The decrypted sums. The host makes its step, and moves ahead by `momentum`."""
 
     round: int

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Annotated
 
 import tyro
 
 from p2pfl.app.flower import FlowerApp
 from p2pfl.app.host.array_client import ArrayClient, JoinedCourse
-from p2pfl.app.host.process import SiteOptions, run_player
+from p2pfl.app.host.process import Player, Preview, SiteOptions, run_player
 from p2pfl.app.options import last_value, parse
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import require
@@ -67,10 +68,16 @@ def client_command(arguments: list[str]) -> int:
     options.check()
     if options.flower.flower:
         app = FlowerApp(options.flower.flower, options.flower.run_config, options.flower.node_config)
-        return run_player(options.node, lambda node: ArrayClient(node, app.fit, app.score, entered=_entering(app)))
-    fit = load_callable("--fit", options.fit)
-    score = load_callable("--score", options.score) if options.score else None
-    return run_player(options.node, lambda node: ArrayClient(node, fit, score, path=options.fit))
+        make = partial(ArrayClient, fit=app.fit, score=app.score, entered=_entering(app))
+    else:
+        score = load_callable("--score", options.score) if options.score else None
+        make = partial(ArrayClient, fit=load_callable("--fit", options.fit), score=score, path=options.fit)
+
+    def player(node: SiteOptions) -> Player:
+        client = make(node)
+        return Preview(client.node, client.preview) if node.dry_run else client
+
+    return run_player(options.node, player)
 
 
 def _entering(app: FlowerApp) -> Callable[[JoinedCourse], None]:

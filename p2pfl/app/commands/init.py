@@ -12,6 +12,7 @@ from typing import Any
 from p2pfl.app.build import data_notes, prepare
 from p2pfl.app.config import Config, course_text, from_mapping
 from p2pfl.app.own_data import names_function
+from p2pfl.app.site.policy_file import POLICY, TEMPLATE
 from p2pfl.data.grids import read_names
 from p2pfl.errors import ConfigError, require
 
@@ -34,7 +35,12 @@ def init_command(arguments: list[str]) -> int:
     words = "see docs/algorithms.md, or ./mine.py:NAME; by default fedavg"
     parser.add_argument("--algorithm", default="fedavg", help=words)
     parser.add_argument("--nodes", type=int, default=3, help="how many nodes, with the server; by default 3")
+    parser.add_argument("--policy", action="store_true", help="write policy.toml, the rules of a site, and no course")
     options = parser.parse_args(arguments)
+    if options.policy:
+        usual = parser.parse_args(["--policy", "--", str(options.folder)])
+        require(options == usual, "--policy writes no course; give the other options to a second p2pfl init")
+        return _write_policy(options.folder)
     file: Path = options.folder / "course.toml"
     require(not file.exists(), f"{file} exists already; edit it, or name another folder")
     here = options.folder.resolve() == Path.cwd() or not options.algorithm.startswith(("./", "../"))
@@ -61,6 +67,16 @@ def init_command(arguments: list[str]) -> int:
     )
     sys.stdout.write("".join(f"note: {note}\n" for note in notes))
     sys.stdout.write(f"{file} is written. Next:\n\n{_commands(options.folder, source, options.algorithm)}")
+    return 0
+
+
+def _write_policy(folder: Path) -> int:
+    file = folder / POLICY
+    require(not file.exists(), f"{file} exists already; edit it, or name another folder")
+    folder.mkdir(parents=True, exist_ok=True)
+    file.write_text(TEMPLATE, encoding="utf-8")
+    check = "p2pfl join INVITATION --data FILE --dry-run"
+    sys.stdout.write(f"{file} is written. It requires a secure sum. Edit it, then check a course:\n\n    {check}\n")
     return 0
 
 

@@ -43,6 +43,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--data", metavar="FILE", help="your table, or folder of images")
     parser.add_argument("--label", metavar="COLUMN", help="the column to predict, if yours has another name")
     parser.add_argument("--name", help="a name for this machine, which the others see")
+    parser.add_argument("--policy", metavar="FILE", help="the rules of this site; by default policy.toml, if it exists")
+    parser.add_argument("--dry-run", action="store_true", help="show what would leave this site, and do not join")
     return parser
 
 

@@ -20,6 +20,7 @@ USAGE = f"""\
 usage: p2pfl COMMAND ...
 
   init [FOLDER] [--data FILE]      write a course file that fits your data
+  init --policy                    write policy.toml: the rules for what may leave this site
   sample FILE.csv                  write a table of made-up patients, to try things with
   simulate COURSE.toml [OPTIONS]   run a course in one process, on virtual time
   host [COURSE.toml]               lead a course on several machines, and show the others how to join

@@ -6,18 +6,17 @@ The client gets the course and its seat from its peers, like any host. The funct
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import orjson
 
 from p2pfl.app.exit_codes import at_last
-from p2pfl.app.host.joining import agreed_hash, check_names, differences, take_seat
-from p2pfl.app.host.offers import course_to_play, store_course, stored_text
+from p2pfl.app.host.joining import differences, take_seat
+from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text
 from p2pfl.app.host.play import play, report, retell
 from p2pfl.app.host.process import NodeProcess, SiteOptions
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join
@@ -89,6 +88,14 @@ class ArrayClient:
         """The node that plays the course."""
         return self._station.node
 
+    async def preview(self) -> None:
+        """Print the terms of the course, without joining it. Raises PolicyError if this site would refuse it."""
+        async with self._station.up() as node:
+            course = await course_to_play(node, self._options, self._display.line, begun(self._options, node.id))
+        with readable():
+            terms = Terms(checked_tables(course))
+            self._vetting.show(terms, self._facts(course, self._options.seat), self._vetting.changes(terms, course))
+
     async def run(self) -> RunFolder:
         """Play the course to its end. Returns the run folder."""
         with ExitStack() as held:
@@ -101,7 +108,7 @@ class ArrayClient:
                 held.enter_context(tracked(kept.folder.path, self._options.track, self._display.line))
                 trainer = self.trainer = self._trainer(course, kept)
                 self._display.line(f"seat {kept.mark.seat}")
-                self._station.board.begin(CourseFacts.of_client(_checked(course), kept.mark.seat), kept.folder)
+                self._station.board.begin(CourseFacts.of_client(checked_tables(course), kept.mark.seat), kept.folder)
                 played = await play(node, kept, self._display, (CourseServer(course), trainer))
             if trainer.params is None:
                 raise CourseError("this node stopped before the course had a result; start it again")
@@ -123,12 +130,12 @@ class ArrayClient:
         """Ask a peer for the course, and the run's first node for a seat. A restarted client keeps its seat."""
         options = self._options
         course = await course_to_play(node, options, self._display.line, begun(options, node.id))
-        tables = _checked(course)
+        tables = checked_tables(course)
         self._display.line(f"course {tables['course']['name']} {course.hash[:8]}: {_gist(tables)}")
         self._display.row("course", hash=course.hash, run=course.run, course=tables)
         before = begun(options, node.id, run=course.run)
         async with self._vetting.declining(course.registrar, new=before is None):
-            with _readable():
+            with readable():
                 self._vetting.check_change(Terms(tables), course)
                 self._vetting.check(Terms(tables), self._facts(course, options.seat))
         if not course.layout:
@@ -154,7 +161,7 @@ class ArrayClient:
         return SiteFacts(seat=seat, own_code=True, rows=rows, columns=columns)
 
     def _trainer(self, course: CourseText, kept: Kept) -> ArrayTrainer:
-        layout, tables = ArrayLayout(course.layout), _checked(course)
+        layout, tables = ArrayLayout(course.layout), checked_tables(course)
         train, nodes = (
             msgspec.convert(tables["train"], TrainSpec),
             msgspec.convert(tables["nodes"], dict[str, NodeSpec]),
@@ -177,30 +184,6 @@ class ArrayClient:
         named = bool(self._path) and self._path == trains[kept.mark.seat].function
         trainer.secret = self._vetting.secret(kept.mark, named_by_course=named)
         return trainer
-
-
-@contextmanager
-def _readable() -> Iterator[None]:
-    """Raise CourseError if the block fails on tables that no course file can have."""
-    try:
-        yield
-    except (orjson.JSONDecodeError, msgspec.ValidationError, AttributeError, KeyError, TypeError) as error:
-        raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
-
-
-def _checked(course: CourseText) -> dict[str, Any]:
-    """The course as nested tables, after checking its hash. Raises CourseError."""
-    with _readable():
-        tables = msgspec.convert(orjson.loads(course.text), dict[str, Any])
-        agreed = agreed_hash(tables)
-        check_names(course.run, tables["course"]["name"])
-        if tables["topology"]["file"] and not tables["topology"]["text"]:  # a later reader would open that file
-            raise CourseError(
-                "the peer's course names a topology file without its text; install the same p2pfl on both hosts"
-            )
-    if agreed != course.hash:
-        raise CourseError("the hash of the peer's course does not match its text; install the same p2pfl on both hosts")
-    return tables
 
 
 def _scaling_notes(course: CourseText, standardise: object) -> list[str]:

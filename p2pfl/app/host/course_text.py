@@ -16,10 +16,11 @@ from p2pfl.app.host.joining import check_names, is_local_source
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.references import refuse_algorithm
 from p2pfl.data.kind import DataKind
+from p2pfl.data.likeness import Likeness
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.params import frozen_hash, model_hash
 
-__all__ = ["check_model", "draft_of", "read_course", "text_of"]
+__all__ = ["check_model", "draft_of", "likeness_of", "read_course", "text_of"]
 
 
 def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
@@ -99,3 +100,8 @@ def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:
         raise CourseError("the hash of the peer's course does not match its text; install the same p2pfl on both hosts")
     check_names(course.run, config.course.name)
     return config
+
+
+def likeness_of(course: CourseText) -> Likeness | None:
+    """The data that a peer's course needs; None for a draft."""
+    return None if course.draft else Likeness(course.kind, "the course's first host")

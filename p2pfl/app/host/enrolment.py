@@ -19,7 +19,7 @@ from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, course_hash, from_mapping, stored_course, to_mapping
 from p2pfl.app.console import Display
 from p2pfl.app.host.agreement import Agreement
-from p2pfl.app.host.course_text import check_model, draft_of, read_course, text_of
+from p2pfl.app.host.course_text import check_model, draft_of, likeness_of, read_course, text_of
 from p2pfl.app.host.inquiry import DescribeData, Inquiry
 from p2pfl.app.host.inviting import by_ip_address, directions, offer
 from p2pfl.app.host.joining import OwnSeat, ask_registrar, differences, fetch_course, take_seat
@@ -31,7 +31,7 @@ from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, different_sources, sources_of
 from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
-from p2pfl.app.results.run_folder import RunMark
+from p2pfl.app.results.run_folder import RunFolder, RunMark
 from p2pfl.app.seat_data import told_kind
 from p2pfl.data.kind import DataKind
 from p2pfl.data.likeness import Likeness
@@ -76,11 +76,13 @@ class Enrolment:
         data: LocalData,
         display: Display,
         vetting: Vetting | None = None,
+        record: Callable[[RunFolder], None] = lambda folder: None,
     ) -> None:
-        """`config`: its own course file, if it has one."""
+        """`config`: its own course file, if it has one. `record`: gets the run folder before any data leave."""
+        self._record = record
         self.node, self.options, self.config, self.data, self.display = node, options, config, data, display
         self.vetting = vetting or Vetting(node, options, display)
-        self._site = SiteData(options, data, display, own_course=config is not None)
+        self.site = SiteData(options, data, display, own_course=config is not None)
 
     async def enrol(self) -> Enrolled:
         """Become the first node of a course, or join or resume a run. Raises UserError, CourseError."""
@@ -107,18 +109,18 @@ class Enrolment:
         ):
             self.display.line(f"WARNING: {sentence}")
             self.display.row("warning", text=sentence)
-        own = self._first_seat(_kept_seats(config)) if before is None else OwnSeat(before.mark.seat, before.mark.grant)
+        own = self.first_seat(config) if before is None else OwnSeat(before.mark.seat, before.mark.grant)
         config, like = _as_begun(config, before)
         seats = build_topology(config.topology, COURSES[config.course.name]).n
         if not 0 <= own.seat < seats:
             raise ConfigError(f"--seat is {own.seat}; the course has seats 0 to {seats - 1}")
-        setup, blank = None, self._site.is_absent(config, own.seat)
-        facts = self._site.before_reading(config, own.seat)
+        setup, blank = None, self.site.is_absent(config, own.seat)
+        facts = self.site.before_reading(config, own.seat)
         self.vetting.check(terms_of(config), replace(facts, columns=()) if blank else facts)
         if not blank:
             setup = await self._prepared(config, own.seat, like, describes=before is None)
         elif like is not None:
-            setup = await self._site.read(config, own.seat, like, blank=True)
+            setup = await self.site.read(config, own.seat, like, blank=True)
         signer, run = self.node.transport.signer, secrets.token_hex(8) if before is None else before.mark.run
         if before is None and signer is not None:
             grant = Grant.signed(signer, next_number(), run=run, seat=own.seat, holder=self.node.id)
@@ -138,7 +140,7 @@ class Enrolment:
         described: asyncio.Future[tuple[Setup, CourseText]] = asyncio.get_running_loop().create_future()
 
         async def adopt(kind: DataKind) -> CourseText:
-            setup = await self._site.read(config, own.seat, Likeness(kind, "the first client"), blank=True)
+            setup = await self.site.read(config, own.seat, Likeness(kind, "the first client"), blank=True)
             course = await self._told(setup, run, own)
             await Agreement(course.kind, setup.config.data.standardise).keep(kept.journal)
             described.set_result((setup, course))
@@ -200,14 +202,13 @@ class Enrolment:
         self, config: Config[Any], seat: int, like: Likeness | None, *, describes: bool = False
     ) -> Setup:
         """Read this host's data, and check the course against them. Raises PolicyError, and other UserErrors."""
-        setup = await self._site.read(config, seat, like)
-        self.vetting.check(
-            terms_of(config), await asyncio.to_thread(self._site.facts, setup, seat, describes=describes)
-        )
+        setup = await self.site.read(config, seat, like)
+        self.vetting.check(terms_of(config), await asyncio.to_thread(self.site.facts, setup, seat, describes=describes))
         return setup
 
-    def _first_seat(self, kept: tuple[Member, ...]) -> OwnSeat:
+    def first_seat(self, config: Config[Any]) -> OwnSeat:
         """The seat of the first node, from its options or the topology file."""
+        kept = _kept_seats(config)
         ours = [member.seat for member in kept if member.id == self.node.id or member.name == self.options.name]
         seat = self.options.seat if self.options.seat is not None else next(iter(ours), 0)
         owner = next((member.id for member in kept if member.seat == seat), None)
@@ -222,7 +223,7 @@ class Enrolment:
         """Join a peer's course. A new node gets a seat from the first node; a restarted one keeps its seat."""
         before = begun(self.options, self.node.id, course.hash, course.run)
         async with self.vetting.declining(course.registrar, new=before is None):
-            config = self._own_part(course)
+            config = self.own_part(course)
             self._show(config, course)
             await self._vet(config, course, before)
             if before is None:
@@ -238,20 +239,20 @@ class Enrolment:
         """Check all that can be known without a seat. Raises PolicyError."""
         terms, seat = terms_of(config), self.options.seat if before is None else before.mark.seat
         self.vetting.check_change(terms, course)
-        self.vetting.check(terms, self._site.before_reading(config, seat, course.columns))
+        self.vetting.check(terms, self.site.before_reading(config, seat, course.columns))
         source, counts = config.data.source, bool(terms.sums) or self.options.min_rows is not None
         alike = config.partition.scheme == "own" and is_table(Path(source)) and "{seat}" not in source
         if before is None and counts and alike and not self.options.without_data:  # a table is quick to read twice
             any_seat = holders_of(config)[0]
-            facts = self._site.facts(await self._site.read(config, any_seat, _likeness(course)), any_seat)
+            facts = self.site.facts(await self.site.read(config, any_seat, likeness_of(course)), any_seat)
             self.vetting.check(terms, replace(facts, seat=seat))
 
     async def _fitted(self, course: CourseText, seat: int, setup: Setup | None = None) -> Setup:
         """Prepare the hub's complete course, unless there is a `setup` already. Raises UserError if it does not fit."""
-        config = self._own_part(course)
-        if setup is None and self._site.is_absent(config, seat):
-            setup = await self._site.read(config, seat, _likeness(course), blank=True)
-        setup = setup or await self._prepared(config, seat, _likeness(course))
+        config = self.own_part(course)
+        if setup is None and self.site.is_absent(config, seat):
+            setup = await self.site.read(config, seat, likeness_of(course), blank=True)
+        setup = setup or await self._prepared(config, seat, likeness_of(course))
         for name in await different_sources(self.node, course.registrar, config):
             sentence = f"{name} differs from that of the first host, so results may differ; use the same file on all"
             self.display.line(f"WARNING: {sentence}")
@@ -265,14 +266,14 @@ class Enrolment:
         Raises RunReplaced if the hub has another course by then.
         """
         setup = None
-        if own.seat == holders_of(config)[0] and not self._site.is_absent(config, own.seat):
+        if own.seat == holders_of(config)[0] and not self.site.is_absent(config, own.seat):
             setup = await self._prepared(config, own.seat, None, describes=True)
         kept = await self._folder(config, draft.run, own, before)
         try:
             if setup is None:
                 course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
             else:
-                ours = self._site.description(setup, own.seat)
+                ours = self.site.description(setup, own.seat)
                 course = await ask_registrar(self.node, draft.registrar, DescribeData(ours))
                 setup = setup if course.kind == ours else None  # before a restart it may have described other data
             if course.run == draft.run:
@@ -305,7 +306,7 @@ class Enrolment:
         if before is None:
             return None
         mark, (config, like) = before.mark, _as_begun(self._stored(before), before)
-        setup = await self._site.read(config, mark.seat, like, blank=self._site.is_absent(config, mark.seat))
+        setup = await self.site.read(config, mark.seat, like, blank=self.site.is_absent(config, mark.seat))
         own = OwnSeat(mark.seat, mark.grant)
         return await self._opened(setup, await self._told(setup, mark.run, own, before), own, before)
 
@@ -316,18 +317,18 @@ class Enrolment:
         hub = self.node.id if own.grant is None else own.grant.registrar
         blank = not len(setup.dataset.test_indices)  # a client has described the data
         kind = (
-            told_kind(setup.config, setup.dataset) if blank or setup.parts else self._site.description(setup, own.seat)
+            told_kind(setup.config, setup.dataset) if blank or setup.parts else self.site.description(setup, own.seat)
         )
         return (await asyncio.to_thread(text_of, setup, hub, run, kind)).signed(self.node.transport.signer)
 
-    def _own_part(self, course: CourseText) -> Config[Any]:
+    def own_part(self, course: CourseText) -> Config[Any]:
         """The peers' course, with this host's own data source and code."""
         allowed = self.options.code
         if self.config is not None:
             refuse_other_course(self.config, course.hash, course.text)
             allowed = (*allowed, self.config.course.name)
         agreed, source = read_course(course, allowed), self.data.source
-        if self.options.without_data and not source and agreed.data.source not in SOURCES:
+        if (self.options.without_data or self.options.dry_run) and not source and agreed.data.source not in SOURCES:
             source = _NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
         return replace(config, data=replace(config.data, standardise=agreed.data.standardise))
@@ -391,7 +392,13 @@ class Enrolment:
             mark = RunMark(run, course_hash(config), self.node.id, own.seat, grant=own.grant)
             return begin(self.options, mark, to_mapping(config))
 
-        return await _unless_cancelled(opened, lambda kept: kept.folder.close())
+        kept = await _unless_cancelled(opened, lambda kept: kept.folder.close())
+        try:
+            self._record(kept.folder)
+        except BaseException:
+            kept.folder.close()
+            raise
+        return kept
 
     async def _bounded(self, setup: Setup, seat: int, run: str) -> Setup:
         """Connect the course to the privacy ledger of this host's data."""
@@ -411,11 +418,6 @@ class Enrolment:
 def _close_ledgers(setup: Setup) -> None:
     if setup.budgets is not None:
         setup.budgets.close()
-
-
-def _likeness(course: CourseText) -> Likeness | None:
-    """The data that a peer's course needs; None for a draft."""
-    return None if course.draft else Likeness(course.kind, "the course's first host")
 
 
 async def _unless_cancelled(work: Callable[[], OpenT], close: Callable[[OpenT], None]) -> OpenT:

@@ -14,17 +14,18 @@ from p2pfl.data.kind import DataKind
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Request
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["DescribeData", "FetchDraft", "Inquiry"]
 
 
-class FetchDraft(Request[CourseText]):
+class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):
     """Send me the draft of the course, as far as it is known without any data. See FetchCourse."""
 
     placeholders: bool = False
 
 
-class DescribeData(Request[CourseText]):
+class DescribeData(Request[CourseText], reveals=Reveals.DESCRIPTION):
     """My data are of this kind. Answer with the complete course."""
 
     kind: DataKind

@@ -5,12 +5,15 @@ Any node may pass a course on, but none can change it. Nothing here needs torch.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
 
 import msgspec
+import orjson
 
-from p2pfl.app.host.joining import fetch_course, fetch_from_hub
+from p2pfl.app.host.joining import agreed_hash, check_names, fetch_course, fetch_from_hub
 from p2pfl.app.host.process import StationOptions
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.resume import Begun, begun
@@ -18,7 +21,7 @@ from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 
-__all__ = ["course_to_play", "store_course", "stored_text", "vouched"]
+__all__ = ["checked_tables", "course_to_play", "readable", "store_course", "stored_text", "vouched"]
 
 _JOINED = "joined"  # the journal entry with the course that this node has accepted
 
@@ -67,3 +70,27 @@ def stored_text(journal: Journal) -> CourseText | None:
 async def store_course(journal: Journal, course: CourseText) -> None:
     """Store the course that this node has accepted. Raises JournalError."""
     await journal.keep(_JOINED, {"course": msgspec.json.encode(course).decode()})
+
+
+@contextmanager
+def readable() -> Iterator[None]:
+    """Raise CourseError if the block fails on tables that no course file can have."""
+    try:
+        yield
+    except (orjson.JSONDecodeError, msgspec.ValidationError, AttributeError, KeyError, TypeError) as error:
+        raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
+
+
+def checked_tables(course: CourseText) -> dict[str, Any]:
+    """The course as nested tables, after checking its hash. Raises CourseError."""
+    with readable():
+        tables = msgspec.convert(orjson.loads(course.text), dict[str, Any])
+        agreed = agreed_hash(tables)
+        check_names(course.run, tables["course"]["name"])
+        if tables["topology"]["file"] and not tables["topology"]["text"]:  # a later reader would open that file
+            raise CourseError(
+                "the peer's course names a topology file without its text; install the same p2pfl on both hosts"
+            )
+    if agreed != course.hash:
+        raise CourseError("the hash of the peer's course does not match its text; install the same p2pfl on both hosts")
+    return tables

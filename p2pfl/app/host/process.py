@@ -9,7 +9,7 @@ import asyncio
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -42,7 +42,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
 from p2pfl.privacy.policy import Policy
 
-__all__ = ["NodeProcess", "Player", "SiteOptions", "StationOptions", "loop_factory", "run_player"]
+__all__ = ["NodeProcess", "Player", "Preview", "SiteOptions", "StationOptions", "loop_factory", "run_player"]
 
 OptionsT = TypeVar("OptionsT", bound="StationOptions")
 
@@ -100,6 +100,9 @@ class SiteOptions(StationOptions, Policy):
     policy: Path | None = field(default=None, kw_only=True)
     """A file with the rules of this site; by default policy.toml, if it exists. Options replace its values.
     `p2pfl init --policy` writes one."""
+    dry_run: bool = field(default=False, kw_only=True)
+    """Print the terms of the course and exit: what would leave this site, who could read it, and which rules of the
+    policy it breaks. The exit code is 2 if the site would refuse."""
 
     def __post_init__(self) -> None:
         StationOptions.__post_init__(self)
@@ -147,6 +150,7 @@ class NodeProcess:
                 settings=NodeSettings(steady_seconds=5.0, quick_redials=120, hole_punching=options.hole_punching),
             )
             self.node.dispatch.expecting = True  # this node learns its role from its peers
+            self.node.dispatch.private = (Exception,)
             self.probed = Probed(self.node, own_software())
             self.node.add(self._twins, self.probed)
             self._monitor = Monitor(self.node, options.monitor, options.runs, proxied=_proxied(options))
@@ -227,6 +231,14 @@ class Player(Protocol):
 
     async def run(self) -> RunFolder | None:
         """Play the course to its end. Returns the run folder, if the caller shall mark it as ended."""
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """A player that only prints the terms of the course."""
+
+    node: Node
+    run: Callable[[], Coroutine[Any, Any, None]]
 
 
 def run_player(options: OptionsT, make: Callable[[OptionsT], Player], *, supervised: bool = False) -> int:

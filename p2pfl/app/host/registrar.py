@@ -18,6 +18,7 @@ from p2pfl.node.membership import Grant, Membership
 from p2pfl.node.peer import Peer
 from p2pfl.node.records import Verify
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "CourseServer",
@@ -37,7 +38,7 @@ _SEATS = "seats"
 _LAST = "last"  # the key of the last grant's number among the seats
 
 
-class CourseText(Message):
+class CourseText(Message, reveals=Reveals.COURSE):
     """A course file as JSON, its hash, and the peer id of the node that gives seats."""
 
     text: str
@@ -95,13 +96,13 @@ class CourseText(Message):
         return replace(self.data or DataKind(), features=tuple(self.columns), classes=tuple(self.classes))
 
 
-class FetchCourse(Request[CourseText]):
+class FetchCourse(Request[CourseText], reveals=Reveals.NOTHING):
     """Send me the course. `placeholders`: I can match withheld values to my own."""
 
     placeholders: bool = False
 
 
-class Seated(Message):
+class Seated(Message, reveals=Reveals.NODE):
     """The answer to Join: a seat, or the reason for a refusal."""
 
     seat: int | None
@@ -111,7 +112,7 @@ class Seated(Message):
     an older p2pfl began."""
 
 
-class Join(Request[Seated]):
+class Join(Request[Seated], reveals=Reveals.NODE):
     """Give me a seat. `hash`: of the course as I have read it; `seat`: the seat that I want, if any."""
 
     hash: str
@@ -119,11 +120,11 @@ class Join(Request[Seated]):
     seat: int | None
 
 
-class Declined(Message):
+class Declined(Message, reveals=Reveals.NOTHING):
     """The answer to Decline."""
 
 
-class Decline(Request[Declined]):
+class Decline(Request[Declined], reveals=Reveals.REFUSAL):
     """This site does not take part, because the course breaks these rules of its policy."""
 
     rules: tuple[str, ...]

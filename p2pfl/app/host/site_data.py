@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from p2pfl.app.seat_data import settled, told_kind, why_without_data
 from p2pfl.app.site.rules import SiteFacts, columns_of
 from p2pfl.app.site.terms import Terms
 from p2pfl.compute.inline import Inline
-from p2pfl.data.kind import DataKind
+from p2pfl.data.kind import DataKind, is_withheld
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import DataSpec, is_table
@@ -86,7 +87,7 @@ class SiteData:
         columns = () if spec.source in SOURCES else named if dataset.columns or spec.text else None
         facts = SiteFacts(seat=seat, trains=seat in setup.shards, own_course=self.own_course, columns=columns)
         if describes and not setup.parts:
-            facts = self._describing(setup, facts)
+            facts = self._describing(setup, seat, facts)
         if (learner := setup.learner(seat, Inline())).shard is None:
             return facts
         rows, measured = learner.shard.indices.numpy(), learner.measured.indices.numpy()
@@ -117,16 +118,19 @@ class SiteData:
             setup.dataset, spec, lambda column, value, rows: rows >= least or policy.lists_value(column, value)
         )
 
-    def _describing(self, setup: Setup, facts: SiteFacts) -> SiteFacts:
+    def _describing(self, setup: Setup, seat: int, facts: SiteFacts) -> SiteFacts:
         """Add the facts about the description of this host's data."""
-        assert facts.seat is not None
         config, dataset, label = setup.config, setup.dataset, self._own(setup.config).label
-        if told_kind(config, dataset).scaling is not None:
+        withheld = self._withheld(setup, seat)
+        kind = withhold(told_kind(config, dataset), withheld)
+        values = (*(f"{label}={name}" for name in kind.classes), *(name for name in kind.features if "=" in name))
+        facts = replace(facts, describes=True, values=tuple(filterfalse(is_withheld, values)))
+        if kind.scaling is not None:
             facts = replace(facts, scaling_rows=len(dataset.train_indices))
-        if self._hides_values(setup, facts.seat) and config.partition.scheme == "own":
-            unlisted = {column or label: values for column, values in self._withheld(setup, facts.seat).items()}
+        if self._hides_values(setup, seat) and config.partition.scheme == "own":
+            unlisted = {column or label: rest for column, rest in withheld.items()}
             facts = replace(facts, unlisted=unlisted, label=label)
-        if (path := _table_of(config.data, facts.seat)) and not (self.own_course or self.options.columns):
+        if (path := _table_of(config.data, seat)) and not (self.own_course or self.options.columns):
             names = {name.casefold() for name in (*config.data.names, *_column_names(path))}
             facts = replace(facts, doubtful_names=any(each.name.casefold() not in names for each in dataset.columns))
         return facts

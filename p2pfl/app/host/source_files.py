@@ -18,19 +18,20 @@ from p2pfl.learn.import_path import source_hash
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["FetchSources", "SourceServer", "Sources", "common_code", "different_sources", "sources_of"]
 
 _PATIENCE_SECONDS = 10.0
 
 
-class Sources(Message):
+class Sources(Message, reveals=Reveals.SOURCES):
     """The hashes of this host's source files, by the part of an import path before the colon."""
 
     hashes: dict[str, str]
 
 
-class FetchSources(Request[Sources]):
+class FetchSources(Request[Sources], reveals=Reveals.NOTHING):
     """Send me the hashes of your source files for this course."""
 
 

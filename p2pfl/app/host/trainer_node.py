@@ -10,7 +10,7 @@ import asyncio
 import logging
 import time
 from contextlib import ExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -20,11 +20,13 @@ from p2pfl.app.build import attack_notes, compression_notes, data_notes, privacy
 from p2pfl.app.compute_options import device_figures, device_lines, make_compute
 from p2pfl.app.config import Config, course_hash
 from p2pfl.app.exit_codes import Exit, at_last
+from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.former_defaults import as_begun
 from p2pfl.app.host.options import LocalData, NodeOptions, host_command
 from p2pfl.app.host.play import Played, play, report, retell
-from p2pfl.app.host.process import NodeProcess, run_player
+from p2pfl.app.host.process import NodeProcess, Player, Preview, run_player
+from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.supervisor import supervise
 from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.live.of_setup import facts_of
@@ -79,6 +81,19 @@ class TrainerNode:
         """The node that plays the course."""
         return self._station.node
 
+    async def preview(self) -> None:
+        """Print the terms of the course, without joining it. Raises PolicyError if this site would refuse it."""
+        try:
+            async with self._station.up():
+                review = await review_course(self._enrolment(self._config))
+        finally:
+            await self._compute.close()
+        self._vetting.show(*review)
+
+    def _enrolment(self, config: Config[Any] | None) -> Enrolment:
+        record = self._station.board.sent.open
+        return Enrolment(self.node, self._options, config, self._data, self._display, self._vetting, record)
+
     async def run(self) -> RunFolder:
         """Play the course to its end. Returns the run folder."""
         with ExitStack() as held:
@@ -88,9 +103,7 @@ class TrainerNode:
                     course = None if config is None else course_hash(config)
                     if (told := retell(self._options, node.id, self._display, course)) is not None:
                         return told
-                    enrolled = await Enrolment(
-                        node, self._options, config, self._data, self._display, self._vetting
-                    ).enrol()
+                    enrolled = await self._enrolment(config).enrol()
                     held.callback(enrolled.close)
                     held.enter_context(tracked(enrolled.kept.folder.path, self._options.track, self._display.line))
                     enrolled.kept.folder.inputs(inputs_of(enrolled.setup))
@@ -132,11 +145,14 @@ class TrainerNode:
             compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))
         if secret := self._vetting.secret(kept.mark, named_by_course=True):
             compute = SecretSeeds(compute, secret)
+        floors = self._options.floors
+        if terms_of(config).sums and seat in setup.shards:
+            floors = replace(floors, record=self._options.ledgers.sums(kept.mark.run, self.node.id))
         return setup.roles(
             seat,
             compute,
             journal=kept.journal,
-            floors=self._options.floors,
+            floors=floors,
         )
 
     def _checkpoint_seconds(self, agreed: Config[Any], seat: int) -> float:
@@ -182,11 +198,12 @@ def run_host(arguments: list[str]) -> int:
     options, config, data = host_command(arguments)
     make_reproducible()
 
-    def make(given: NodeOptions) -> TrainerNode:
+    def make(given: NodeOptions) -> Player:
         nonlocal death
         if death is not None:
             log.warning("%s; it starts again", death)
             death = None
-        return TrainerNode(given, config, data)
+        host = TrainerNode(given, config, data)
+        return Preview(host.node, host.preview) if given.dry_run else host
 
     return run_player(options, make, supervised=options.restarts > 0)

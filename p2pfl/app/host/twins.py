@@ -27,6 +27,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.text import plain
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["HostNode", "IdentityShared", "TwinGuard"]
 
@@ -37,19 +38,19 @@ _FIX = (
 )
 
 
-class TwinProof(Message):
+class TwinProof(Message, reveals=Reveals.NODE):
     """I run, and am another process. The signature is empty if I did not start before that process."""
 
     signature: str
 
 
-class DenyProcess(Request[TwinProof]):
+class DenyProcess(Request[TwinProof], reveals=Reveals.NODE):
     """A process with this word has linked with your identity. Sign that it is not you."""
 
     word: str
 
 
-class TwinFound(Message):
+class TwinFound(Message, reveals=Reveals.NODE):
     """Another process with your identity was linked before you. I see it at `first`, and you at `second`."""
 
     first: str

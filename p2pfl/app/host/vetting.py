@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
 import orjson
 
@@ -16,8 +16,10 @@ from p2pfl.app.host.process import SiteOptions
 from p2pfl.app.host.registrar import CourseText, Decline
 from p2pfl.app.host.resume import interrupted
 from p2pfl.app.results.run_folder import RunMark
-from p2pfl.app.site.rules import SiteFacts, breaches
+from p2pfl.app.site.disclosures import barred
+from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
+from p2pfl.app.site.terms_page import terms_page
 from p2pfl.errors import LinkError, PolicyError, RemoteError
 from p2pfl.node.node import Node
 
@@ -37,11 +39,13 @@ class Vetting:
     """The sentences of rules that are broken, but do not bind."""
 
     def check(self, terms: Terms, site: SiteFacts) -> None:
-        """Raise PolicyError if the course breaks the policy. Once the seat is known, print each warning once."""
+        """Raise PolicyError if the course breaks the policy. Once the seat is known, print each warning once.
+
+        From then on, the node sends only the kinds of messages that this course has.
+        """
         found = breaches(self.options, terms, site)
-        if binding := [breach for breach in found if breach.binding]:
-            sentences = "\n".join(breach.sentence for breach in binding)
-            raise PolicyError(sentences, tuple(dict.fromkeys(breach.rule for breach in binding)))
+        _refuse(found)
+        self.node.dispatch.barred = barred(self.options, terms)
         for breach in found if site.seat is not None else ():
             if breach.sentence not in self.warnings:
                 self.warnings.append(breach.sentence)
@@ -50,17 +54,33 @@ class Vetting:
 
     def check_change(self, terms: Terms, course: CourseText) -> None:
         """Raise PolicyError if a course would replace this node's unfinished run, and protects less."""
+        _refuse(self.changes(terms, course))
+
+    def changes(self, terms: Terms, course: CourseText) -> list[Breach]:
+        """The breach for `check_change`, if there is one."""
         left = interrupted(self.options, self.node.id)
         if left is None or (left.mark.run, left.mark.course) == (course.run, course.hash):
-            return
+            return []
         before = left.course
         weaker = terms.weaker_than(Terms(before), self.options.rows) if before else ["a course that cannot be read"]
-        if weaker:
-            raise PolicyError(
-                f"the hub has begun a run that protects less than {left.path}, because of {', '.join(weaker)}; to join "
-                "it anyway, read its terms with --dry-run, and start again with --fresh",
-                ("no less protection than in the run before",),
-            )
+        sentence = (
+            f"the hub has begun a run that protects less than {left.path}, because of {', '.join(weaker)}; to join it "
+            "anyway, read its terms with --dry-run, and start again with --fresh"
+        )
+        return [Breach("no less protection than in the run before", sentence)] if weaker else []
+
+    def show(self, terms: Terms, site: SiteFacts, more: Sequence[Breach] = (), notes: Sequence[str] = ()) -> None:
+        """Print the terms of a course, for --dry-run. Raises PolicyError afterwards if the site would refuse it.
+
+        `more`: breaches that were found elsewhere; `notes`: risks that remain.
+        """
+        found = [*more, *breaches(self.options, terms, site)]
+        lines = terms_page(terms, site, self.options, self.options.policy, found, notes)
+        for line in lines:
+            self.display.line(line)
+        self.display.row("terms", text="\n".join(lines), breaches=[asdict(breach) for breach in found])
+        if rules := tuple(dict.fromkeys(breach.rule for breach in found if breach.binding)):
+            raise PolicyError(f"the course breaks these rules of this site: {', '.join(rules)}", rules)
 
     def secret(self, mark: RunMark, *, named_by_course: bool) -> bytes:
         """The secret for the seeds of training code in a run; empty if the course's seed alone decides.
@@ -84,3 +104,10 @@ class Vetting:
                 async with asyncio.timeout(_DECLINE_SECONDS):
                     await ask_registrar(self.node, hub, Decline(error.rules, frees_seat=new))
             raise
+
+
+def _refuse(found: Sequence[Breach]) -> None:
+    """Raise PolicyError with a line for each breach that binds."""
+    if binding := [breach for breach in found if breach.binding]:
+        rules = tuple(dict.fromkeys(breach.rule for breach in binding))
+        raise PolicyError("\n".join(breach.sentence for breach in binding), rules)

@@ -16,8 +16,7 @@ from prometheus_client import ProcessCollector
 from p2pfl.app.live.budget import budget_answer, budget_status, spent_epsilon
 from p2pfl.app.live.facts import CourseFacts
 from p2pfl.app.live.members import MemberTable
-from p2pfl.app.live.readers import who_can_read
-from p2pfl.app.live.sent import SentRecord, kind_of
+from p2pfl.app.live.sent import SentRecord
 from p2pfl.app.live.sentences import add_sentences
 from p2pfl.app.live.status import (
     BudgetStatus,
@@ -31,6 +30,7 @@ from p2pfl.app.live.status import (
 from p2pfl.app.live.tracker import RoundTracker, SeatHistory
 from p2pfl.app.live.troubles import TroubleList
 from p2pfl.app.results.run_folder import STATUS, RunFolder
+from p2pfl.app.site.readers import who_can_read
 from p2pfl.errors import JournalError
 from p2pfl.link.ram import ram_bytes
 from p2pfl.node.events import Event, PeerLost, PeerNamed
@@ -64,7 +64,7 @@ class StatusBoard:
         self._simulated = simulated
         self._table = MemberTable(self.tracker)
         self._troubles = TroubleList(self.tracker, self._table)
-        self._sent = SentRecord()
+        self.sent = SentRecord(simulated=simulated)
         self._budget: tuple[object, BudgetStatus | None] = (None, None)  # with the state that it was computed for
         self._last: NodeStatus | None = None  # once the run has ended
         self._saving = threading.Lock()
@@ -84,7 +84,7 @@ class StatusBoard:
         tracker = self.tracker
         tracker.facts, self.folder = facts, folder
         tracker.node.add(self._troubles.disks)
-        self._sent.open(folder.path, folder.sent())
+        self.sent.open(folder)
         if (before := saved_status(folder.path)) is not None:
             tracker.last_ended = before.last_round_ended
             tracker.curve.metric, tracker.curve.points = before.metric if before.curve else "", before.curve
@@ -98,7 +98,7 @@ class StatusBoard:
     def end(self, state: RunState, reason: str = "") -> None:
         """Make and save the last status. Only the first call counts."""
         if self._last is None:
-            self._sent.flush()
+            self.sent.flush()
             self._last = self._status(state, reason or self.tracker.reason)
             self.save(self._last)
 
@@ -127,15 +127,17 @@ class StatusBoard:
 
     def finish(self) -> None:
         """Called by the node after its last event."""
-        self._sent.flush()
+        self.sent.flush()
 
     def sending(self, peer: str, body: Body) -> None:
         """Called by the node."""
         tracker, facts = self.tracker, self.tracker.facts
         seat = tracker.node.members.seat_of(peer)
-        if what := kind_of(body, every=not facts.only_models):
-            to = tracker.node.peer(peer).name if seat is None else tracker.name(seat)
-            self._sent.add(tracker.round, what, to, body.bulk + len(body.json), lambda: spent_epsilon(facts.account))
+
+        def name() -> str:
+            return tracker.node.peer(peer).name if seat is None else tracker.name(seat)
+
+        self.sent.add(tracker.round, body, name, lambda: spent_epsilon(facts.account))
         if seat is not None:
             tracker.sending(seat, body)
 
@@ -225,7 +227,7 @@ class StatusBoard:
         return "waiting" if waits else "running"
 
     def _privacy(self) -> PrivacyStatus:
-        facts, round, sent = self.tracker.facts, self.tracker.round, self._sent
+        facts, round, sent = self.tracker.facts, self.tracker.round, self.sent
         if facts.account is not None and (key := (round, len(facts.account.ledger.charges))) != self._budget[0]:
             self._budget = key, budget_status(facts.account, round, facts.rounds)
         left = sent.answer(only_models=facts.only_models)

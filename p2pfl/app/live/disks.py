@@ -11,17 +11,18 @@ from p2pfl.app.live.tracker import RoundTracker
 from p2pfl.errors import P2pflError
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["DiskFailure", "DiskReports"]
 
 _ANSWER_SECONDS = 10.0
 
 
-class DiskNoted(Message, tag="status/noted"):
+class DiskNoted(Message, tag="status/noted", reveals=Reveals.NOTHING):
     """The answer to NoteDisk."""
 
 
-class NoteDisk(Request[DiskNoted], tag="status/disk"):
+class NoteDisk(Request[DiskNoted], tag="status/disk", reveals=Reveals.NODE):
     """The sender could not save a round. It is a request, because the first release bans for unknown statements."""
 
     full: bool

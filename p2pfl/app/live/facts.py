@@ -58,7 +58,7 @@ class CourseFacts:
 
     @property
     def only_models(self) -> bool:
-        """Whether the algorithm is known to send nothing about single examples. The user's own may send anything."""
+        """Whether the algorithm is known to send only models and metrics. The user's own may send anything."""
         name: str = self.setting("name", "")
         return ":" not in name and not name.startswith("vertical-")
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import groupby, islice
 from pathlib import Path
 
 import msgspec
@@ -15,48 +15,29 @@ import msgspec
 from p2pfl.app.live.status import PrivacyAnswer, SentItem
 from p2pfl.app.live.words import counted, listed, size
 from p2pfl.app.results.json_lines import Lines
-from p2pfl.app.results.run_folder import SENT
+from p2pfl.app.results.run_folder import SENT, RunFolder
 from p2pfl.wire.packet import Body
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["SentRecord", "kind_of", "read_sent"]
 
-_COMMON, _OWN, _UPDATE, _MASKED = "common model", "this node's model", "model update", "model update, masked"
-_KINDS = {
-    "Train": _COMMON,
-    "Enlist": _COMMON,
-    "Fetched": _COMMON,
-    "Push": _COMMON,
-    "Evaluate": "common model, for evaluation",
-    "Finish": "final model",
-    "Update": _UPDATE,
-    "ChangeSent": _UPDATE,
-    "TotalSent": _COMMON,
-    "Masked": _MASKED,
-    "SplitShares": "shares of the update, sealed",
-    "AddShares": "shares of other clients, sealed",
-    "Score": "metrics, and the number of examples",
-    "Model": _OWN,
-    "SignedModel": _OWN,
-    "AgedModel": _OWN,
-    "Pulled": _OWN,
-    "Swap": _OWN,
-    "Swapped": _OWN,
-    "Give": _OWN,
-    "Combine": _OWN,
-    "DescribeData": "description of the data",
-    "Sources": "source files of the course",
-    "CourseText": "the course, with a description of the data",
+_NOUNS = {
+    Reveals.COMMON_MODEL.value: "model",
+    Reveals.OWN_MODEL.value: "model",
+    Reveals.UPDATE.value: "update",
+    Reveals.MASKED_UPDATE.value: "masked update",
+    Reveals.METRICS.value: "evaluation",
+    Reveals.DESCRIPTION.value: "description",
 }
-_NOUNS = {_COMMON: "model", _OWN: "model", _UPDATE: "update", _MASKED: "update"}
-_OF_THE_NETWORK = ("relay/", "probe/", "status/", "Roster")
 _LATEST, _PAGE, _NAMED, _MOST_RECIPIENTS = 20, 1000, 3, 10_000
 
 
-def kind_of(body: Body, *, every: bool) -> str:
-    """What a message contains, in words. Empty for one that only steers the course, unless `every` one counts."""
-    if body.tag.startswith(_OF_THE_NETWORK) or (body.tag in ("Pulled", "Fetched", "ChangeSent") and not body.buffers):
-        return ""
-    return _KINDS.get(body.tag, f"message {body.tag}" if body.buffers or every else "")
+def kind_of(body: Body) -> str:
+    """What a message reveals, in words. Empty for one that tells nothing of data."""
+    if body.reveals is None:
+        return f"message {body.tag}"
+    empty = body.reveals in (Reveals.MIXED_MODEL, Reveals.UPDATE) and not body.buffers
+    return "" if empty or body.reveals in (Reveals.NOTHING, Reveals.NODE) else body.reveals.value
 
 
 def read_sent(folder: Path, skip: int = 0) -> list[SentItem]:
@@ -66,10 +47,26 @@ def read_sent(folder: Path, skip: int = 0) -> list[SentItem]:
 
 
 def _items(folder: Path) -> Iterator[SentItem]:
+    """The items of a run. Lines about equal messages that left together become one item."""
+    for _, together in groupby(_lines(folder), lambda line: line.time):
+        merged: dict[tuple[int, str], SentItem] = {}
+        for line in together:
+            _merge(merged, line)
+        yield from merged.values()
+
+
+def _lines(folder: Path) -> Iterator[SentItem]:
     with suppress(FileNotFoundError), (folder / SENT).open("rb") as lines:
         for line in lines:
             with suppress(msgspec.DecodeError):  # cut by a crash or a full disk
                 yield msgspec.json.decode(line, type=SentItem)
+
+
+def _merge(items: dict[tuple[int, str], SentItem], line: SentItem) -> None:
+    if (item := items.setdefault((line.round, line.what), line)) is not line:
+        item.recipients += line.recipients
+        item.bytes += line.bytes
+        item.to += line.to[: _MOST_RECIPIENTS - len(item.to)]
 
 
 def _brief(item: SentItem) -> SentItem:
@@ -79,7 +76,10 @@ def _brief(item: SentItem) -> SentItem:
 class SentRecord:
     """The messages that a node has given to its links. Only totals and the latest items stay in memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, simulated: bool = False) -> None:
+        """`simulated`: nothing leaves, so one line for all recipients is enough, after their messages."""
+        self._simulated = simulated
+        self._digests: dict[str, bytes] = {}  # by recipient: the last ones
         self.latest: deque[SentItem] = deque(maxlen=_LATEST)
         self.count = 0
         self.since: float | None = None
@@ -90,32 +90,53 @@ class SentRecord:
         self._pending: dict[tuple[int, str], SentItem] = {}
         self._file: Lines | None = None
 
-    def open(self, folder: Path, file: Lines) -> None:
-        """Continue the record of a run folder, and add what was sent before there was one."""
-        for item in _items(folder):
-            self._count(item)
-        self._file = file
-        self.flush()
+    def open(self, folder: RunFolder) -> None:
+        """Continue the record of a run folder, and add what was sent before there was one. Only the first counts."""
+        if self._file is None:
+            for item in _items(folder.path):
+                self._count(item)
+            self._file = folder.sent()
+            if not self._simulated:
+                self._write(self._pending.values())
+            self.flush()
 
-    def add(self, round: int, what: str, to: str, count: int, epsilon: Callable[[], float | None]) -> None:
-        """Record a message of `count` bytes. Equal messages in one turn of the event loop become one item."""
-        if not self._pending:
+    def add(self, round: int, body: Body, to: Callable[[], str], epsilon: Callable[[], float | None]) -> None:
+        """Record a message before it leaves. Equal messages in one turn of the event loop become one item."""
+        if not (what := kind_of(body)):
+            return
+        name, first = to(), next(iter(self._pending.values()), None)
+        if body.reveals is Reveals.DIGESTS:  # heartbeats repeat them
+            if self._digests.get(name) == body.json:
+                return
+            self._digests[name] = body.json
+        if first is None:
             asyncio.get_running_loop().call_soon(self.flush)
-        if (item := self._pending.get((round, what))) is None:
-            item = SentItem(time=time.time(), round=round, what=what, to=[], recipients=0, bytes=0, epsilon=epsilon())
-            self._pending[round, what] = item
-        item.recipients += 1
-        item.bytes += count
-        if len(item.to) < _MOST_RECIPIENTS:
-            item.to.append(to)
+        known = self._pending.get((round, what))
+        line = SentItem(
+            time=time.time() if first is None else first.time,
+            round=round,
+            what=what,
+            to=[name],
+            bytes=body.bulk + len(body.json),
+            epsilon=epsilon() if known is None else known.epsilon,
+        )
+        if not self._simulated:
+            self._write([line])
+        _merge(self._pending, line)
 
     def flush(self) -> None:
-        """Write the new items."""
+        """Count the new items."""
         if self._file is not None:
+            if self._simulated:
+                self._write(self._pending.values())
             for item in self._pending.values():
-                self._file.add(msgspec.json.encode(item).decode())
                 self._count(item)
             self._pending.clear()
+
+    def _write(self, items: Iterable[SentItem]) -> None:
+        if self._file is not None:
+            for item in items:
+                self._file.add(msgspec.json.encode(item).decode())
 
     def _count(self, item: SentItem) -> None:
         self.latest.appendleft(_brief(item))
@@ -129,7 +150,7 @@ class SentRecord:
             self._rounds[noun] += 1
 
     def answer(self, *, only_models: bool) -> PrivacyAnswer:
-        """The summary. `only_models`: whether the algorithm is known to send nothing about single examples."""
+        """The summary. `only_models`: whether the algorithm is known to send only models and metrics."""
         if not self.count:
             return PrivacyAnswer("No model yet")
         names = self._recipients or {name for item in self.latest for name in item.to}
@@ -138,4 +159,4 @@ class SentRecord:
         if not only_models:
             return PrivacyAnswer(counted(self.count, "message"), f"{detail}. They may tell of single examples.")
         things = " and ".join(counted(count, noun) for noun, count in self._rounds.items())
-        return PrivacyAnswer(f"{things or counted(self.count, 'message')}, no training data", detail)
+        return PrivacyAnswer(things or counted(self.count, "message"), detail)

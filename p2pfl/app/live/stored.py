@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from p2pfl.app.catalogue import MODULES
 from p2pfl.app.live.curve import MetricCurve
-from p2pfl.app.live.readers import who_can_read
 from p2pfl.app.live.status import (
     BudgetStatus,
     MachineStatus,
@@ -26,6 +25,7 @@ from p2pfl.app.live.words import clock, counted, size, span
 from p2pfl.app.results.compare import Result
 from p2pfl.app.results.json_lines import object_of
 from p2pfl.app.results.run_folder import REPORT, STATUS, is_of_hosts
+from p2pfl.app.site.readers import who_can_read
 
 __all__ = ["status_of", "stored_status"]
 

@@ -25,6 +25,11 @@ class SiteFacts:
 
     seat: int | None = None
     trains: bool = True
+    is_hub: bool = False
+    describes: bool = False
+    """Whether it sends the description of its own data."""
+    values: tuple[str, ...] = ()
+    """The values of categories and classes in that description."""
     own_course: bool = False
     """Whether its user has given the course file."""
     own_code: bool = False

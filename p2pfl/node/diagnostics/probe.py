@@ -23,6 +23,7 @@ from p2pfl.link.base import DialsBack
 from p2pfl.node.membership import MOST_CHARACTERS
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class Software:
     platform: str
 
 
-class Description(Message, tag="probe/description"):
+class Description(Message, tag="probe/description", reveals=Reveals.NODE):
     """A node's description of itself. Raises ValueError for text that is not safe to show."""
 
     software: Software
@@ -89,49 +90,49 @@ class Description(Message, tag="probe/description"):
                 raise ImpossibleValue("a description has text that is too long or not printable")
 
 
-class Describe(Request[Description], tag="probe/describe"):
+class Describe(Request[Description], tag="probe/describe", reveals=Reveals.NOTHING):
     """Ask a node for its name, software and course."""
 
 
-class ClockRead(Message, tag="probe/clock"):
+class ClockRead(Message, tag="probe/clock", reveals=Reveals.NODE):
     """The wall clock, in seconds since 1970."""
 
     seconds: float
 
 
-class ReadClock(Request[ClockRead], tag="probe/read-clock"):
+class ReadClock(Request[ClockRead], tag="probe/read-clock", reveals=Reveals.NOTHING):
     """Ask for the peer's wall clock. Several of these also measure the round trip."""
 
 
-class Parcel(Message, tag="probe/parcel"):
+class Parcel(Message, tag="probe/parcel", reveals=Reveals.NOTHING):
     """Random bytes for a bandwidth test, or None if the answering node has reached its limit."""
 
     content: Tensors | None
 
 
-class FetchParcel(Request[Parcel], tag="probe/fetch-parcel"):
+class FetchParcel(Request[Parcel], tag="probe/fetch-parcel", reveals=Reveals.NOTHING):
     """Ask for a parcel."""
 
 
-class ParcelTaken(Message, tag="probe/taken"):
+class ParcelTaken(Message, tag="probe/taken", reveals=Reveals.NOTHING):
     """Confirms a parcel, and says whether more may follow."""
 
     more: bool
 
 
-class TakeParcel(Request[ParcelTaken], tag="probe/take-parcel"):
+class TakeParcel(Request[ParcelTaken], tag="probe/take-parcel", reveals=Reveals.NOTHING):
     """Send a parcel."""
 
     content: Tensors
 
 
-class DialledBack(Message, tag="probe/dialled-back"):
+class DialledBack(Message, tag="probe/dialled-back", reveals=Reveals.NODE):
     """The result of DialBack. It says no more than that, so that no peer can explore the network behind a firewall."""
 
     outcome: Literal["reached", "unreached", "busy"]
 
 
-class DialBack(Request[DialledBack], tag="probe/dial-back"):
+class DialBack(Request[DialledBack], tag="probe/dial-back", reveals=Reveals.NODE):
     """Ask the peer to connect to this host at this port. The asking node must answer there.
 
     The peer dials the host from which the link came.

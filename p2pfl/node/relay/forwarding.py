@@ -17,6 +17,7 @@ from p2pfl.link.base import CloseCode
 from p2pfl.link.tunnel import MAX_CARRIED, cost
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 __all__ = ["Cargo", "RoomMade", "Route", "TunnelEnded", "straight", "wrapped"]
 
 
-class Cargo(Message, tag="relay/cargo"):
+class Cargo(Message, tag="relay/cargo", reveals=Reveals.NOTHING):
     """A message in a tunnel. Raises ValueError if it is too large."""
 
     tunnel: int
@@ -40,7 +41,7 @@ class Cargo(Message, tag="relay/cargo"):
             raise ImpossibleValue(f"a tunnel message must have one buffer of at most {MAX_CARRIED} bytes")
 
 
-class RoomMade(Message, tag="relay/room"):
+class RoomMade(Message, tag="relay/room", reveals=Reveals.NOTHING):
     """The other end has read `size` more bytes, so as many may be sent."""
 
     tunnel: int
@@ -48,7 +49,7 @@ class RoomMade(Message, tag="relay/room"):
     size: int
 
 
-class TunnelEnded(Message, tag="relay/ended"):
+class TunnelEnded(Message, tag="relay/ended", reveals=Reveals.NOTHING):
     """The tunnel with this number has ended; `code` is a CloseCode."""
 
     tunnel: int

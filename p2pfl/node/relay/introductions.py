@@ -21,6 +21,7 @@ from p2pfl.errors import LinkError, PeerUnreachable, RemoteError
 from p2pfl.link.endpoints import Endpoints, endpoints_of, foreign_ip
 from p2pfl.node.events import Event
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 
 if TYPE_CHECKING:
     from p2pfl.link.address import Address
@@ -46,20 +47,20 @@ class PeerRouted(Event):
         return f"the link to {self.peer[:10]} is " + (f"relayed by {self.relay[:10]}" if self.relay else "direct now")
 
 
-class Introduction(Message, tag="relay/introduction"):
+class Introduction(Message, tag="relay/introduction", reveals=Reveals.NODE):
     """The other end connects now, from `address`; or the reason why it does not."""
 
     address: str = ""
     refusal: str = ""
 
 
-class Introduce(Request[Introduction], tag="relay/introduce"):
+class Introduce(Request[Introduction], tag="relay/introduce", reveals=Reveals.NODE):
     """Ask a relay to let another of its peers connect to this node now."""
 
     target: str
 
 
-class MeetPeer(Request[Introduction], tag="relay/meet"):
+class MeetPeer(Request[Introduction], tag="relay/meet", reveals=Reveals.NODE):
     """A relay asks this node to connect to `source`, which it sees at `address`."""
 
     source: str

@@ -30,6 +30,7 @@ from p2pfl.wire.codec import Incoming, encode, unpack
 from p2pfl.wire.frame import OversizeError
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.packet import Packet
+from p2pfl.wire.reveals import Reveals
 
 if TYPE_CHECKING:
     from p2pfl.node.membership import Member
@@ -42,7 +43,7 @@ MOST_RELAYS = 5  # tried one after the other
 _CLOSE_SECONDS = 1.0  # time to tell the relay that a tunnel has ended
 
 
-class Tunnel(Message, tag="relay/tunnel"):
+class Tunnel(Message, tag="relay/tunnel", reveals=Reveals.NOTHING):
     """The number of an open tunnel, or the reason why there is none."""
 
     number: int = 0
@@ -51,19 +52,19 @@ class Tunnel(Message, tag="relay/tunnel"):
     near: bool = False  # whether both ends are on the relay's machine
 
 
-class OpenTunnel(Request[Tunnel], tag="relay/open"):
+class OpenTunnel(Request[Tunnel], tag="relay/open", reveals=Reveals.NOTHING):
     """Ask a relay for a tunnel to another of its peers."""
 
     target: str
 
 
-class TunnelAnswer(Message, tag="relay/answer"):
+class TunnelAnswer(Message, tag="relay/answer", reveals=Reveals.NOTHING):
     """The reply to an offered tunnel. An empty refusal accepts it."""
 
     refusal: str = ""
 
 
-class OfferTunnel(Request[TunnelAnswer], tag="relay/offer"):
+class OfferTunnel(Request[TunnelAnswer], tag="relay/offer", reveals=Reveals.NOTHING):
     """A relay offers a tunnel that another of its peers has requested."""
 
     tunnel: int

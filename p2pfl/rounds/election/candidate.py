@@ -29,6 +29,7 @@ from p2pfl.rounds.server.server import Leader
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["Candidate", "Conclude", "Concluded", "Elected", "Fetch", "Fetched"]
@@ -41,23 +42,23 @@ _RETRY_SECONDS = 1.0  # wait before asking a node again that could not save the 
 _OBEY_SECONDS = 5.0  # time to learn about a new coordinator that already sends requests
 
 
-class Fetched(Message):
+class Fetched(Message, reveals=Reveals.COMMON_MODEL):
     """The answer to Fetch: the model."""
 
     params: Tensors
 
 
-class Fetch(Request[Fetched]):
+class Fetch(Request[Fetched], reveals=Reveals.NOTHING):
     """Asks for the model with this hash, which the receiver proposes or knows to be committed."""
 
     hash: str
 
 
-class Concluded(Message):
+class Concluded(Message, reveals=Reveals.NOTHING):
     """The sender has saved the end of the course."""
 
 
-class Conclude(Request[Concluded]):
+class Conclude(Request[Concluded], reveals=Reveals.DIGESTS):
     """The course is over. `certificate` belongs to its last round."""
 
     certificate: Certificate

@@ -12,6 +12,7 @@ from p2pfl.journal.certificate import Certificate
 from p2pfl.node.events import Event
 from p2pfl.rounds.election.consensus import Refusal
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "Consult", "Endorse", "Endorsed", "Follow", "LeaderElected", "Leadership", "Promised", "Stand", "VoterState",
@@ -39,7 +40,7 @@ class LeaderElected(Event):
         return f"seat {self.seat} coordinates in term {self.term}"
 
 
-class VoterState(Message, tag="Standing"):
+class VoterState(Message, tag="Standing", reveals=Reveals.NOTHING):
     """A voter's state: the promised term, and the number of rounds that it knows to be committed."""
 
     term: int
@@ -49,7 +50,7 @@ class VoterState(Message, tag="Standing"):
         _check(self.term, self.rounds)
 
 
-class Consult(Request[VoterState]):
+class Consult(Request[VoterState], reveals=Reveals.NOTHING):
     """The sender knows no leader, and asks for the receiver's state. The fields are the sender's own state."""
 
     term: int
@@ -59,7 +60,7 @@ class Consult(Request[VoterState]):
         _check(self.term, self.rounds)
 
 
-class Follow(Request[VoterState]):
+class Follow(Request[VoterState], reveals=Reveals.DIGESTS):
     """The sender leads in this term. `committed` is the last committed round, if there is one."""
 
     term: int
@@ -69,7 +70,7 @@ class Follow(Request[VoterState]):
         _check(self.term)
 
 
-class Promised(Message):
+class Promised(Message, reveals=Reveals.DIGESTS):
     """The answer to Stand.
 
     It contains the last endorsed certificate of a round that is not committed, or the reason for a refusal.
@@ -79,7 +80,7 @@ class Promised(Message):
     refusal: Refusal | None = None
 
 
-class Stand(Request[Promised]):
+class Stand(Request[Promised], reveals=Reveals.NOTHING):
     """Asks the receiver to promise to follow the sender in this term. The sender knows `rounds` committed rounds."""
 
     term: int
@@ -89,14 +90,14 @@ class Stand(Request[Promised]):
         _check(self.term, self.rounds)
 
 
-class Endorsed(Message):
+class Endorsed(Message, reveals=Reveals.NOTHING):
     """The answer to Endorse: a signature, or the reason for a refusal."""
 
     signature: str = ""
     refusal: Refusal | None = None
 
 
-class Endorse(Request[Endorsed]):
+class Endorse(Request[Endorsed], reveals=Reveals.DIGESTS):
     """Asks the receiver to sign this certificate of the next round."""
 
     certificate: Certificate

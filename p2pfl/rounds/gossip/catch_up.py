@@ -21,6 +21,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.learner import Learner
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["CaughtUp", "Lead", "NeighbourRounds", "Pull", "Pulled", "WentOnAlone", "begin", "catch_up", "links"]
@@ -31,7 +32,7 @@ _PULL_SECONDS = 60.0  # time for a neighbour to send its model, before the next 
 
 
 # -- catching up -------------------------------------------------------------------------------------------------------
-class Pulled(Message):
+class Pulled(Message, reveals=Reveals.MIXED_MODEL):
     """The answer to Pull: the round of the answering node, from 0.
 
     It adds its model if the asker is several rounds behind.
@@ -45,7 +46,7 @@ class Pulled(Message):
             raise ImpossibleValue(f"round is {self.round}; it must not be negative")
 
 
-class Pull(Request[Pulled]):
+class Pull(Request[Pulled], reveals=Reveals.NOTHING):
     """The sender is in this round (from 0) and asks for the receiver's round."""
 
     round: int

@@ -18,6 +18,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.gossip.equivocation import Pledge, Proof, SignedStatement, Witness, model_digest
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["Convict", "Equivocated", "EquivocationMonitor", "Stated", "Withheld"]
@@ -28,7 +29,7 @@ _MOST_DUE = 4096  # for one slow neighbour; older ones are dropped
 _LARGE = 1 << 20  # hashing so many bytes takes a millisecond
 
 
-class Stated(Message):
+class Stated(Message, reveals=Reveals.DIGESTS):
     """Statements of nodes that are new to the sender."""
 
     statements: list[SignedStatement]
@@ -38,7 +39,7 @@ class Stated(Message):
             raise ImpossibleValue(f"the message has {len(self.statements)} statements; the limit is {_MOST_STATEMENTS}")
 
 
-class Convict(Message):
+class Convict(Message, reveals=Reveals.DIGESTS):
     """A proof that is new to the sender. The receiver can verify it without trusting the sender."""
 
     proof: Proof

@@ -27,6 +27,7 @@ from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "GossipTraining",
@@ -90,7 +91,7 @@ def consensus_distance(own: Tensor, heard: Iterable[Tensor]) -> float | None:
     return math.sqrt(math.fsum(squares) / len(squares)) if squares else None
 
 
-class RoundsDone(Message, tag="Standing"):
+class RoundsDone(Message, tag="Standing", reveals=Reveals.NOTHING):
     """The sender will send nothing more for this round (from 0) or earlier ones.
 
     If `round` is the last, it has finished.

@@ -43,6 +43,7 @@ from p2pfl.rounds.server.wrappers.noisy import check_model
 from p2pfl.topology.schedule import Schedule
 from p2pfl.topology.weights import Missing
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["AgreeOnNoise", "NoiseKey", "Noisy", "Pairing", "noisy"]
 
@@ -50,7 +51,7 @@ _KEY_BYTES = 32
 _KEY_SECONDS = 10.0  # time for a linked neighbour to send its key; after that, the noise for it is drawn in secret
 
 
-class NoiseKey(Message):
+class NoiseKey(Message, reveals=Reveals.NOTHING):
     """The sender's public key, as hex."""
 
     public: str
@@ -59,7 +60,7 @@ class NoiseKey(Message):
         _check_key(self.public)
 
 
-class AgreeOnNoise(Request[NoiseKey]):
+class AgreeOnNoise(Request[NoiseKey], reveals=Reveals.NOTHING):
     """The sender's public key, as hex, to agree on noise that cancels between both nodes.
 
     The answer is the receiver's key.

@@ -31,6 +31,7 @@ from p2pfl.rounds.gossip.node import Gossiping, awaited_until, change_by
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["FinishLine", "FinishNews", "FinishNote", "OwnPace", "packed"]
 
@@ -75,7 +76,7 @@ class FinishNote:
             raise ImpossibleValue(f"version is {self.version}; it must lie in 1 to below {_MOST_VERSIONS}")
 
 
-class FinishNews(Message):
+class FinishNews(Message, reveals=Reveals.NOTHING):
     """Notes that are new to the receiver, written by the sender or by other nodes."""
 
     notes: tuple[FinishNote, ...]

@@ -40,6 +40,7 @@ from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.server.messages import Finish, Finished, number
 from p2pfl.topology.graph import Topology
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["Advert", "Answer", "Box", "Combine", "Combined", "Sampled", "SamplingSettings", "Trained", "sampling"]
@@ -78,17 +79,17 @@ class SamplingSettings(GossipSettings):
             require(value > 0, f"course.{name} is {value:g}; it must be above 0")
 
 
-class Answer(Message):
+class Answer(Message, reveals=Reveals.NOTHING):
     """An answer with the view of its sender."""
 
     seen: SharedView
 
 
-class Combined(Answer):
+class Combined(Answer, reveals=Reveals.NOTHING):
     """The next sample has received the mean."""
 
 
-class Combine(Request[Combined]):
+class Combine(Request[Combined], reveals=Reveals.OWN_MODEL):
     """Asks a member of the next sample to average this model with the others of its round (from 0).
 
     `position` is the receiver's place in that sample.
@@ -101,7 +102,7 @@ class Combine(Request[Combined]):
     seen: SharedView
 
 
-class Advert(Message):
+class Advert(Message, reveals=Reveals.NOTHING):
     """A node has joined or left."""
 
     seen: SharedView

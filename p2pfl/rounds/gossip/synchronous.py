@@ -27,6 +27,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["Mixer", "Model", "SignedModel"]
@@ -46,14 +47,14 @@ class _Circle(NamedTuple):
     """By peer, the seats of the neighbours that send us their models."""
 
 
-class Model(Message):
+class Model(Message, reveals=Reveals.OWN_MODEL):
     """The sender's model in this round, and further parts if the algorithm has some. Rounds count from 0."""
 
     round: int
     params: Tensors
 
 
-class SignedModel(Model):
+class SignedModel(Model, reveals=Reveals.OWN_MODEL):
     """A model with its sender's signed statement; see `equivocation.Statement`."""
 
     signature: str

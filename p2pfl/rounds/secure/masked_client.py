@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,9 +21,10 @@ from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.privacy.secagg_client import Client
 from p2pfl.privacy.secagg_masks import masking
+from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
-from p2pfl.rounds.secure.session import AggregationLeft, Secrecy, SessionInput, digest, signer_of, unhurried
+from p2pfl.rounds.secure.session import UNSAVED, AggregationLeft, Secrecy, SessionInput, digest, signer_of, unhurried
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.messages import Evaluate, Score, Train, Update
@@ -33,7 +33,6 @@ __all__ = ["PledgedTrainer", "SecretTrainer"]
 
 _NAME = "secagg"  # the name under which the journal keeps the records of this client
 _MOST_REMEMBERED = 1000  # recorded digests of sent updates
-_HOUR = 3600.0
 _USED = "this client has already helped to reveal a sum from this model; a second sum could reveal its update"
 
 
@@ -101,7 +100,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         self._revealed = ""  # a hash of the last revealed session and its survivors
         # digests of all models whose sum, including our update, we have helped to reveal
         self._used: dict[str, None] = {}
-        self._begun: deque[float] = deque()  # start times of the sessions in the last hour
+        self._record = self._floors.record or SumRecord()  # of other runs too
         if journal is not None and (kept := journal.intact(_NAME)) is not None:
             self._given.extend(str(kept["given"]).split())
             self._revealed = str(kept["revealed"])
@@ -145,7 +144,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         received = rule.down.vector(ask.params)
         model = await self._learner.digest(received)
         session = AggregationSession(ask.run, ask.round, ask.session, model, self._secrecy.terms)
-        if model in self._used and (self._pledge is None or self._pledge.client.session != session):
+        if (self._pledge is None or self._pledge.client.session != session) and self._is_used(model):
             self._leave()
             node.emit(AggregationLeft(ask.round + 1, _USED))
             return Keys(b"", "")
@@ -162,27 +161,19 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         self._leave()
         if self._secrecy.run and session.run != self._secrecy.run:
             raise AggregationAborted("the session belongs to another run")
-        if session.model in self._used:  # the session was revealed while we were training
+        if self._is_used(session.model):  # the session was revealed while we were training
             raise AggregationAborted(_USED)
         if found in self._given:
             raise AggregationAborted("this update was already given to another session")
-        self._count()
+        self._record.begin(self._floors.sessions_per_hour)
         signer = signer_of(node)
         floors = replace(self._floors, admits=node.transport.admits)
         client, weight = self.client_type(session, signer, floors), self._secrecy.weight(update.num_examples)
         given = SessionInput(difference, weight, update.loss, self._secrecy.seed(signer))
         self._pledge = PledgedUpdate(client, given, found, session.round)
 
-    def _count(self) -> None:
-        """Count a session. Raises AggregationAborted if there were too many within an hour."""
-        now, most = asyncio.get_running_loop().time(), self._floors.sessions_per_hour
-        while self._begun and self._begun[0] < now - _HOUR:
-            self._begun.popleft()
-        if most and len(self._begun) >= most:
-            raise AggregationAborted(
-                f"the server began more than {most} sessions within an hour, which this client does not allow"
-            )
-        self._begun.append(now)
+    def _is_used(self, model: str) -> bool:
+        return model in self._used or self._record.is_used(model)
 
     # -- shared parts ----------------------------------------------------------------------------------------------
 
@@ -210,7 +201,10 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
 
     async def _reveals(self, pledge: PledgedUpdate[ClientT]) -> None:
         """Record that we help to reveal the sum of this session. Raises AggregationAborted if that fails."""
-        self._used[pledge.client.session.model] = None
+        model = pledge.client.session.model
+        if model not in self._used and not self._record.use(model):  # in another run that goes on at the same time
+            raise AggregationAborted(_USED)
+        self._used[model] = None
         await self._keep()
 
     async def _keep(self) -> None:
@@ -221,9 +215,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             kept = {"given": " ".join(self._given), "revealed": self._revealed, "models": " ".join(self._used)}
             await self._journal.keep(_NAME, kept)
         except JournalError as error:
-            raise AggregationAborted(
-                f"the client sends nothing, because it cannot save a record of it: {error}"
-            ) from error
+            raise AggregationAborted(UNSAVED) from error
 
     @contextmanager
     def _watched(self, node: Node, round: int) -> Iterator[None]:
@@ -232,7 +224,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             yield
         except AggregationAborted as error:
             self._leave()
-            node.emit(AggregationLeft(round + 1, str(error)))
+            node.emit(AggregationLeft.because(round + 1, error))
             raise
 
     def _leave(self) -> None:

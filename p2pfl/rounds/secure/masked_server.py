@@ -79,14 +79,14 @@ class Play(Generic[AggregatorT]):
 
 @dataclass(frozen=True, slots=True)
 class ModelShifted(Event):
-    """A sum was lost after clients had begun to reveal it. They refuse to train from its model again."""
+    """Clients have helped to reveal a sum from the server's model, and refuse to train from it again."""
 
     round: int
 
     def __str__(self) -> str:
         return (
-            f"round {self.round} trains from a slightly different model, because the sum of the last was lost while "
-            "clients were revealing it"
+            f"round {self.round} trains from a slightly different model, because clients have given a sum from this "
+            "one before"
         )
 
 
@@ -106,6 +106,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         super().__init__(seats, rules, learner, rule=secrecy.rule, certify=certify)
         self._secrecy = secrecy
         self._revealing = False  # whether clients have begun to reveal a sum from the current model
+        self._refused = False  # whether a client has refused the model of this round
         self._received = torch.empty(0)  # the server's model, as clients would receive it
 
     async def train(self, node: Node, cohort: Cohort, ask: Train, diagnosis: Diagnosis | None = None) -> Collected:
@@ -117,13 +118,11 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         node.agree(self._secrecy.schema)
         self._received = self._secrecy.rule.down.vector(ask.params)
         sent = self._shifted(node, ask.round) if self._revealing else ask
+        self._refused = False
         try:
-            if not self.rules.robust.groups:
-                found = await self._summed(node, cohort, sent)
-            else:
-                async with asyncio.TaskGroup() as tasks:
-                    summing = [tasks.create_task(self._summed(node, group, sent)) for group in self._groups(cohort)]
-                found = await self._joined(node, ask, [task.result() for task in summing])
+            found = await self._all_summed(node, cohort, ask, sent)
+            if self._refused and found.mean is None:  # for example the first model of a course that is run again
+                found = await self._all_summed(node, cohort, ask, self._shifted(node, ask.round, self._secrecy.run))
         finally:
             await self.dismiss(node, cohort.peers)
         if 0 < found.count < self.rules.enough(self.total) and self.absences.below_minimum(node, found.count):
@@ -133,10 +132,18 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         self._revealing &= found.mean is None
         return found
 
-    def _shifted(self, node: Node, round: int) -> Train:
+    async def _all_summed(self, node: Node, cohort: Cohort, ask: Train, sent: Train) -> Collected:
+        """Play the session of the cohort, or those of its groups. `sent`: what the clients train from."""
+        if not self.rules.robust.groups:
+            return await self._summed(node, cohort, sent)
+        async with asyncio.TaskGroup() as tasks:
+            summing = [tasks.create_task(self._summed(node, group, sent)) for group in self._groups(cohort)]
+        return await self._joined(node, ask, [task.result() for task in summing])
+
+    def _shifted(self, node: Node, round: int, *salt: str) -> Train:
         """Ask for updates from a slightly different model. Positive entries, such as variances, stay positive."""
         node.emit(ModelShifted(round + 1))
-        rng = torch.Generator().manual_seed(seed_of(self.learner.seed, "shift", round))
+        rng = torch.Generator().manual_seed(seed_of(self.learner.seed, "shift", round, *salt))
         more = torch.rand(len(self._received), generator=rng)
         shifted = self._received * (1 + _SHIFT * more) + _LEAST_SHIFT * more
         return Train(round, self._secrecy.rule.down.tensors(shifted))
@@ -207,8 +214,8 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 
     async def _advertise(self, play: Play[AggregatorT], ask: Train) -> None:
         async def take(peer: Peer, keys: Keys, _: float) -> None:
-            if not keys.keys:  # this server has forgotten a session, for example in a crash
-                self._revealing = True
+            if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
+                self._revealing = self._refused = True
                 raise AggregationAborted("it has already helped to reveal a sum from this model")
             play.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["Confirm", "Confirmation", "Enlist", "Keys", "Mask", "Masked", "Reveal", "Seeds", "Share", "Shares"]
 
 
-class Keys(Message):
+class Keys(Message, reveals=Reveals.NOTHING):
     """The answer to Enlist: the client's signed keys for this session. It reveals only that the training is done.
 
     The keys are empty if the client has already helped to reveal a sum with its update from this model.
@@ -18,7 +19,7 @@ class Keys(Message):
     signature: str
 
 
-class Enlist(Request[Keys]):
+class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL):
     """Train from this model, and then take part in a session that adds up the updates. Rounds count from 0."""
 
     session: str
@@ -27,7 +28,7 @@ class Enlist(Request[Keys]):
     params: Tensors
 
 
-class Shares(Message):
+class Shares(Message, reveals=Reveals.NOTHING):
     """The answer to Share: a hash of the client's own seed, and one sealed share for each neighbour, by id."""
 
     commitment: bytes
@@ -35,21 +36,21 @@ class Shares(Message):
     signature: str
 
 
-class Share(Request[Shares]):
+class Share(Request[Shares], reveals=Reveals.NOTHING):
     """The complete list of the session's members: ids, keys and signatures."""
 
     session: str
     adverts: list[tuple[str, bytes, str]]
 
 
-class Masked(Message):
+class Masked(Message, reveals=Reveals.MASKED_UPDATE):
     """The answer to Mask: the client's update with all masks applied."""
 
     words: Tensors
     signature: str
 
 
-class Mask(Request[Masked]):
+class Mask(Request[Masked], reveals=Reveals.NOTHING):
     """The clients that have shared, as numbers in the list, and the shares that your neighbours have sealed for you."""
 
     session: str
@@ -57,20 +58,20 @@ class Mask(Request[Masked]):
     sealed: dict[str, bytes]
 
 
-class Confirmation(Message):
+class Confirmation(Message, reveals=Reveals.NOTHING):
     """The answer to Confirm: a signature of the list of survivors."""
 
     signature: str
 
 
-class Confirm(Request[Confirmation]):
+class Confirm(Request[Confirmation], reveals=Reveals.NOTHING):
     """The clients that have sent a masked update (the survivors). Sign this list."""
 
     session: str
     survivors: list[int]
 
 
-class Seeds(Message):
+class Seeds(Message, reveals=Reveals.NOTHING):
     """The answer to Reveal: by owner, shares of the survivors' own seeds and of the other clients' mask keys."""
 
     session: str
@@ -79,7 +80,7 @@ class Seeds(Message):
     signature: str
 
 
-class Reveal(Request[Seeds]):
+class Reveal(Request[Seeds], reveals=Reveals.NOTHING):
     """The clients that have sent a masked update, and the confirmations of your neighbours."""
 
     session: str

@@ -30,12 +30,14 @@ from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.neighbourhood import Neighbour, neighbourhood_session
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.privacy.secagg_masks import masking
+from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.privacy.unanimous import Collector
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.strategy import MixedModel, MixingStrategy, Stepping
 from p2pfl.rounds.secure.messages import Keys, Masked
 from p2pfl.rounds.secure.session import (
+    UNSAVED,
     AggregationLeft,
     digest,
     signer_of,
@@ -48,6 +50,7 @@ from p2pfl.topology.mixing import mixing_matrix
 from p2pfl.topology.schedule import Schedule
 from p2pfl.topology.weights import topology_weights
 from p2pfl.wire.message import Request
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["GiveMasked", "HoodSum", "JoinSum", "SummingMixer"]
 
@@ -56,7 +59,7 @@ _NONCE_BYTES = 16
 _ROUNDS_KEPT = 2  # a neighbour that waits for us is at most one round behind
 
 
-class JoinSum(Request[Keys]):
+class JoinSum(Request[Keys], reveals=Reveals.NOTHING):
     """The sender has trained in this round (from 0) and asks for keys for the sum of its neighbourhood.
 
     The answer is empty if the receiver is already in a later round or has no finite model.
@@ -66,7 +69,7 @@ class JoinSum(Request[Keys]):
     round: int
 
 
-class GiveMasked(Request[Masked]):
+class GiveMasked(Request[Masked], reveals=Reveals.NOTHING):
     """The complete list of the session's members: ids, keys and signatures. Send your model, weighted and masked."""
 
     session: str
@@ -111,6 +114,7 @@ class SummingMixer(Stepping):
         self._seat = place.learner.seat
         self._deadline = settings.deadline_seconds or None
         self._floors = place.floors or Floors()
+        self._record = self._floors.record or SumRecord()
         self._run = place.journal.run if place.journal is not None else ""
         self._numel = steps.parts.numel
         self._terms = Encoding(spec.bits, spec.clip), f"{place.learner.model.layout.digest}/{self._numel}"
@@ -226,6 +230,7 @@ class SummingMixer(Stepping):
         given = self._gave.get(seat, -1) >= ask.round
         if shared is None or pledged or given or not is_finite(shared):
             return Keys(b"", "")
+        self._record.begin(self._floors.sessions_per_hour)
         members = {member.id for other in graph.senders(seat) if (member := node.members.at(other)) is not None}
         session = self._session(ask.round, seat, peer.id, ask.session)
         party = Neighbour(session, signer_of(node), self._admitting(node), members, whole=self._whole)
@@ -247,7 +252,7 @@ class SummingMixer(Stepping):
             await self._give(seat, pledge.round)
             return Masked(tensors_of(words), party.sign(await digest(words)))
         except AggregationAborted as error:
-            node.emit(AggregationLeft(pledge.round + 1, str(error)))
+            node.emit(AggregationLeft.because(pledge.round + 1, error))
             raise
         finally:
             party.wipe()
@@ -260,9 +265,7 @@ class SummingMixer(Stepping):
         try:
             await self._durable.journal.keep(_NAME, {str(seat): round for seat, round in self._gave.items()})
         except JournalError as error:
-            raise AggregationAborted(
-                f"the node sends nothing, because it cannot save a record of it: {error}"
-            ) from error
+            raise AggregationAborted(UNSAVED) from error
 
     async def _given(self, node: Node, round: int) -> Tensor | None:
         """The model that we contribute in a round, after training; None if we are in a later round."""

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from p2pfl.crypto.drg import SEED_BYTES
 from p2pfl.crypto.signing import Signer
-from p2pfl.errors import ConfigError, RemoteProtocolError, require
+from p2pfl.errors import ConfigError, JournalError, RemoteProtocolError, require
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.privacy.additive import MOST_CLIENTS
@@ -36,6 +36,7 @@ from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = [
+    "UNSAVED",
     "AggregationLeft",
     "Secrecy",
     "SessionInput",
@@ -49,6 +50,7 @@ __all__ = [
     "words_schema",
 ]
 
+UNSAVED = "the node sends nothing, because it cannot save a record of it"
 _MOST_CLIENTS = 600  # per session; the list of members must fit into the head of a message
 _LEAST_CLIENTS = 3
 _HASHED_AT_ONCE = 1 << 20  # bytes, which take a millisecond or two
@@ -61,6 +63,11 @@ class AggregationLeft(Trouble):
 
     round: int
     reason: str
+
+    @classmethod
+    def because(cls, round: int, error: Exception) -> AggregationLeft:
+        """The event for an error. It names the file that cannot be written, which peers are not told."""
+        return cls(round, f"{error}: {error.__cause__}" if isinstance(error.__cause__, JournalError) else str(error))
 
     def __str__(self) -> str:
         return f"WARNING: this client has left the secure aggregation of round {self.round}: {self.reason}"

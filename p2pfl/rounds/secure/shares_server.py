@@ -18,25 +18,26 @@ from p2pfl.rounds.secure.session import digest, signer_of, unhurried
 from p2pfl.rounds.server.clients import Cohort, Collected
 from p2pfl.rounds.server.messages import Train
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = ["AddShares", "AdditiveClients", "Split", "SplitShares", "agreed", "packed"]
 
 
-class SplitShares(Message):
+class SplitShares(Message, reveals=Reveals.OWN_SHARES):
     """The answer to Split: one sealed share for each other client, ordered by id."""
 
     sealed: Tensors
 
 
-class Split(Request[SplitShares]):
+class Split(Request[SplitShares], reveals=Reveals.NOTHING):
     """The complete list of the session's members: ids, keys and signatures. Split your update among them."""
 
     session: str
     adverts: list[tuple[str, bytes, str]]
 
 
-class AddShares(Request[Masked]):
+class AddShares(Request[Masked], reveals=Reveals.OTHER_SHARES):
     """The clients that have shared, as numbers in the list, and their sealed shares for you, ordered by id.
 
     Add them to the share that you have kept.

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from p2pfl.errors import ImpossibleValue
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["MODEL", "Evaluate", "Finish", "Finished", "Rating", "Score", "Train", "Update", "number"]
@@ -14,7 +15,7 @@ __all__ = ["MODEL", "Evaluate", "Finish", "Finished", "Rating", "Score", "Train"
 MODEL = "params"  # the name of the model's vector among the tensors of a message
 
 
-class Update(Message):
+class Update(Message, reveals=Reveals.UPDATE):
     """The answer to Train: the trained model, and its weight."""
 
     round: int
@@ -26,7 +27,7 @@ class Update(Message):
         _check_count(self.num_examples)
 
 
-class Train(Request[Update]):
+class Train(Request[Update], reveals=Reveals.COMMON_MODEL):
     """Train on your examples, starting from this model. Rounds count from 0."""
 
     round: int
@@ -44,7 +45,7 @@ class Rating:
         _check_count(self.num_examples)
 
 
-class Score(Message):
+class Score(Message, reveals=Reveals.METRICS):
     """The answer to Evaluate: a rating. A sender that speaks for several clients adds the ratings of each, by seat."""
 
     rating: Rating
@@ -56,7 +57,7 @@ class Score(Message):
             raise ImpossibleValue(f"{odd!r} is not a seat")
 
 
-class Evaluate(Request[Score]):
+class Evaluate(Request[Score], reveals=Reveals.EVALUATED_MODEL):
     """Evaluate this model on your own held-out examples, or on all of yours if you hold none out."""
 
     round: int
@@ -64,11 +65,11 @@ class Evaluate(Request[Score]):
     each: bool  # a node that speaks for several clients must send the ratings of each
 
 
-class Finished(Message):
+class Finished(Message, reveals=Reveals.NOTHING):
     """The client has received the model."""
 
 
-class Finish(Request[Finished]):
+class Finish(Request[Finished], reveals=Reveals.FINAL_MODEL):
     """The course is over. `params` is its result."""
 
     rounds: int

@@ -151,11 +151,13 @@ class ArrayTrainer:
         received = await aside(self.layout.numel, self._vector, ask.params)
         weights = self.layout.views(received)
         self.evaluation_seed = secret_seed(self.secret, 0, await asyncio.to_thread(vector_hash, received))
-        if inspect.iscoroutinefunction(self._score):
-            found = await self._score(weights)
-        else:
-            found = await self._on_thread(_seeded, self.evaluation_seed, self._score, weights)
-        rating = _rating(found)
+        try:
+            if inspect.iscoroutinefunction(self._score):
+                rating = _rating(await self._score(weights))
+            else:
+                rating = _rating(await self._on_thread(_seeded, self.evaluation_seed, self._score, weights))
+        except Exception as error:  # the user's own function may raise anything
+            raise ComputeError(f"the evaluation failed: {error!r}") from error
         self.check_rows(rating.num_examples)
         return Score(rating, {})
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from p2pfl.errors import ImpossibleValue
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["MOST_WORK", "ChangeSent", "ChangesKept", "SendChange", "SendTotal", "TotalSent"]
@@ -18,7 +19,7 @@ def _check(**counts: int) -> None:
             raise ImpossibleValue(f"{name} is {count}; it must lie in 0 to below {_MOST}")
 
 
-class ChangesKept(Message):
+class ChangesKept(Message, reveals=Reveals.NOTHING):
     """The sender's round, and the summary of its log."""
 
     round: int
@@ -35,7 +36,7 @@ class ChangesKept(Message):
         _check(round=self.round, first=self.first, forgotten=self.forgotten, agreed=self.agreed)
 
 
-class ChangeSent(Message):
+class ChangeSent(Message, reveals=Reveals.UPDATE):
     """A change, and the number of examples behind it. Without tensors, the sender no longer has it."""
 
     work: int
@@ -46,14 +47,14 @@ class ChangeSent(Message):
             raise ImpossibleValue(f"work is {self.work}; it must lie in 1 to {MOST_WORK}")
 
 
-class SendChange(Request[ChangeSent]):
+class SendChange(Request[ChangeSent], reveals=Reveals.NOTHING):
     """Asks for the change that a seat has made in a round."""
 
     round: int
     seat: int
 
 
-class TotalSent(Message):
+class TotalSent(Message, reveals=Reveals.COMMON_MODEL):
     """The sum of the mean changes before the round `first`, and the sum of their marks."""
 
     first: int
@@ -64,7 +65,7 @@ class TotalSent(Message):
         _check(first=self.first, forgotten=self.forgotten)
 
 
-class SendTotal(Request[TotalSent]):
+class SendTotal(Request[TotalSent], reveals=Reveals.NOTHING):
     """The sender has missed changes that it cannot fetch. It asks for the model before this round or a later one."""
 
     first: int

@@ -17,6 +17,7 @@ from p2pfl.crypto.intersection import POINT_BYTES, Blinding
 from p2pfl.crypto.paillier import Draw
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
 __all__ = ["Compare", "Compared", "Integers", "array_of", "compare", "compared", "places_in", "rows_of", "tensor_of"]
@@ -26,7 +27,7 @@ _DTYPES: Mapping[str, DType] = {"uint8": "u8", "int64": "i64", "float64": "f64"}
 _SEED_BYTES = 16
 
 
-class Compared(Message):
+class Compared(Message, reveals=Reveals.IDS):
     """The answer to Compare.
 
     `yours` are the received points, encrypted by the host too, in order; `ours` are the host's, in any order.
@@ -35,7 +36,7 @@ class Compared(Message):
     points: Tensors
 
 
-class Compare(Request[Compared]):
+class Compare(Request[Compared], reveals=Reveals.IDS):
     """The encrypted ids of all rows of the guest; see p2pfl/crypto/intersection.py.
 
     `plainly`: the ids are in a plain form. This is only used to count ids that are written differently.

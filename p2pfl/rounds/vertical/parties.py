@@ -61,6 +61,7 @@ from p2pfl.rounds.vertical.matching import ColumnsRefused, IdsDiffer, RowsMatche
 from p2pfl.rounds.vertical.settings import VerticalSettings
 from p2pfl.topology.graph import Topology
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
@@ -74,11 +75,11 @@ _KEPT = "kept."  # prefix for the state of the algorithm
 _MOST_BYTES = 60_000_000  # ciphertexts per message; a little less than LinkLimits.max_under_way
 
 
-class Noted(Message):
+class Noted(Message, reveals=Reveals.NOTHING):
     """The host has stored what it received."""
 
 
-class Match(Request[Noted]):
+class Match(Request[Noted], reveals=Reveals.ROWS):
     """The common rows of the course, as places in the host's list. The rows to train on come first.
 
     `key`: the public key for residuals; `round`: the next round, from 0.
@@ -90,7 +91,7 @@ class Match(Request[Noted]):
     key: bytes
 
 
-class EndVertical(Request[Finished], tag="Conclude"):
+class EndVertical(Request[Finished], tag="Conclude", reveals=Reveals.NOTHING):
     """The last round is over."""
 
     rounds: int

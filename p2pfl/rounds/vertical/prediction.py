@@ -40,6 +40,7 @@ from p2pfl.rounds.vertical.comparison import (
     tensor_of,
 )
 from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["Ask", "PredictingGuest", "PredictingHost", "scores_of", "sides_of", "summed", "walked"]
@@ -57,13 +58,13 @@ Together = Callable[[Integers, Ask], Awaitable[Floats]]
 """Computes the scores of some of the guest's rows with the help of the hosts."""
 
 
-class Applied(Message):
+class Applied(Message, reveals=Reveals.ROW_VALUES):
     """The answer to Apply."""
 
     values: Tensors
 
 
-class Apply(Request[Applied]):
+class Apply(Request[Applied], reveals=Reveals.ROWS):
     """Apply your part of the model to these rows, given by their places in your list.
 
     `nodes`: for trees, the node of each row in each tree, or -1 where it is of no interest, with shape (trees, rows);
@@ -74,7 +75,7 @@ class Apply(Request[Applied]):
     nodes: Tensors
 
 
-class Predicted(Request[Finished]):
+class Predicted(Request[Finished], reveals=Reveals.NOTHING):
     """All rows have their predictions."""
 
     rows: int

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
 from p2pfl.app.live.status import PrivacyAnswer, Viewpoint
+from p2pfl.app.site.terms import Terms
+from p2pfl.errors import ConfigError
+from p2pfl.privacy.policy import MIN_ROWS
 
 __all__ = ["who_can_read"]
 
@@ -50,6 +55,10 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
     who = _receiver(course, view)
     if noise.get("deterministic_noise"):  # anybody can subtract it
         mode = "plain"
+    if sums in _SUMS and (setting := _undermining(config)):
+        return PrivacyAnswer(
+            f"{who}, in effect", f"It gets only sums, but with {setting} a sum can show single records."
+        )
     if sums in _SUMS:
         detail = _SUMS[sums].format(who=who, colluders=_colluders(course.get("secagg", {})))
         if mode != "ddp":
@@ -60,6 +69,17 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
         return PrivacyAnswer(f"{who}, with noise", f"Epsilon limits what others learn about a node{limit}.")
     more = "Noise is added only afterwards, to the sum." if mode == "cdp" else "Secure aggregation would hide it."
     return PrivacyAnswer(who, f"{_GUESSED} {more}")
+
+
+def _undermining(config: Mapping[str, Any]) -> str:
+    """The setting with which a secure sum hides little; empty if there is none."""
+    try:
+        terms = Terms(config)
+        if terms.is_noisy:
+            return ""
+        return terms.inequality or ("so small batches" if terms.rows_behind() < MIN_ROWS else "")
+    except (ConfigError, msgspec.ValidationError):  # a stored course of another version
+        return "settings that this version cannot read"
 
 
 def _receiver(course: Mapping[str, Any], view: Viewpoint) -> str:

@@ -1,0 +1,64 @@
+"""Collects what `--dry-run` shows. It takes no seat, makes no run folder, and sends nothing about data."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from p2pfl.app.config import Config
+from p2pfl.app.host.course_text import likeness_of
+from p2pfl.app.host.enrolment import Enrolment
+from p2pfl.app.host.offers import checked_tables, course_to_play, readable
+from p2pfl.app.host.resume import begun
+from p2pfl.app.host.site_data import holders_of, terms_of
+from p2pfl.app.references import NeedsPermission
+from p2pfl.app.site.rules import Breach, SiteFacts, breaches
+from p2pfl.app.site.terms import Terms
+from p2pfl.data.sources import SOURCES
+from p2pfl.rounds.secure.settings import absence_notes, stranger_notes
+
+__all__ = ["Review", "review_course"]
+
+
+class Review(NamedTuple):
+    """The arguments of `Vetting.show`."""
+
+    terms: Terms
+    site: SiteFacts
+    more: list[Breach]
+    notes: list[str]
+
+
+async def review_course(enrolment: Enrolment) -> Review:
+    """Review this host's own course, or that of its peers. Raises UserError for data that do not fit."""
+    options, site, config = enrolment.options, enrolment.site, enrolment.config
+    if config is not None and not options.peers:
+        seat = enrolment.first_seat(config).seat
+        facts = site.before_reading(config, seat)
+        if not site.is_absent(config, seat):
+            facts = site.facts(await site.read(config, seat, None), seat, describes=True)
+        return Review(terms_of(config), replace(facts, is_hub=True), [], _notes(enrolment, config))
+    left = begun(options, enrolment.node.id)
+    course = await course_to_play(enrolment.node, options, enrolment.display.line, left, drafts=True)
+    try:
+        config = enrolment.own_part(course)
+    except NeedsPermission as error:  # reading the course would import its code
+        with readable():
+            terms = Terms(checked_tables(course))
+            breaches(options, terms, SiteFacts())  # fails here if the tables are malformed
+        return Review(terms, SiteFacts(describes=course.draft), [Breach("code", str(error))], [])
+    terms = terms_of(config)
+    facts = replace(site.before_reading(config, options.seat, course.columns), describes=course.draft)
+    has_data = bool(enrolment.data.source or enrolment.config) or config.data.source in SOURCES
+    binding = any(each.binding and each.rule == "columns" for each in breaches(options, terms, facts))
+    if has_data and not (options.without_data or binding):
+        seat = holders_of(config)[terms.family == "vertical"] if options.seat is None else options.seat
+        setup = await site.read(config, seat, likeness_of(course))
+        facts = replace(site.facts(setup, seat, describes=course.draft), seat=options.seat)
+    return Review(terms, facts, enrolment.vetting.changes(terms, course), _notes(enrolment, config))
+
+
+def _notes(enrolment: Enrolment, config: Config[Any]) -> list[str]:
+    """The risks that remain in a course with protection."""
+    strangers = stranger_notes(config.course, enrolment.options.policies)
+    return [*strangers, *absence_notes(config.course, config.privacy.mode), *config.privacy.notes]

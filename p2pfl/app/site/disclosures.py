@@ -1,0 +1,164 @@
+"""The table of everything that can leave a site. It makes the terms that a user reads, and bars all other messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal
+
+from p2pfl.app.site.terms import Terms
+from p2pfl.privacy.policy import Policy
+from p2pfl.wire.reveals import Reveals
+
+__all__ = ["DISCLOSURES", "UPDATES", "Disclosure", "barred", "leaving"]
+
+
+@dataclass(frozen=True, slots=True)
+class Disclosure:
+    """One thing that can leave a site."""
+
+    what: str
+    sender: Literal["node", "trainer", "server", "first", "hub"]
+    """`first`: the hub, or the first client of a hub without data."""
+    to: str
+    """`{receiver}` stands for the nodes that get its update."""
+    kinds: tuple[Reveals, ...]
+    """The kinds of messages that carry it and nothing else."""
+    how: Callable[[Terms], str]
+    """The form in which it leaves in a course; empty if it does not."""
+
+
+def _always(terms: Terms) -> str:
+    return "yes"
+
+
+def _of_rows(terms: Terms) -> str:
+    return "" if terms.family == "vertical" else "yes"
+
+
+def _of_columns(terms: Terms) -> str:
+    return "yes" if terms.family == "vertical" else ""
+
+
+def _open(terms: Terms) -> str:
+    if terms.sums or terms.family == "vertical":
+        return ""
+    return "with noise" if terms.noise.mode in ("ldp", "decor") else "without noise"
+
+
+def _masked(terms: Terms) -> str:
+    return terms.sums and ("without noise" if terms.noise.plain else "with noise")
+
+
+def _counts(terms: Terms) -> str:
+    if terms.family == "vertical":
+        return "only the number"
+    if not terms.noise.plain or (terms.sums and terms.family == "gossip"):
+        return ""
+    return "only in the sum" if terms.sums else "with some algorithms" if terms.family == "gossip" else "yes"
+
+
+def _values(terms: Terms) -> str:
+    return _of_rows(terms) and ("if listed, or in min_rows rows" if terms.noise.plain else "if listed")
+
+
+def _means(terms: Terms) -> str:
+    own = terms.partition.scheme == "own" and terms.data.standardise == "auto"
+    return "rounded" if own and terms.noise.plain and not terms.sums else ""
+
+
+def _metrics(terms: Terms) -> str:
+    return "yes" if terms.sends_metrics else ""
+
+
+def _digests(terms: Terms) -> str:
+    certified = terms.setting("coordinator", "") == "elect" or terms.setting("signed", False)
+    return "yes" if certified else ""
+
+
+UPDATES = (
+    Disclosure("Its update", "trainer", "{receiver}", (Reveals.UPDATE, Reveals.OWN_MODEL), _open),
+    Disclosure(
+        "Its update, masked so that it can only be read as part of a sum",
+        "trainer",
+        "{receiver}",
+        (Reveals.MASKED_UPDATE, Reveals.OWN_SHARES, Reveals.OTHER_SHARES),
+        _masked,
+    ),
+)
+"""The updates themselves."""
+
+DISCLOSURES = (
+    Disclosure("The number of its rows, and its error in training", "trainer", "{receiver}", (), _counts),
+    Disclosure(
+        "Metrics of a model on its rows, such as the accuracy", "trainer", "the server", (Reveals.METRICS,), _metrics
+    ),
+    Disclosure("The hash and the weight of each update", "node", "every node", (Reveals.DIGESTS,), _digests),
+    Disclosure(
+        "The names of its columns, and the shape of an example", "first", "every node", (Reveals.DESCRIPTION,), _of_rows
+    ),
+    Disclosure("Values of categories and classes", "first", "every node", (), _values),
+    Disclosure("The mean and the deviation of each column, or the mean rating", "first", "every node", (), _means),
+    Disclosure(
+        "Models that combine the updates of several sites",
+        "server",
+        "its clients, or a neighbour that is late",
+        (Reveals.COMMON_MODEL, Reveals.EVALUATED_MODEL, Reveals.FINAL_MODEL, Reveals.MIXED_MODEL),
+        _of_rows,
+    ),
+    Disclosure(
+        "Which of its rows the others have too",
+        "trainer",
+        "the other parties",
+        (Reveals.IDS, Reveals.ROWS),
+        _of_columns,
+    ),
+    Disclosure(
+        "For each single row, a score or its side of each split",
+        "trainer",
+        "the party with the labels",
+        (Reveals.ROW_VALUES,),
+        _of_columns,
+    ),
+    Disclosure(
+        "How each column goes with the labels",
+        "trainer",
+        "the parties with that column and with the labels",
+        (Reveals.RESIDUALS, Reveals.COLUMN_SUMS),
+        _of_columns,
+    ),
+    Disclosure("The course, and hashes of its code", "hub", "every node", (Reveals.COURSE, Reveals.SOURCES), _always),
+    Disclosure(
+        "The node's name, addresses, software, clock and speed, and whether its disk is full",
+        "node",
+        "every node",
+        (Reveals.NODE,),
+        _always,
+    ),
+    Disclosure(
+        "That a request failed, and the kind of the error", "node", "the node that asked", (Reveals.FAILURE,), _always
+    ),
+    Disclosure(
+        "The names of the rules by which it refuses a course", "trainer", "the hub", (Reveals.REFUSAL,), _always
+    ),
+)
+"""Everything besides updates."""
+
+
+def leaving(terms: Terms) -> list[tuple[Disclosure, str]]:
+    """The things that can leave a site in a course, each with its form."""
+    return [(each, how) for each in (*UPDATES, *DISCLOSURES) if (how := each.how(terms))]
+
+
+def barred(policy: Policy, terms: Terms) -> frozenset[Reveals | None]:
+    """The kinds of messages that a course does not have. None stands for types without a declaration.
+
+    A user's own algorithm may send anything, unless it promises protection. Even then it may have messages without a
+    declaration, unless the policy requires that protection.
+    """
+    if terms.family == "own" and not terms.sums and terms.noise.plain:
+        return frozenset()
+    allowed: set[Reveals | None] = {Reveals.NOTHING, *(kind for each, _ in leaving(terms) for kind in each.kinds)}
+    if not (policy.require or policy.sum_rules or policy.epsilon_max):
+        allowed.add(None)
+    return frozenset({*Reveals, None} - allowed)

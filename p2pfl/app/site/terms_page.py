@@ -1,0 +1,110 @@
+"""Words the terms of a course for the person who answers for a site's data."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Iterator, Sequence
+from dataclasses import fields
+from pathlib import Path
+
+from p2pfl.app.site.disclosures import leaving
+from p2pfl.app.site.readers import who_can_read
+from p2pfl.app.site.rules import Breach, SiteFacts
+from p2pfl.app.site.terms import Terms
+from p2pfl.privacy.policy import Policy
+from p2pfl.text import one_line
+from p2pfl.topology.file import toml_value
+
+__all__ = ["terms_page"]
+
+_WIDTH = 100
+_SHOWN = 40  # names of columns or values
+_RECEIVERS = {
+    "gossip": "the neighbouring sites",
+    "vertical": "the other parties",
+    "own": "the nodes that its code chooses",
+}
+
+
+def terms_page(
+    terms: Terms, site: SiteFacts, policy: Policy, file: Path | None, found: Sequence[Breach], notes: Sequence[str]
+) -> list[str]:
+    """The lines of `--dry-run`. `file`: that of the policy; `found`: the broken rules; `notes`: remaining risks."""
+    sections = {
+        "The course": _course(terms, site),
+        "What would leave this site": _leaving(terms, site),
+        "Who could read this site's update": _readers(terms, site, notes),
+        f"The policy of this site{f' ({file})' if file else ''}": _rules(policy, found),
+    }
+    lines = []
+    for title, paragraphs in sections.items():
+        lines += ["", title]
+        for text in paragraphs:
+            lines += textwrap.wrap(one_line(text), _WIDTH, initial_indent="  - ", subsequent_indent="    ")
+    verdict = "would REFUSE this course" if any(breach.binding for breach in found) else "would accept this course"
+    return [*lines, "", f"This site {verdict}. It has not joined, and has sent nothing about its data."]
+
+
+def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
+    rounds = terms.setting("rounds", 0)
+    yield f"{terms.seats} nodes train one model together, in up to {rounds} rounds, with the method {terms.algorithm}."
+    if terms.family != "vertical":
+        yield "In each round, a site trains the model on its own rows. The result is called its update."
+    if site.own_code:
+        yield "Your own code reads this site's data. p2pfl sees only the model and the numbers that the code returns."
+    elif not site.trains:
+        yield "This site does not train. It collects the updates of others."
+    elif site.rows is None:
+        yield "This site's data were not read, so the rules about its rows and values are not checked."
+    elif terms.family != "vertical":
+        behind = max(1, terms.rows_behind(site.seat, site.rows) - site.repeats)
+        yield f"This site would train on {site.rows:,} rows. At least {behind:,.0f} of them are behind each update."
+    if site.columns:
+        yield f"These columns would be used: {_listed(tuple(dict.fromkeys(site.columns)))}."
+
+
+def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
+    serves = not site.trains or terms.family in ("gossip", "own") or terms.setting("coordinator", "") == "elect"
+    parts = {"node": True, "trainer": site.trains, "server": serves, "first": site.describes, "hub": site.is_hub}
+    receiver = _RECEIVERS.get(terms.family, "the server")
+    for each, how in leaving(terms):
+        if parts[each.sender]:
+            form = "" if how == "yes" else f" ({how})"
+            yield f"{each.what}{form}. Goes to: {each.to.format(receiver=receiver)}."
+    if site.values:
+        yield f"The values that would leave are: {_listed(site.values)}."
+    if terms.family == "own":
+        yield "The method is code of the course's authors, which may send more. Read it before you allow it."
+
+
+def _readers(terms: Terms, site: SiteFacts, notes: Sequence[str]) -> Iterator[str]:
+    if not site.trains:
+        yield "Nobody: it has none."
+        return
+    answer = who_can_read(terms.tables, "gossip" if terms.family == "gossip" else "client")
+    yield f"{answer.answer}. {answer.detail}"
+    if terms.noise.plain:
+        yield "No noise is added, so nothing limits what the trained model can tell about a single person."
+    elif terms.epsilon < math.inf:
+        yield (
+            f"Noise limits what one run tells about this site, with all its rows, to an epsilon of at most "
+            f"{terms.epsilon:.3g}. The smaller, the safer: 1 is strong, and above 10 it promises little."
+        )
+    yield from (f"Note: {note}." for note in notes)
+    yield "Links are encrypted, so nobody else on the network can read anything."
+
+
+def _rules(policy: Policy, found: Sequence[Breach]) -> Iterator[str]:
+    broken = {breach.rule.partition(" ")[0] for breach in found}
+    given = [each.name for each in fields(Policy) if getattr(policy, each.name) != each.default]
+    if not given:
+        yield "This site has no policy, so only the defaults hold. `p2pfl init --policy` writes one."
+    for name in (name for name in given if name not in broken):
+        yield f"Kept: {name} = {toml_value(getattr(policy, name))}"
+    for breach in found:
+        yield f"{'BROKEN' if breach.binding else 'Warning'}: {breach.sentence}."
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")

@@ -1,0 +1,118 @@
+"""Records the secure sums that one body of data has been in, over all runs.
+
+A hub that begins a new run must get neither more sums in an hour, nor a second sum from the same model.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from p2pfl.errors import AggregationAborted, JournalError
+from p2pfl.journal.owned import create_owned, make_owned_folder
+
+__all__ = ["SumRecord"]
+
+_HOUR = 3600.0
+
+
+class _Line(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The start of a sum at some time, or the digest of a model whose sum was revealed."""
+
+    run: str
+    node: str
+    time: float | None = None
+    model: str = ""
+
+
+class SumRecord:
+    """The record for one node in one run. Without a file, it lasts as long as the process.
+
+    Other nodes of the same run that share the file have other parts of the data, so their lines do not count. All
+    methods raise JournalError if the file is damaged or cannot be written. Nothing may be sent then.
+    """
+
+    def __init__(self, path: Path | None = None, run: str = "", node: str = "") -> None:
+        self._path, self._run, self._node = path, run, node
+        self._read = 0  # bytes of the file
+        self._begun: deque[float] = deque()
+        self._models: set[str] = set()
+        with self._turn():
+            pass
+
+    def begin(self, most: int) -> None:
+        """Count a sum. Raises AggregationAborted if `most` have begun within an hour; 0: no limit."""
+        now = asyncio.get_running_loop().time() if self._path is None else time.time()
+        with self._turn() as file:
+            while self._begun and self._begun[0] < now - _HOUR:
+                self._begun.popleft()
+            if most and len(self._begun) >= most:
+                raise AggregationAborted(
+                    f"more than {most} sessions within an hour break sessions_per_hour of this site"
+                )
+            self._add(file, _Line(self._run, self._node, time=now))
+
+    def is_used(self, model: str) -> bool:
+        """Whether a sum with an update from this model has been revealed."""
+        with self._turn():
+            return model in self._models
+
+    def use(self, model: str) -> bool:
+        """Record that a sum from this model is revealed. False if an earlier one was."""
+        with self._turn() as file:
+            if model in self._models:
+                return False
+            self._add(file, _Line(self._run, self._node, model=model))
+            return True
+
+    @contextmanager
+    def _turn(self) -> Iterator[BinaryIO | None]:
+        """Lock the file, and read the lines that other processes have added."""
+        if self._path is None:
+            yield None
+            return
+        try:
+            make_owned_folder(self._path.parent)
+            create_owned(self._path)
+            with self._path.open("r+b") as file:
+                fcntl.flock(file, fcntl.LOCK_EX)
+                self._catch_up(file)
+                yield file
+        except (OSError, msgspec.DecodeError) as error:
+            fix = "restore it from a copy, or name a folder that you can write with --privacy-ledgers"
+            raise JournalError(f"the record of secure sums {self._path} cannot be used ({error}); {fix}") from error
+
+    def _catch_up(self, file: BinaryIO) -> None:
+        file.seek(self._read)
+        for line in file.read().splitlines(keepends=True):
+            if not line.endswith(b"\n"):  # cut by a crash, before anything was sent
+                file.truncate(self._read)
+                break
+            self._take(msgspec.json.decode(line, type=_Line))
+            self._read += len(line)
+
+    def _add(self, file: BinaryIO | None, line: _Line) -> None:
+        if file is None:
+            self._take(line)
+            return
+        file.seek(0, os.SEEK_END)
+        file.write(msgspec.json.encode(line) + b"\n")  # the next turn reads it
+        file.flush()
+        os.fsync(file.fileno())
+
+    def _take(self, line: _Line) -> None:
+        if line.run == self._run and line.node != self._node:
+            return
+        if line.time is not None:
+            self._begun.append(line.time)
+        if line.model:
+            self._models.add(line.model)

@@ -1,0 +1,41 @@
+"""The kinds of things that a message can tell of its sender and the sender's data."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+__all__ = ["Reveals"]
+
+
+class Reveals(Enum):
+    """The most that a message type tells: `class Update(Message, reveals=Reveals.UPDATE)`.
+
+    A host records it in sent.jsonl, by these words, and sends no kind that its course does not have.
+    """
+
+    NOTHING = "rounds, keys, signatures and requests"
+    NODE = "name, addresses and software of this node"
+    REFUSAL = "the rules of the policy that the course breaks"
+    FAILURE = "the kind of a failure"
+
+    COURSE = "the course, with a description of the data"
+    DESCRIPTION = "description of the data"
+    SOURCES = "hashes of the course's source files"
+
+    COMMON_MODEL = "common model"
+    EVALUATED_MODEL = "common model, for evaluation"
+    FINAL_MODEL = "final model"
+    MIXED_MODEL = "mixed model, for a late neighbour"
+    OWN_MODEL = "this node's model"
+    UPDATE = "model update"
+    MASKED_UPDATE = "model update, masked"
+    OWN_SHARES = "shares of the update, sealed"
+    OTHER_SHARES = "shares of other clients, sealed"
+    METRICS = "metrics, and the number of examples"
+    DIGESTS = "hashes and weights of updates"
+
+    IDS = "ids of rows, encrypted"
+    ROWS = "places of common rows"
+    RESIDUALS = "residuals of rows, encrypted"
+    COLUMN_SUMS = "sums over columns, encrypted or masked"
+    ROW_VALUES = "a score or a side for each row"

@@ -21,8 +21,9 @@ from p2pfl.data.edges import read_edges
 from p2pfl.data.files import read_npz
 from p2pfl.data.from_arrays import features_of
 from p2pfl.data.grids import read_grid
-from p2pfl.data.images import as_pixels, even_depth, highest_value, is_image
+from p2pfl.data.images import even_depth, is_image, read_image
 from p2pfl.data.likeness import Likeness
+from p2pfl.data.limits import Limit, within_memory
 from p2pfl.data.linked import propagated
 from p2pfl.data.ratings import columns_by_role, find_ratings
 from p2pfl.data.sources import SOURCES
@@ -59,7 +60,8 @@ def new_examples(source: str, trained: TrainedModel) -> NewExamples:
         found = _numbered(_loaded(source, trained).x)
     else:
         require(path.exists(), f"there is no file or folder {path}; the path is relative to {Path.cwd()}")
-        found = _reader(path, trained)(path, trained)
+        with within_memory(path):
+            found = _reader(path, trained)(path, trained)
     fits = len(kind.shape) != 1 or tuple(found.x.shape[1:]) == kind.shape
     require(fits, f"{path} has examples of shape {tuple(found.x.shape[1:])}, but the model needs {kind.shape}")
     require(len(found.x) > 0, f"{path} has no rows; it needs at least one")
@@ -89,7 +91,9 @@ def _texts(path: Path, trained: TrainedModel) -> NewExamples:
     texts = columns[spec.text].cells
     if spec.missing != "fill":
         columns[spec.text].require()
-    tokens = token_rows(spec.tokenizer, texts.fill_null("").to_list(), spec.window)
+    filled = texts.fill_null("").to_list()
+    Limit.of(path).require_tokens(map(len, filled))
+    tokens = token_rows(spec.tokenizer, filled, spec.window)
     cells = {name: column.to_list() for name, column in read_grid(path, (spec.text,), spec.names).columns.items()}
     return NewExamples(tokens, cells, np.ones(len(tokens), np.bool_))
 
@@ -112,20 +116,11 @@ def _numbered(x: Tensor) -> NewExamples:
 
 def _images(path: Path, trained: TrainedModel) -> NewExamples:
     """All images in a folder, at any depth, or a single one."""
-    from PIL import Image, UnidentifiedImageError  # noqa: PLC0415 - optional: only images need it
-
     files = sorted(each for each in path.rglob("*") if is_image(each)) if path.is_dir() else [path]
     if not files or len(trained.kind.shape) != 3:
         return _others(path, trained)
     spec = trained.config.data
-    pixels, highest = [], []
-    for file in files:
-        try:
-            with Image.open(file) as image:
-                highest.append(highest_value(image))
-                pixels.append(as_pixels(image, spec.image_size, colour=spec.colour))
-        except (OSError, SyntaxError, ValueError, UnidentifiedImageError, Image.DecompressionBombError) as error:
-            raise ConfigError(f"{file} cannot be read as an image ({error}); remove or replace it") from error
+    pixels, highest = zip(*(read_image(file, spec.image_size, colour=spec.colour) for file in files), strict=True)
     x = torch.from_numpy(even_depth(np.stack(pixels), np.array(highest))).float().div_(255)
     names = [str(file.relative_to(path) if path.is_dir() else file.name) for file in files]
     return NewExamples(x, {"image": names}, np.ones(len(x), np.bool_))
@@ -147,7 +142,8 @@ def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tupl
         require("rating" in columns, f"{path} has no column 'rating', which tells how good the predictions are")
         return _tested(trained, x, _targets(columns["rating"])), ()
     if is_table(path) and kind.features:
-        found = read_rows(path, trained.config.data, trained.inputs, labelled=True)
+        with within_memory(path):
+            found = read_rows(path, trained.config.data, trained.inputs, labelled=True)
         rows = torch.from_numpy(found.whole)
         return _tested(trained, trained.prepared(found.x)[rows], _labels(found, trained)[rows]), found.notes
     dataset = _loaded(source, trained)

@@ -59,7 +59,8 @@ def _batch(path: Path) -> tuple[Array, Array]:
         return rows[:, 1:].reshape(-1, *_SHAPE), rows[:, 0].astype(np.int64)
     found = _table(path)
     pixels, labels = as_array(path, found.get("data")), found.get("labels", found.get("fine_labels"))
-    numbers = np.array(labels) if isinstance(labels, list) else as_array(path, labels)
+    listed = isinstance(labels, list) and all(isinstance(label, int) for label in labels)
+    numbers = np.array(labels) if listed else as_array(path, labels)
     fits = pixels.dtype == np.uint8 and pixels.shape == (len(numbers), _PIXELS) and numbers.dtype.kind in "iu"
     shapes = f"data of shape {pixels.shape} and labels of shape {numbers.shape}"
     require(fits, f"{path} has {shapes}; it needs {_PIXELS} bytes and a number for each image; download it again")
@@ -78,4 +79,6 @@ def _names(folder: Path) -> tuple[str, ...]:
         return tuple((folder / "batches.meta.txt").read_text("utf-8").split())
     path = next((folder / name for name in ("batches.meta", "meta") if (folder / name).is_file()), None)
     found = {} if path is None else _table(path)
-    return tuple(map(str, found.get("label_names", found.get("fine_label_names", ()))))
+    names = found.get("label_names", found.get("fine_label_names", ()))
+    require(isinstance(names, list | tuple), f"{path} does not hold a list of names; download it again")
+    return tuple(map(str, names))

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import gzip
 import math
 import re
 import string
 import struct
+import tokenize
 import zipfile
 import zlib
 from pathlib import Path
@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.images import Images, as_pixels, find_parts, read_image_folder
+from p2pfl.data.limits import OBJECT_BYTES, Limit, unpacked
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
@@ -39,7 +40,6 @@ _MAX_HEADER = 10_000  # bytes of an npy header
 # train-images-idx3-ubyte.gz, t10k-labels.idx1-ubyte, emnist-letters-test-images-idx3-ubyte
 _IDX = re.compile(r"(?!\.)(.*?)(train|t10k|test)[-_. ]?(images|labels)[-_. ]?idx[13].*", re.IGNORECASE)
 
-_GZIP = b"\x1f\x8b"
 _MERGED = string.digits + string.ascii_uppercase + "abdefghnqrt"  # other small letters look like their capitals
 _EMNIST = {
     "byclass": string.digits + string.ascii_uppercase + string.ascii_lowercase,
@@ -52,7 +52,8 @@ _EMNIST = {
 def read_npz(path: Path, max_bytes: int = _MAX_BYTES) -> dict[str, Array]:
     """The arrays of an .npz file: numbers and strings, never Python objects.
 
-    Raises ConfigError if the file is damaged, holds pickled objects, or is larger than `max_bytes` when unpacked.
+    Raises ConfigError if the file is damaged, holds pickled objects, or unpacks to more than `max_bytes` or its
+    `Limit`.
     """
     arrays: dict[str, Array] = {}
     try:
@@ -60,24 +61,31 @@ def read_npz(path: Path, max_bytes: int = _MAX_BYTES) -> dict[str, Array]:
             total = sum(info.file_size for info in archive.infolist())
             if total > max_bytes:
                 raise ConfigError(f"{path} unpacks to {total} bytes, more than the {max_bytes} allowed; split it")
+            limit = Limit.of(path) if isinstance(path, Path) else Limit(Path(str(path)), max_bytes)  # an open file
+            limit.require(total, f"unpacks to {total:,} bytes", "save it with numpy.savez, which does not compress")
             for info in archive.infolist():
                 name = info.filename.removesuffix(".npy")
+                if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):  # zipfile bounds only these
+                    raise ConfigError(f"{path} has a compression that numpy does not use; save it with numpy.savez")
                 with archive.open(info) as member:
-                    arrays[name] = _read_npy(f"{path}: array {name!r}", member, info.file_size)
+                    arrays[name] = _read_npy(name, member, info.file_size, limit)
     except FileNotFoundError as error:
         raise ConfigError(f"there is no file {path}; check the path") from error
-    except (OSError, zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError, RuntimeError) as error:
+    except (OSError, zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:
         raise ConfigError(f"{path} cannot be read as an .npz file ({error}); save it again") from error
     return arrays
 
 
-def _read_npy(what: str, member: IO[bytes], size: int) -> Array:
+def _read_npy(name: str, member: IO[bytes], size: int, limit: Limit) -> Array:
+    what = f"{limit.path}: array {name!r}"
     try:
         version = np.lib.format.read_magic(member)
         header = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
         shape, fortran, dtype = header(member, max_header_size=_MAX_HEADER)
-    except ValueError as error:
-        raise ConfigError(f"{what} is not an npy array ({error}); save it with numpy.savez") from error
+    except (ValueError, TypeError, IndexError, SyntaxError, tokenize.TokenError, MemoryError) as error:
+        deep = isinstance(error, MemoryError)  # Python's parser raises it when its stack is full
+        reason = "its header is nested too deeply" if deep else str(error).partition("\n")[0][:200]
+        raise ConfigError(f"{what} is not an npy array ({reason}); save it with numpy.savez") from error
     if dtype.hasobject or dtype.kind not in "biufU":
         raise ConfigError(
             f"{what} is {dtype}, which is not loaded for safety; convert it to numbers with .astype, or to text with "
@@ -86,6 +94,9 @@ def _read_npy(what: str, member: IO[bytes], size: int) -> Array:
     expected = math.prod(shape) * dtype.itemsize
     if expected != size - member.tell():
         raise ConfigError(f"{what} needs {expected} bytes, but the file holds {size - member.tell()}; save it again")
+    if not expected:  # the other axes cost nothing here, but would become rows or classes
+        places = math.prod(filter(None, shape))
+        limit.require(OBJECT_BYTES * places, f"has an empty array {name!r} of shape {shape}", "save it without that")
     data = np.frombuffer(bytearray(member.read(expected)), dtype)
     return data.reshape(shape, order="F" if fortran else "C").astype(dtype.newbyteorder("="), copy=False)
 
@@ -144,19 +155,16 @@ def idx_classes(folder: Path, labels: Bytes) -> tuple[npt.NDArray[np.int64], tup
 def read_idx(path: Path) -> Bytes:
     """The content of an idx file of unsigned bytes, perhaps gzipped. Raises ConfigError if it cannot be read."""
     try:
-        with path.open("rb") as start:
-            packed = start.read(2) == _GZIP  # the name may mislead: browsers may unpack a file and keep its name
-        with gzip.open(path) if packed else path.open("rb") as file:
-            zeros, kind, rank = struct.unpack(">HBB", file.read(4))
-            if zeros != 0 or kind != 8 or not 1 <= rank <= 4:
-                raise ConfigError(f"{path} is not an idx file of unsigned bytes; download it again")
-            shape = struct.unpack(f">{rank}I", file.read(4 * rank))
-            size = math.prod(shape)
-            if size > _MAX_BYTES:
-                raise ConfigError(f"{path} claims {size} bytes, more than the {_MAX_BYTES} allowed; check the file")
-            data = bytearray(file.read(size + 1))
-    except (OSError, EOFError, zlib.error, struct.error) as error:
+        content = unpacked(path)
+        zeros, kind, rank = struct.unpack_from(">HBB", content)
+        if zeros != 0 or kind != 8 or not 1 <= rank <= 4:
+            raise ConfigError(f"{path} is not an idx file of unsigned bytes; download it again")
+        shape = struct.unpack_from(f">{rank}I", content, 4)
+        size, data = math.prod(shape), np.frombuffer(content, np.uint8)[4 + 4 * rank :]
+        if size > _MAX_BYTES:
+            raise ConfigError(f"{path} claims {size} bytes, more than the {_MAX_BYTES} allowed; check the file")
+        if len(data) != size:
+            raise ConfigError(f"{path} does not hold the {size} bytes that its header states; download it again")
+        return data.reshape(shape).copy()  # writable, as torch needs it
+    except (OSError, struct.error, ValueError) as error:
         raise ConfigError(f"{path} cannot be read as an idx file ({error}); download it again") from error
-    if len(data) != size:
-        raise ConfigError(f"{path} does not hold the {size} bytes that its header states; download it again")
-    return np.frombuffer(data, np.uint8).reshape(shape)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.described import ColumnRead, alike_notes
+from p2pfl.data.limits import Limit, within_memory
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
 
 __all__ = [
@@ -23,6 +25,7 @@ __all__ = [
     "highest_value",
     "is_image",
     "level_notes",
+    "read_image",
     "read_image_folder",
 ]
 
@@ -134,7 +137,7 @@ def read_image_folder(
     one cannot be read, or if one has another class, and MissingPackage without Pillow.
     """
     try:
-        from PIL import Image, UnidentifiedImageError  # noqa: PLC0415 - optional: only image folders need it
+        import PIL.Image  # noqa: F401, PLC0415 - optional: only image folders need it
     except ImportError as error:
         raise MissingPackage(f"the image folder {folder}", pip_install("pillow")) from error
     found = {_class_name(entry): entry for entry in _folders(folder)}
@@ -157,14 +160,26 @@ def read_image_folder(
     pixels = np.empty((len(paths), 3 if colour else 1, *size), np.uint8)
     highest = np.zeros(len(paths), np.int64)
     for row, (path, _) in enumerate(paths):
-        try:
-            with Image.open(path) as image:
-                highest[row] = highest_value(image)
-                pixels[row] = as_pixels(image, size, colour=colour)
-        except (OSError, SyntaxError, ValueError, UnidentifiedImageError, Image.DecompressionBombError) as error:
-            raise ConfigError(f"{path} cannot be read as an image ({error}); remove or replace it") from error
+        pixels[row], highest[row] = read_image(path, size, colour=colour)
     labels = np.array([label for _, label in paths], np.int64)
     return Images(even_depth(pixels, highest), labels, classes, highest)
+
+
+def read_image(path: Path, size: Sequence[int], *, colour: bool) -> tuple[Bytes, int]:
+    """The `as_pixels` and the `highest_value` of a file. Raises ConfigError if it is damaged or too large."""
+    from PIL import Image  # noqa: PLC0415 - optional: only images need it
+
+    try:
+        with (
+            within_memory(path),
+            warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning),  # `Limit` decides
+            Image.open(path) as image,
+        ):
+            cause = f"has {image.width:,} x {image.height:,} pixels"
+            Limit.of(path).require(4 * image.width * image.height, cause, "scale it down")
+            return as_pixels(image, size, colour=colour), highest_value(image)
+    except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
+        raise ConfigError(f"{path} cannot be read as an image ({error}); remove or replace it") from error
 
 
 def as_pixels(image: Any, size: Sequence[int], *, colour: bool) -> Bytes:

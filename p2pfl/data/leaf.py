@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.limits import Limit
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["ALPHABET", "Leaf", "is_leaf", "read_leaf"]
@@ -78,12 +79,19 @@ def read_leaf(path: Path) -> Leaf:
     require(sizes[0] > 0, f"{path} has no examples for training; check its files")
     forms = {f"{x.dtype} of shape {x.shape[1:]}" for x in xs}
     require(len(forms) == 1, f"{path} has examples of {' and '.join(sorted(forms))}; use files of one data set")
+    _require_short(path, len(users), max(*(part.itemsize // 4 for part in ys), *map(len, set(users))))
     x, y = np.concatenate(xs), np.concatenate(ys)
     if x.dtype == np.uint8:
         return Leaf(x, y, np.array(users), sizes[0], ALPHABET)
     if x.shape[1:] == (_SIDE * _SIDE,):
         x = x.reshape(-1, 1, _SIDE, _SIDE)
     return Leaf(x, y, np.array(users), sizes[0], "")
+
+
+def _require_short(path: Path, rows: int, longest: int) -> None:
+    """Check names and labels before they become an array, in which each is as long as the longest."""
+    cause = f"has {rows:,} examples and a user or label of {longest:,} characters"
+    Limit.of(path).require(4 * rows * longest, cause, "shorten it")
 
 
 def _users(path: Path) -> Iterator[tuple[str, Array, Array]]:
@@ -99,9 +107,12 @@ def _users(path: Path) -> Iterator[tuple[str, Array, Array]]:
         try:
             if len(examples["x"]) != len(examples["y"]):
                 raise ValueError(f"{len(examples['x'])} x and {len(examples['y'])} y")
+            labels = np.array(examples["y"], object).ravel()
+            if longest := max((len(label) for label in labels if isinstance(label, str)), default=0):
+                _require_short(path, len(labels), longest)
             if examples["y"]:
                 yield user, *_examples(examples["x"], examples["y"])
-        except (ValueError, LookupError, TypeError) as error:
+        except (ValueError, LookupError, TypeError, OverflowError) as error:
             raise ConfigError(f"{path}: user {user!r} has examples that cannot be read ({error}); remove it") from error
 
 

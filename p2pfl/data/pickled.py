@@ -7,6 +7,7 @@ because Python 2 did not distinguish them.
 
 from __future__ import annotations
 
+import operator
 import pickletools
 import re
 import warnings
@@ -17,6 +18,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.limits import MAX_DEPTH, OBJECT_BYTES, Limit
 from p2pfl.errors import ConfigError
 
 __all__ = ["as_array", "as_table", "read_pickle"]
@@ -48,6 +50,8 @@ _TAKES = {
 }
 _TAKE_MARKED = {"TUPLE", "APPENDS", "SETITEMS"}
 _MOST = 1 << 31  # numbers in a table
+_LONGEST_NAME = 1000  # characters in the name of a module or function
+_LARGEST_KEY = 1 << 60  # larger numbers can all have the same hash
 _NUMBERS = re.compile(r"[biuf][1248]")
 
 
@@ -61,13 +65,38 @@ class _Unmade(dict[Any, Any]):
 
 
 def read_pickle(path: Path) -> Any:
-    """The content of a pickle; for arrays see `as_array`. Raises ConfigError if it is damaged, or has other objects."""
+    """The content of a pickle; for arrays see `as_array`.
+
+    Raises ConfigError if it is damaged, has other objects, or is too deep or too large.
+    """
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error", DeprecationWarning)  # of invalid escapes, which only a damaged file has
-            return _read(path.read_bytes())
+            found = _read(path.read_bytes())
+        size, _ = _extent(found, 0, {})
+        Limit.of(path).require(size, "refers to the same values again and again", "download it again")
+        return found
     except (OSError, ValueError, LookupError, TypeError, AttributeError, DeprecationWarning) as error:
         raise ConfigError(f"{path} cannot be read as a pickle of arrays ({error}); download it again") from error
+
+
+def _extent(value: object, level: int, known: dict[int, tuple[int, int]]) -> tuple[int, int]:
+    """The bytes of a value if nothing in it were shared, and its depth. `level`: the number of values around it.
+
+    Raises ValueError if it is nested too deeply, or holds itself. `known` has earlier results, by identity.
+    """
+    if not isinstance(value, list | tuple | dict):
+        return OBJECT_BYTES + (len(value) if isinstance(value, str) else 0), 0
+    size, depth = known.get(id(value), (OBJECT_BYTES, 1))
+    if level + depth > MAX_DEPTH:
+        raise ValueError(f"it is nested more than {MAX_DEPTH} levels deep")
+    if id(value) not in known:
+        held = (value.arguments, value.state) if isinstance(value, _Unmade) else ()
+        for part in (*value, *(value.values() if isinstance(value, dict) else ()), *held):
+            more, below = _extent(part, level + 1, known)
+            size, depth = size + more, max(depth, below + 1)
+        known[id(value)] = size, depth
+    return size, depth
 
 
 def _read(data: bytes) -> Any:
@@ -80,7 +109,7 @@ def _read(data: bytes) -> Any:
             stack.append(_NEW[name]())
         elif name == "MARK":
             marks.append(len(stack))
-        elif name.endswith("PUT"):
+        elif name.endswith("BINPUT"):
             memo[value] = stack[-1]
         elif name == "MEMOIZE":
             memo[len(memo)] = stack[-1]
@@ -103,6 +132,8 @@ def _as_text(value: object) -> object:
 def _join(name: str, stack: list[Any], taken: list[Any]) -> None:
     match name:
         case "STACK_GLOBAL":
+            if sum(map(len, taken)) > _LONGEST_NAME:  # joining a name to itself doubles it
+                raise ValueError("it has a name that is too long")
             stack.append(" ".join(taken))
         case "REDUCE" if taken[0] in _OF_BYTES:
             stack.append(taken[1][0] if taken[1] else "")
@@ -113,9 +144,16 @@ def _join(name: str, stack: list[Any], taken: list[Any]) -> None:
         case "APPEND" | "APPENDS":
             stack[-1].extend(taken)
         case "SETITEM" | "SETITEMS":
-            stack[-1].update(zip(taken[::2], taken[1::2], strict=True))
+            stack[-1].update(zip(map(_key, taken[::2]), taken[1::2], strict=True))
         case _:
             stack.append(tuple(taken))
+
+
+def _key(value: object) -> object:
+    """A key that is safe to hash. The hash of a tuple recurses without any limit."""
+    if isinstance(value, tuple) or (isinstance(value, int) and abs(value) > _LARGEST_KEY):
+        raise ValueError("it has a key that is a tuple or a huge number")
+    return value
 
 
 def as_array(path: Path, found: Any) -> Array:
@@ -144,11 +182,15 @@ def as_table(path: Path, found: Any) -> Array:
         raise ConfigError(f"{path} should hold a sparse matrix, but does not; download it again")
     data, columns, cuts = (as_array(path, parts[name]) for name in ("data", "indices", "indptr"))
     try:
-        rows, width = parts["_shape"]
+        rows, width = map(operator.index, parts["_shape"])
         if rows != len(cuts) - 1 or rows * width > _MOST:
             raise ValueError(f"{rows} x {width} numbers")
+        counts: Array = np.diff(cuts.astype(np.int64, casting="same_kind"))
+        if columns.ndim != 1 or counts.sum(dtype=np.float64) != len(columns):  # a sum of integers may overflow
+            raise ValueError(f"its rows do not have {columns.size} entries")
+        Limit.of(path).require(4 * rows * width, f"has a matrix of {rows:,} x {width:,} numbers", "use fewer features")
         table = np.zeros((rows, width), np.float32)
-        table[np.repeat(np.arange(rows), np.diff(cuts)), columns] = data
+        table[np.repeat(np.arange(rows), counts), columns] = data
     except (ValueError, IndexError, TypeError) as error:
         raise ConfigError(f"{path} holds an invalid sparse matrix ({error}); download it again") from error
     return table

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.limits import OBJECT_BYTES, Limit
 from p2pfl.data.pickled import as_array, as_table, read_pickle
 from p2pfl.errors import ConfigError, require
 
@@ -39,14 +40,18 @@ def read_planetoid(folder: Path) -> dict[str, npt.NDArray[Any]]:
     try:
         places = np.array(files["test.index"].read_text(encoding="ascii").split(), np.int64)
         n = max(len(features), int(places.max()) + 1, len(neighbors))
+        size = n * (4 * features.shape[1] + 8 * labels.shape[1] + OBJECT_BYTES)
+        cause = f"has {n:,} nodes with {features.shape[1]:,} features and {labels.shape[1]:,} classes"
+        Limit.of(folder).require(size, cause, f"number the nodes in {files['test.index'].name} without gaps")
         x, y = np.zeros((n, features.shape[1]), np.float32), np.zeros((n, labels.shape[1]))
         x[: len(features)], y[: len(features)] = features, labels
         x[places], y[places] = test_features, test_labels
         edges = np.array([(node, other) for node, others in neighbors.items() for other in others], np.int64).T
         if edges.ndim != 2:
             raise ValueError("the graph has no edges")
-    except (ValueError, IndexError, TypeError, AttributeError) as error:
+        classes = y.argmax(1)
+    except (ValueError, IndexError, TypeError, AttributeError, OverflowError) as error:
         raise ConfigError(f"{folder}: its files do not fit each other ({error}); copy them again") from error
     rows = np.arange(n)
     masks = {"train_mask": rows < len(trained), "test_mask": np.isin(rows, places)}
-    return {"x": x, "y": y.argmax(1), "edges": edges, **masks}
+    return {"x": x, "y": classes, "edges": edges, **masks}

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import gzip
 import re
-import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import orjson
 
+from p2pfl.data.limits import OBJECT_BYTES, Limit, is_packed, unpacked
 from p2pfl.data.saved import is_saved, load_saved
 from p2pfl.data.specs import is_table
 from p2pfl.errors import ConfigError, require
@@ -85,11 +84,11 @@ def _of_file(path: Path) -> Split:
         require(is_table(path), f"{path} has an unknown format; give a .jsonl, .json, .parquet or .csv file")
         return _of_table(path), ()
     try:
-        content = path.read_bytes()
-        if content.startswith(b"\x1f\x8b"):
-            content = gzip.decompress(content)
-    except (OSError, EOFError, zlib.error) as error:
+        content = unpacked(path)
+    except OSError as error:
         raise ConfigError(f"{path} cannot be read ({error}); save it again") from error
+    if is_packed(path):
+        _require_few(path, sum(map(content.count, (b",", b"[", b"{", b"\n"))), len(content))
     content = content.removeprefix(b"\xef\xbb\xbf").strip()
     try:
         whole = orjson.loads(content) if path.name.lower().removesuffix(".gz").endswith(".json") else None
@@ -112,6 +111,8 @@ def _of_lines(path: Path, content: bytes) -> Sequence[Record]:
         try:
             record = orjson.loads(line)
         except orjson.JSONDecodeError as error:
+            if "Not enough memory" in error.msg:  # orjson has no other error for it
+                raise MemoryError from error
             raise ConfigError(f"{path}, line {number} is not JSON ({error}); write an object on each line") from error
         require(isinstance(record, Mapping), f"{path}, line {number} is not an object; write one on each line")
         records.append(record)
@@ -121,8 +122,14 @@ def _of_lines(path: Path, content: bytes) -> Sequence[Record]:
 def _of_table(path: Path) -> Sequence[Record]:
     from p2pfl.data.grids import read_grid  # noqa: PLC0415 - loads polars, for tables only
 
-    columns = {name: cells.to_list() for name, cells in read_grid(path).columns.items()}
+    grid = read_grid(path)
+    _require_few(path, len(grid.lines) * (len(grid.columns) + 1), 0)
+    columns = {name: cells.to_list() for name, cells in grid.columns.items()}
     return [dict(zip(columns, cells, strict=True)) for cells in zip(*columns.values(), strict=True)]
+
+
+def _require_few(path: Path, values: int, text_bytes: int) -> None:
+    Limit.of(path).require(OBJECT_BYTES * values + text_bytes, f"has {values:,} values", "keep fewer examples in it")
 
 
 def _is_json(path: Path) -> bool:

@@ -89,10 +89,14 @@ def _examples(split: Any, spec: DataSpec) -> tuple[npt.NDArray[Any], npt.NDArray
 
 
 def _pixels(images: Iterable[Any], spec: DataSpec) -> npt.NDArray[np.uint8]:
+    from PIL.Image import DecompressionBombError  # noqa: PLC0415 - optional: only images need it
+
     try:
         found = [(as_pixels(image, spec.image_size, colour=spec.colour), highest_value(image)) for image in images]
     except ValueError as error:
         raise ConfigError(f"data.source has an image that cannot be read ({error}); save it with 8 bits") from error
+    except (OSError, DecompressionBombError) as error:
+        raise ConfigError(f"data.source has an image that cannot be read ({error}); remove or replace it") from error
     return even_depth(np.stack([pixels for pixels, _ in found]), np.array([highest for _, highest in found]))
 
 

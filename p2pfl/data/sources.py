@@ -27,6 +27,7 @@ from p2pfl.data.given import read_given
 from p2pfl.data.images import class_notes, even_depth, find_parts, level_notes, read_image_folder
 from p2pfl.data.leaf import is_leaf, read_leaf
 from p2pfl.data.likeness import with_labels
+from p2pfl.data.limits import within_memory
 from p2pfl.data.plain_text import read_plain_text
 from p2pfl.data.planetoid import is_planetoid, read_planetoid
 from p2pfl.data.saved import is_saved, read_saved
@@ -54,6 +55,11 @@ def load_dataset(spec: DataSpec, seed: int = 0, given: Given | None = None) -> D
 
     Raises ConfigError for data that cannot be read, and MissingPackage with the command that installs the package.
     """
+    with within_memory(spec.source if given is None else given.name):
+        return _load(spec, seed, given)
+
+
+def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
     if spec.is_plain_text and given is None:
         dataset = read_plain_text(spec)
     elif spec.task == "language" and not spec.text and (given is not None or spec.source not in SOURCES):
@@ -257,6 +263,9 @@ def _ratings(name: str, found: Ratings) -> Dataset:
 def _idx_folder(folder: Path) -> Dataset:
     """A data set from MNIST's four files, which may be gzipped."""
     train, test = find_idx(folder, "train"), find_idx(folder, "t10k")
+    fits = train.images.size > 0 and train.images.shape[1:] == test.images.shape[1:]
+    shapes = f"images of shape {train.images.shape} for training and {test.images.shape} for testing"
+    require(fits, f"{folder} has {shapes}; copy all four files of one data set")
     x = np.concatenate([train.images, test.images])
     y, classes = idx_classes(folder, np.concatenate([train.labels, test.labels]))
     rows, size = torch.arange(len(x)), len(train.images)

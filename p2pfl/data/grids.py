@@ -15,7 +15,7 @@ import re
 import unicodedata
 import zlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice, pairwise
@@ -26,6 +26,8 @@ import numpy as np
 import numpy.typing as npt
 import polars as pl
 
+from p2pfl.data.limits import Limit, is_packed, unpacked
+from p2pfl.data.trial_read import Format, read_frame, read_on_trial, unreadable
 from p2pfl.errors import ConfigError
 from p2pfl.text import decode_text
 
@@ -79,17 +81,15 @@ def read_grid(path: Path, wanted: Collection[str] = (), names: Sequence[str] = (
     Raises ConfigError with the cause and, if there is one, the line.
     """
     try:
-        content = path.read_bytes()
-        if content.startswith(_GZIP):
-            content = gzip.decompress(content)
-    except (OSError, EOFError, zlib.error) as error:
-        raise _unreadable(path, error) from error
+        content = unpacked(path)
+    except OSError as error:
+        raise unreadable(path, error) from error
     if content.startswith(_EXCEL):
         return _of_excel(path, content, wanted, names)
     if content.startswith(_PARQUET):
-        return _typed(path, lambda: pl.read_parquet(content), wanted)
+        return _typed(path, content, "parquet", wanted)
     if _is_json(path):
-        return _typed(path, lambda: pl.read_ndjson(decode_text(content).encode(), infer_schema_length=None), wanted)
+        return _typed(path, content, "jsonl", wanted)
     return _of_text(path, content, wanted, names)
 
 
@@ -99,9 +99,12 @@ def read_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
         with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
             content = file.read(_SAMPLE)
     except (OSError, EOFError, zlib.error) as error:
-        raise _unreadable(path, error) from error
-    if content.startswith((*_EXCEL, _PARQUET, _GZIP)) or _is_json(path):
+        raise unreadable(path, error) from error
+    if content.startswith((*_EXCEL, _GZIP)):
         return tuple(read_grid(path, wanted).columns)
+    if content.startswith(_PARQUET) or _is_json(path):
+        names = read_on_trial(path, "parquet" if content.startswith(_PARQUET) else "jsonl")
+        return tuple(grid_of(pl.DataFrame(schema=names), wanted).columns)
     if len(content) == _SAMPLE:
         content = content[: content.rfind(b"\n") + 1] or content
     content, _ = _as_utf8(path, content)
@@ -112,16 +115,9 @@ def _is_json(path: Path) -> bool:
     return path.name.lower().removesuffix(".gz").endswith((".jsonl", ".ndjson"))
 
 
-def _unreadable(path: Path, error: object) -> ConfigError:
-    return ConfigError(f"{path} cannot be read as a table ({error}); save it again, for instance as CSV in UTF-8")
-
-
-def _typed(path: Path, read: Callable[[], pl.DataFrame], wanted: Collection[str]) -> Grid:
-    try:
-        frame = read()
-    except (pl.exceptions.PolarsError, UnicodeDecodeError) as error:
-        raise _unreadable(path, str(error).partition("\n")[0]) from error
-    return grid_of(frame, wanted)
+def _typed(path: Path, content: bytes, kind: Format, wanted: Collection[str]) -> Grid:
+    read_on_trial(path, kind)
+    return grid_of(read_frame(content, kind), wanted)
 
 
 def grid_of(frame: pl.DataFrame, wanted: Collection[str] = ()) -> Grid:
@@ -138,6 +134,7 @@ def grid_of(frame: pl.DataFrame, wanted: Collection[str] = ()) -> Grid:
 def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:
     import fastexcel  # noqa: PLC0415 - loads what other files do not need
 
+    read_on_trial(path, "excel")
     found: tuple[str, pl.DataFrame, list[tuple[int, list[str]]]] | None = None
     try:
         book = fastexcel.read_excel(content)
@@ -151,10 +148,10 @@ def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequen
             fits = bool(wanted) and _header_of(top, wanted) is not None
             if found is None or fits:
                 found = name, frame, top
-            if fits or names:
+            if fits or names or not wanted:
                 break
     except fastexcel.FastExcelError as error:
-        raise _unreadable(path, str(error).partition("\n")[0]) from error
+        raise unreadable(path, error) from error
     if found is None:
         raise ConfigError(f"{path} has no visible sheet with cells; put the table in one")
     name, frame, top = found
@@ -172,7 +169,12 @@ def _of_text(path: Path, content: bytes, wanted: Collection[str], names: Sequenc
     if not content.strip():
         raise ConfigError(f"{path} is empty; it needs a line of names and a line for each example")
     layout = _sniff(path, content, wanted, names)
-    frame = _quickly(content, layout)
+    rows = _count(content, b"\n", 0) + 1
+    cells = rows + _count(content, layout.separator.encode(), 0)
+    if is_packed(path):
+        Limit.of(path).require_table(rows, cells, len(content), "keep fewer or shorter rows in it")
+    full = cells >= (rows - layout.above - 1) * len(layout.names)  # polars would fill up each empty or short line
+    frame = _quickly(content, layout) if full else None
     if frame is None:
         frame, lines = _carefully(path, content, layout)
     else:
@@ -197,10 +199,10 @@ def _as_utf8(path: Path, content: bytes) -> tuple[bytes, tuple[str, ...]]:
         try:
             content = content.decode("cp1252").encode()
         except UnicodeDecodeError as error:
-            raise _unreadable(path, f"it is neither UTF-8 nor Windows-1252: {error}") from error
+            raise unreadable(path, f"it is neither UTF-8 nor Windows-1252: {error}") from error
         notes = ("it is not UTF-8, so it is read as Windows-1252",)
     if b"\0" in content:
-        raise _unreadable(path, "it has zero bytes, so it is not text")
+        raise unreadable(path, "it has zero bytes, so it is not text")
     if b"\r" in content and content.count(b"\r") > content.count(b"\r\n") + content.count(b"\n"):  # from an old Mac
         content = content.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     first = content[: content.find(b"\n")]
@@ -397,7 +399,7 @@ def _carefully(path: Path, content: bytes, layout: _Layout) -> tuple[pl.DataFram
                 frames.append(pl.DataFrame(rows, schema, orient="row"))
                 rows = []
     except csv.Error as error:
-        raise _unreadable(path, f"line {layout.above + reader.line_num}: {error}") from error
+        raise unreadable(path, f"line {layout.above + reader.line_num}: {error}") from error
     if last and len(list(_reader([*last, "\n", "end"], layout.separator))) < 2:
         raise _unclosed(path, layout.above + reader.line_num - len(last) + 1)
     frames.append(pl.DataFrame(rows, schema, orient="row"))
@@ -423,7 +425,8 @@ def _grid(
     """The table without empty rows, and without empty columns that have no name."""
     blank = _is_blank(frame[:, 0]).arg_true().to_numpy() if frame.width else np.arange(0)
     for column in frame[:, 1:].iter_columns():
-        blank = blank[_is_blank(column.gather(blank)).to_numpy()] if len(blank) else blank
+        if len(blank) and not _is_void(column):
+            blank = blank[_is_blank(column.gather(blank)).to_numpy()]
     if len(blank):
         kept = np.delete(np.arange(len(frame)), blank)
         frame, lines = frame[kept], lines[kept]
@@ -434,11 +437,11 @@ def _grid(
         frame, lines = frame[kept], lines[kept]
     columns: dict[str, pl.Series] = {}
     for name, column in zip(layout.names, frame.iter_columns(), strict=True):
-        if not name and _is_blank(column).all():
+        if not name and (_is_void(column) or _is_blank(column).all()):
             continue
         if name in columns:
             raise ConfigError(f"{path} has two columns {name!r}; rename one of them")
-        columns[name] = _without_formula(column)
+        columns[name] = column if _is_void(column) else _without_formula(column)
     if "" in columns:
         notes += ('one column has no name; if it only numbers the rows, set data.drop to [""]',)
     return Grid(columns, lines, notes, layout.nameless, layout.separator)
@@ -460,6 +463,11 @@ def _without_formula(column: pl.Series) -> pl.Series:
     """Replaces formulas that spreadsheets use to keep leading zeros: `="007"` becomes 007."""
     formula = r'^="([^"]*)"$'
     return column.str.replace(formula, "$1") if column.head(_FIRST).str.contains(formula).any() else column
+
+
+def _is_void(column: pl.Series) -> bool:
+    """Whether a column has no cells at all. A stray cell far to the right of a sheet makes thousands of these."""
+    return column.null_count() == len(column)
 
 
 def _is_blank(column: pl.Series) -> pl.Series:

@@ -19,7 +19,16 @@ from typing import Self
 
 from p2pfl.errors import ConfigError
 
-__all__ = ["CELL_BYTES", "MAX_DEPTH", "OBJECT_BYTES", "Limit", "is_packed", "unpacked", "within_memory"]
+__all__ = [
+    "CELL_BYTES",
+    "MAX_DEPTH",
+    "OBJECT_BYTES",
+    "Limit",
+    "is_packed",
+    "require_features",
+    "unpacked",
+    "within_memory",
+]
 
 MAX_DEPTH = 64
 """Levels of lists and objects within each other."""
@@ -74,6 +83,13 @@ class Limit:
         total, longest = sum(known), max(known, default=0)
         cause = f"has {total:,} characters to tokenize, {longest:,} of them in one text"
         self.require(_TOKEN_BYTES * total + _ENCODING_BYTES * longest, cause, "keep fewer or shorter texts in it")
+
+
+def require_features(path: Path, rows: int, features: int) -> None:
+    """Raise ConfigError if the categories of a table make too many features. A frame in memory has no limit."""
+    if path.is_file():
+        cause = f"has {rows:,} rows that become {features:,} features each"
+        Limit.of(path).require(4 * rows * features, cause, "list the columns with many values in data.drop")
 
 
 def _memory_bytes() -> float:

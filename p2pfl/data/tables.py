@@ -16,6 +16,7 @@ from p2pfl.data.arrays import class_name
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.doubts import category_notes, number_notes
 from p2pfl.data.grids import Grid, read_grid, read_names
+from p2pfl.data.limits import require_features
 from p2pfl.data.numerals import Figures, figures_of, plain_figures, settle_decimals, unsure_point
 from p2pfl.data.saved import Arrays
 from p2pfl.data.specs import DataSpec
@@ -159,6 +160,7 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
         encoded.append(_encode(column, spec))
         told[name] = encoded[-1].told
         notes += encoded[-1].notes
+    require_features(path, len(lines), sum(len(each.features) for each in encoded))
     x = _side_by_side(encoded, len(lines))
     y, classes = (np.zeros(len(lines), np.float32), ()) if label is None else _label(label, spec)
     if label is not None:

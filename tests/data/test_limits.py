@@ -101,6 +101,12 @@ def test_gzip_that_grows_too_much(
     assert cause in refusal(tmp_path if "idx" in name else path)
 
 
+@pytest.mark.usefixtures("small_limit")
+def test_categories_that_make_too_many_features(tmp_path: Path) -> None:
+    rows = b"".join(b"v%d,x\n" % (row // 2) for row in range(1000))
+    assert "data.drop" in refusal(written(tmp_path / "a.csv", b"a,label\n" + rows))
+
+
 def test_empty_lines_are_not_filled_up_to_a_wide_header(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("polars.read_csv")
     path = written(tmp_path / "a.csv", b"a,b,c,label\n" + b"1,2,3,x\n4,5,6,y\n" * 5 + b"\n" * 100)

@@ -23,7 +23,7 @@ from p2pfl.data.from_arrays import features_of
 from p2pfl.data.grids import read_grid
 from p2pfl.data.images import even_depth, is_image, read_image
 from p2pfl.data.likeness import Likeness
-from p2pfl.data.limits import Limit, within_memory
+from p2pfl.data.limits import SizeLimit, within_memory
 from p2pfl.data.linked import propagated
 from p2pfl.data.ratings import columns_by_role, find_ratings
 from p2pfl.data.sources import SOURCES
@@ -92,7 +92,7 @@ def _texts(path: Path, trained: TrainedModel) -> NewExamples:
     if spec.missing != "fill":
         columns[spec.text].require()
     filled = texts.fill_null("").to_list()
-    Limit.of(path).require_tokens(map(len, filled))
+    SizeLimit.of(path).require_tokens(map(len, filled))
     tokens = token_rows(spec.tokenizer, filled, spec.window)
     cells = {name: column.to_list() for name, column in read_grid(path, (spec.text,), spec.names).columns.items()}
     return NewExamples(tokens, cells, np.ones(len(tokens), np.bool_))

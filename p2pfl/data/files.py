@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.images import Images, as_pixels, find_parts, read_image_folder
-from p2pfl.data.limits import OBJECT_BYTES, Limit, unpacked
+from p2pfl.data.limits import OBJECT_BYTES, SizeLimit, unpacked
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
@@ -53,7 +53,7 @@ def read_npz(path: Path, max_bytes: int = _MAX_BYTES) -> dict[str, Array]:
     """The arrays of an .npz file: numbers and strings, never Python objects.
 
     Raises ConfigError if the file is damaged, holds pickled objects, or unpacks to more than `max_bytes` or its
-    `Limit`.
+    `SizeLimit`.
     """
     arrays: dict[str, Array] = {}
     try:
@@ -61,7 +61,9 @@ def read_npz(path: Path, max_bytes: int = _MAX_BYTES) -> dict[str, Array]:
             total = sum(info.file_size for info in archive.infolist())
             if total > max_bytes:
                 raise ConfigError(f"{path} unpacks to {total} bytes, more than the {max_bytes} allowed; split it")
-            limit = Limit.of(path) if isinstance(path, Path) else Limit(Path(str(path)), max_bytes)  # an open file
+            limit = (
+                SizeLimit.of(path) if isinstance(path, Path) else SizeLimit(Path(str(path)), max_bytes)
+            )  # an open file
             limit.require(total, f"unpacks to {total:,} bytes", "save it with numpy.savez, which does not compress")
             for info in archive.infolist():
                 name = info.filename.removesuffix(".npy")
@@ -76,7 +78,7 @@ def read_npz(path: Path, max_bytes: int = _MAX_BYTES) -> dict[str, Array]:
     return arrays
 
 
-def _read_npy(name: str, member: IO[bytes], size: int, limit: Limit) -> Array:
+def _read_npy(name: str, member: IO[bytes], size: int, limit: SizeLimit) -> Array:
     what = f"{limit.path}: array {name!r}"
     try:
         version = np.lib.format.read_magic(member)

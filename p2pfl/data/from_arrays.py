@@ -15,7 +15,7 @@ from torch import Tensor
 from p2pfl.data.arrays import array_notes, channels_first, class_numbers, has_channels_last
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.edges import read_edges, read_masks
-from p2pfl.data.limits import Limit
+from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tokens import Passages, token_rows
 from p2pfl.errors import ConfigError, require
@@ -46,7 +46,7 @@ def of_arrays(
     that are no quantities, such as tokens.
     """
     if spec.text and path.is_file():
-        Limit.of(path).require_tokens(len(text) for name in ("x", "x_test") for text in members.get(name, ()))
+        SizeLimit.of(path).require_tokens(len(text) for name in ("x", "x_test") for text in members.get(name, ()))
     if spec.task == "language":
         return passages(path.stem, members, spec)
     if missing := [name for name in ("x", "y") if name not in members]:

@@ -26,7 +26,7 @@ import numpy as np
 import numpy.typing as npt
 import polars as pl
 
-from p2pfl.data.limits import Limit, is_packed, unpacked
+from p2pfl.data.limits import SizeLimit, is_packed, unpacked
 from p2pfl.data.trial_read import Format, read_frame, read_on_trial, unreadable
 from p2pfl.errors import ConfigError
 from p2pfl.text import decode_text
@@ -172,7 +172,7 @@ def _of_text(path: Path, content: bytes, wanted: Collection[str], names: Sequenc
     rows = _count(content, b"\n", 0) + 1
     cells = rows + _count(content, layout.separator.encode(), 0)
     if is_packed(path):
-        Limit.of(path).require_table(rows, cells, len(content), "keep fewer or shorter rows in it")
+        SizeLimit.of(path).require_table(rows, cells, len(content), "keep fewer or shorter rows in it")
     full = cells >= (rows - layout.above - 1) * len(layout.names)  # polars would fill up each empty or short line
     frame = _quickly(content, layout) if full else None
     if frame is None:

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.described import ColumnRead, alike_notes
-from p2pfl.data.limits import Limit, within_memory
+from p2pfl.data.limits import SizeLimit, within_memory
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
 
 __all__ = [
@@ -172,11 +172,11 @@ def read_image(path: Path, size: Sequence[int], *, colour: bool) -> tuple[Bytes,
     try:
         with (
             within_memory(path),
-            warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning),  # `Limit` decides
+            warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning),  # `SizeLimit` decides
             Image.open(path) as image,
         ):
             cause = f"has {image.width:,} x {image.height:,} pixels"
-            Limit.of(path).require(4 * image.width * image.height, cause, "scale it down")
+            SizeLimit.of(path).require(4 * image.width * image.height, cause, "scale it down")
             return as_pixels(image, size, colour=colour), highest_value(image)
     except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
         raise ConfigError(f"{path} cannot be read as an image ({error}); remove or replace it") from error

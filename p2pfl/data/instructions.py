@@ -15,7 +15,7 @@ from torch import Tensor
 
 from p2pfl.data.conversations import Columns, Conversation
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.limits import Limit
+from p2pfl.data.limits import SizeLimit
 from p2pfl.data.records import Record, Split, read_records, records_in_memory
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.streams import Given
@@ -54,7 +54,7 @@ def read_instructions(spec: DataSpec, given: Given | None = None) -> Dataset:
     require(bool(parts[0]), f"{source} has no examples; check the file")
     chats, labels = _conversations(source, parts, spec)
     if given is None:
-        Limit.of(path).require_tokens(sum(len(message["content"]) for message in chat) for chat in chats)
+        SizeLimit.of(path).require_tokens(sum(len(message["content"]) for message in chat) for chat in chats)
     texts = _ChatTemplate(spec.tokenizer).texts(source, chats)
     encoder = open_tokenizer(spec.tokenizer)
     found = encoder.encode_batch([text for text, _ in texts], add_special_tokens=False)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.limits import Limit
+from p2pfl.data.limits import SizeLimit
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["ALPHABET", "Leaf", "is_leaf", "read_leaf"]
@@ -91,7 +91,7 @@ def read_leaf(path: Path) -> Leaf:
 def _require_short(path: Path, rows: int, longest: int) -> None:
     """Check names and labels before they become an array, in which each is as long as the longest."""
     cause = f"has {rows:,} examples and a user or label of {longest:,} characters"
-    Limit.of(path).require(4 * rows * longest, cause, "shorten it")
+    SizeLimit.of(path).require(4 * rows * longest, cause, "shorten it")
 
 
 def _users(path: Path) -> Iterator[tuple[str, Array, Array]]:

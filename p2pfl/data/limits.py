@@ -1,7 +1,7 @@
 """Limits how much a data file may grow in memory, and how deeply its values may be nested.
 
 A few bytes can stand for gigabytes: by compression, by references, or by a header that lies. So readers work out the
-size of the content first, and compare it with the file's `Limit`.
+size of the content first, and compare it with the file's `SizeLimit`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = [
     "CELL_BYTES",
     "MAX_DEPTH",
     "OBJECT_BYTES",
-    "Limit",
+    "SizeLimit",
     "is_packed",
     "require_features",
     "unpacked",
@@ -47,7 +47,7 @@ _KEPT = 1 << 27  # bytes that are kept while the whole size is not known
 
 
 @dataclass(frozen=True, slots=True)
-class Limit:
+class SizeLimit:
     """The most that the content of a file, or of the files in a folder, may take in memory."""
 
     path: Path
@@ -89,7 +89,7 @@ def require_features(path: Path, rows: int, features: int) -> None:
     """Raise ConfigError if the categories of a table make too many features. A frame in memory has no limit."""
     if path.is_file():
         cause = f"has {rows:,} rows that become {features:,} features each"
-        Limit.of(path).require(4 * rows * features, cause, "list the columns with many values in data.drop")
+        SizeLimit.of(path).require(4 * rows * features, cause, "list the columns with many values in data.drop")
 
 
 def _memory_bytes() -> float:
@@ -120,7 +120,7 @@ def unpacked(path: Path) -> bytes:
     """
     if not is_packed(path):
         return path.read_bytes()
-    limit, pieces = Limit.of(path), []
+    limit, pieces = SizeLimit.of(path), []
     try:
         with gzip.open(path) as file:
             while piece := file.read(_PIECE):

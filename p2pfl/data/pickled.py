@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.limits import MAX_DEPTH, OBJECT_BYTES, Limit
+from p2pfl.data.limits import MAX_DEPTH, OBJECT_BYTES, SizeLimit
 from p2pfl.errors import ConfigError
 
 __all__ = ["as_array", "as_table", "read_pickle"]
@@ -74,7 +74,7 @@ def read_pickle(path: Path) -> Any:
             warnings.simplefilter("error", DeprecationWarning)  # of invalid escapes, which only a damaged file has
             found = _read(path.read_bytes())
         size, _ = _extent(found, 0, {})
-        Limit.of(path).require(size, "refers to the same values again and again", "download it again")
+        SizeLimit.of(path).require(size, "refers to the same values again and again", "download it again")
         return found
     except (OSError, ValueError, LookupError, TypeError, AttributeError, DeprecationWarning) as error:
         raise ConfigError(f"{path} cannot be read as a pickle of arrays ({error}); download it again") from error
@@ -188,7 +188,9 @@ def as_table(path: Path, found: Any) -> Array:
         counts: Array = np.diff(cuts.astype(np.int64, casting="same_kind"))
         if columns.ndim != 1 or counts.sum(dtype=np.float64) != len(columns):  # a sum of integers may overflow
             raise ValueError(f"its rows do not have {columns.size} entries")
-        Limit.of(path).require(4 * rows * width, f"has a matrix of {rows:,} x {width:,} numbers", "use fewer features")
+        SizeLimit.of(path).require(
+            4 * rows * width, f"has a matrix of {rows:,} x {width:,} numbers", "use fewer features"
+        )
         table = np.zeros((rows, width), np.float32)
         table[np.repeat(np.arange(rows), counts), columns] = data
     except (ValueError, IndexError, TypeError) as error:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.limits import OBJECT_BYTES, Limit
+from p2pfl.data.limits import OBJECT_BYTES, SizeLimit
 from p2pfl.data.pickled import as_array, as_table, read_pickle
 from p2pfl.errors import ConfigError, require
 
@@ -42,7 +42,7 @@ def read_planetoid(folder: Path) -> dict[str, npt.NDArray[Any]]:
         n = max(len(features), int(places.max()) + 1, len(neighbors))
         size = n * (4 * features.shape[1] + 8 * labels.shape[1] + OBJECT_BYTES)
         cause = f"has {n:,} nodes with {features.shape[1]:,} features and {labels.shape[1]:,} classes"
-        Limit.of(folder).require(size, cause, f"number the nodes in {files['test.index'].name} without gaps")
+        SizeLimit.of(folder).require(size, cause, f"number the nodes in {files['test.index'].name} without gaps")
         x, y = np.zeros((n, features.shape[1]), np.float32), np.zeros((n, labels.shape[1]))
         x[: len(features)], y[: len(features)] = features, labels
         x[places], y[places] = test_features, test_labels

@@ -9,7 +9,7 @@ from typing import Any
 
 import orjson
 
-from p2pfl.data.limits import OBJECT_BYTES, Limit, is_packed, unpacked
+from p2pfl.data.limits import OBJECT_BYTES, SizeLimit, is_packed, unpacked
 from p2pfl.data.saved import is_saved, load_saved
 from p2pfl.data.specs import is_table
 from p2pfl.errors import ConfigError, require
@@ -129,7 +129,9 @@ def _of_table(path: Path) -> Sequence[Record]:
 
 
 def _require_few(path: Path, values: int, text_bytes: int) -> None:
-    Limit.of(path).require(OBJECT_BYTES * values + text_bytes, f"has {values:,} values", "keep fewer examples in it")
+    SizeLimit.of(path).require(
+        OBJECT_BYTES * values + text_bytes, f"has {values:,} values", "keep fewer examples in it"
+    )
 
 
 def _is_json(path: Path) -> bool:

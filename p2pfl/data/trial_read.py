@@ -23,7 +23,7 @@ from typing import Any, Literal
 import orjson
 import polars as pl
 
-from p2pfl.data.limits import CELL_BYTES, MAX_DEPTH, Limit, unpacked
+from p2pfl.data.limits import CELL_BYTES, MAX_DEPTH, SizeLimit, unpacked
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import decode_text
 
@@ -74,7 +74,7 @@ def unreadable(path: Path, error: object) -> ConfigError:
 @lru_cache(maxsize=256)
 def _outcome(path: Path, kind: Format, version: tuple[int, ...]) -> str | list[str]:
     """The sentence that refuses a file, or its column names. `version` tells the cache when the file changes."""
-    limit = Limit.of(path)
+    limit = SizeLimit.of(path)
     done = subprocess.run(
         (sys.executable, "-P", "-m", __name__, kind, path, str(limit.max_bytes)),
         stdin=subprocess.DEVNULL,
@@ -95,7 +95,7 @@ def _outcome(path: Path, kind: Format, version: tuple[int, ...]) -> str | list[s
     return str(unreadable(path, said.rpartition("\n")[2] if done.returncode == 1 else crash))
 
 
-def _try(kind: Format, limit: Limit) -> list[str]:
+def _try(kind: Format, limit: SizeLimit) -> list[str]:
     content = unpacked(limit.path)
     size = len(content)
     if kind == "excel":
@@ -116,7 +116,7 @@ def _try(kind: Format, limit: Limit) -> list[str]:
 
 
 def _confine(memory_bytes: int, seconds: int) -> None:
-    """Limit this process. Only Linux enforces the limit on memory."""
+    """SizeLimit this process. Only Linux enforces the limit on memory."""
     if sys.platform == "win32":
         return
     import resource  # noqa: PLC0415 - only POSIX has it
@@ -127,7 +127,7 @@ def _confine(memory_bytes: int, seconds: int) -> None:
         resource.setrlimit(name, (most if now == resource.RLIM_INFINITY else min(most, now), highest))
 
 
-def _try_sheets(content: bytes, limit: Limit) -> None:
+def _try_sheets(content: bytes, limit: SizeLimit) -> None:
     import fastexcel  # noqa: PLC0415 - loads what other files do not need
 
     with suppress(fastexcel.FastExcelError):  # the real reading gets no further either, and may not need that sheet
@@ -140,7 +140,7 @@ def _try_sheets(content: bytes, limit: Limit) -> None:
                 _require_small(sheet.to_polars(), limit, _MENDS["excel"])
 
 
-def _least_cells(content: bytes, limit: Limit) -> int:
+def _least_cells(content: bytes, limit: SizeLimit) -> int:
     """The cells that JSON lines have at least, since each key becomes a column. Raises ConfigError for too many."""
     rows, columns = content.count(b"}\n") + content.count(b"}\r\n"), dict[tuple[int, str], int]()
     for line in islice(io.BytesIO(content), 0, None, rows // _SAMPLE + 1):
@@ -168,7 +168,7 @@ def _require_narrow(path: Path, columns: int) -> None:
     require(columns <= most, f"{path} has {columns:,} columns, more than the {most:,} allowed; save it as an .npz file")
 
 
-def _require_small(frame: pl.DataFrame, limit: Limit, mend: str) -> None:
+def _require_small(frame: pl.DataFrame, limit: SizeLimit, mend: str) -> None:
     """Count all values, also those in lists. A text counts each time it occurs, although the frame may share it."""
     _require_narrow(limit.path, frame.width)
     cells, text_bytes = 0, 0
@@ -189,7 +189,7 @@ def _require_small(frame: pl.DataFrame, limit: Limit, mend: str) -> None:
 
 def _main(kind: Format, name: str, max_bytes: str) -> None:
     """Print the `_outcome` as JSON."""
-    limit = Limit(Path(name), int(max_bytes))
+    limit = SizeLimit(Path(name), int(max_bytes))
     try:
         found: str | list[str] = _try(kind, limit)
     except ConfigError as error:

@@ -17,7 +17,7 @@ import torch
 
 from p2pfl.data import limits
 from p2pfl.data.files import read_npz
-from p2pfl.data.limits import Limit, unpacked, within_memory
+from p2pfl.data.limits import SizeLimit, unpacked, within_memory
 from p2pfl.data.pickled import as_table, read_pickle
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
@@ -58,14 +58,14 @@ def test_the_limit_follows_the_file_and_the_memory(
     monkeypatch.setattr(limits, "_memory_bytes", lambda: memory)
     with (tmp_path / "a").open("wb") as file:
         file.truncate(size * MIB)
-    assert Limit.of(tmp_path / "a").max_bytes == Limit.of(tmp_path).max_bytes == allowed * MIB
+    assert SizeLimit.of(tmp_path / "a").max_bytes == SizeLimit.of(tmp_path).max_bytes == allowed * MIB
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces ulimit -v")
 def test_ulimit_lowers_the_limit(tmp_path: Path) -> None:
     program = (
-        "import pathlib, resource; from p2pfl.data.limits import Limit; "
-        "resource.setrlimit(resource.RLIMIT_AS, (600 << 20,) * 2); print(Limit.of(pathlib.Path('none')).max_bytes)"
+        "import pathlib, resource; from p2pfl.data.limits import SizeLimit; "
+        "resource.setrlimit(resource.RLIMIT_AS, (600 << 20,) * 2); print(SizeLimit.of(pathlib.Path('none')).max_bytes)"
     )
     said = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout
     assert 100 * MIB < int(said) < 200 * MIB

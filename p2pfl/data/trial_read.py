@@ -116,7 +116,7 @@ def _try(kind: Format, limit: SizeLimit) -> list[str]:
 
 
 def _confine(memory_bytes: int, seconds: int) -> None:
-    """SizeLimit this process. Only Linux enforces the limit on memory."""
+    """Limit this process. Only Linux enforces the limit on memory."""
     if sys.platform == "win32":
         return
     import resource  # noqa: PLC0415 - only POSIX has it

@@ -19,6 +19,9 @@ from typing import Any
 
 from p2pfl.app.catalogue import COURSES, MODULES
 from p2pfl.app.config import Config
+from p2pfl.app.site.disclosures import DISCLOSURES
+from p2pfl.app.site.terms import Terms
+from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.compatibility import compatibility_table
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -141,7 +144,33 @@ def tables() -> dict[str, Callable[[], str]]:
     found["course with a server"] = lambda: titled(each for each in options(FedAvgSettings) if each.name != "name")
     found["what goes together"] = lambda: compatibility_table(COURSES.values())
     found["course without a server"] = lambda: titled(each for each in options(MixingSettings) if each.name != "name")
-    return found
+    return found | {"policy": policy_rules, "what leaves": what_leaves}
+
+
+def policy_rules() -> str:
+    """The rules of a site's policy."""
+    return "\n".join(["| rule | meaning |", "|---|---|", *(f"| `{k}` | {v} |" for k, v in documents(Policy).items())])
+
+
+def what_leaves() -> str:
+    """Everything that leaves a site besides updates, under each protection."""
+    noise = {"epsilon": 1.0}
+    courses = {
+        "plain": {"course": {"name": "fedavg", "evaluate": "both", "coordinator": "elect"}},
+        "plain gossip": {"course": {"name": "dpsgd", "signed": True}},
+        "secure sum": {"course": {"name": "fedavg", "privacy": "secagg"}},
+        "`secagg-hood`": {"course": {"name": "dpsgd", "privacy": "secagg-hood"}},
+        "`cdp`, `ldp`, `ddp`": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", **noise}},
+        "gossip with noise": {"course": {"name": "dpsgd", "signed": True}, "privacy": {"mode": "decor", **noise}},
+        "vertical": {"course": {"name": "vertical-boost"}, "partition": {"scheme": "columns"}},
+    }
+    senders = {"first": " (the describing site)", "hub": " (the hub)", "server": " (a server or a peer)"}
+    lines = [f"| What | To | {' | '.join(courses)} |", "|---" * (len(courses) + 2) + "|"]
+    for each in DISCLOSURES:
+        forms = [each.how(Terms({"partition": {"scheme": "own"}, **tables})) or "no" for tables in courses.values()]
+        to = each.to.format(receiver="the server, or the neighbours")
+        lines.append(f"| {each.what}{senders.get(each.sender, '')} | {to} | {' | '.join(forms)} |")
+    return "\n".join(lines)
 
 
 def written(page: str) -> str:

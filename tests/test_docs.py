@@ -21,8 +21,12 @@ from p2pfl.app.commands.simulate import SimulateOptions
 from p2pfl.app.commands.tune_options import TuneOptions
 from p2pfl.app.config import from_mapping
 from p2pfl.app.host.options import host_command
+from p2pfl.app.host.process import SiteOptions
+from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.options import parse, parse_options
 from p2pfl.app.simulate import Outcome
+from p2pfl.app.site.policy_file import read_policy
+from p2pfl.app.site.rules import SiteFacts, breaches
 from tests.reference import described, written
 
 ROOT = Path(__file__).parents[1]
@@ -157,3 +161,10 @@ def test_the_simulation_from_python_tells_its_accuracy(
     [program] = blocks("docs/simulation.md", "python")
     exec(compile(program, "simulation.md", "exec", dont_inherit=True), {})
     assert float(capsys.readouterr().out) > 0.9
+
+
+def test_the_course_on_the_page_of_policies_keeps_the_policy_there(tmp_path: Path) -> None:
+    policy, course = blocks("docs/policy.md", "toml")
+    (tmp_path / "policy.toml").write_text(policy)
+    options = SiteOptions(**read_policy(tmp_path / "policy.toml"))
+    assert options.require and not breaches(options, terms_of(from_mapping(tomllib.loads(course))), SiteFacts())

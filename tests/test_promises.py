@@ -19,6 +19,7 @@ from tests.test_faults_page import functions
 
 ROOT = Path(__file__).parents[1]
 TEXT = "\n\n".join((ROOT / "docs" / page).read_text(encoding="utf-8") for page in ("privacy.md", "threats.md"))
+TEXT = re.sub(r"<!-- table: .*?<!-- end -->", "", TEXT, flags=re.DOTALL)  # the code writes these tables
 MARKER = re.compile(r"<!--(.*?)-->")
 NAMED = sorted(set(re.findall(r"(tests/[\w/]+\.py)::(\w+)", TEXT)))
 DEFAULT = "Default"

@@ -15,6 +15,7 @@ from p2pfl.app.references import NeedsPermission
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
 from p2pfl.data.sources import SOURCES
+from p2pfl.errors import ConfigError
 from p2pfl.rounds.secure.settings import absence_notes, stranger_notes
 
 __all__ = ["Review", "review_course"]
@@ -30,7 +31,7 @@ class Review(NamedTuple):
 
 
 async def review_course(enrolment: Enrolment) -> Review:
-    """Review this host's own course, or that of its peers. Raises UserError for data that do not fit."""
+    """Review this host's own course, or that of its peers. Raises UserError if its own cannot work."""
     options, site, config = enrolment.options, enrolment.site, enrolment.config
     if config is not None and not options.peers:
         seat = enrolment.first_seat(config).seat
@@ -51,11 +52,15 @@ async def review_course(enrolment: Enrolment) -> Review:
     facts = replace(site.before_reading(config, options.seat, course.columns), describes=course.draft)
     has_data = bool(enrolment.data.source or enrolment.config) or config.data.source in SOURCES
     binding = any(each.binding and each.rule == "columns" for each in breaches(options, terms, facts))
+    more = enrolment.vetting.changes(terms, course)
     if has_data and not (options.without_data or binding):
         seat = holders_of(config)[terms.family == "vertical"] if options.seat is None else options.seat
-        setup = await site.read(config, seat, likeness_of(course))
-        facts = replace(site.facts(setup, seat, describes=course.draft), seat=options.seat)
-    return Review(terms, facts, enrolment.vetting.changes(terms, course), _notes(enrolment, config))
+        try:
+            setup = await site.read(config, seat, likeness_of(course))
+            facts = replace(site.facts(setup, seat, describes=course.draft), seat=options.seat)
+        except ConfigError as error:
+            more.append(Breach("fitting data", f"the data of this site do not fit the course: {error}"))
+    return Review(terms, facts, more, _notes(enrolment, config))
 
 
 def _notes(enrolment: Enrolment, config: Config[Any]) -> list[str]:

@@ -75,7 +75,7 @@ class SiteData:
         trains = not self.options.without_data and (seat is None or seat in holders_of(config))
         spec = self._own(config)
         columns: tuple[str, ...] = ()
-        if not self.options.without_data and is_table(Path(spec.source)):
+        if not self.options.without_data and spec.source not in SOURCES and (features or is_table(Path(spec.source))):
             labelled = config.partition.scheme != "columns" or seat == 0
             columns = self._used(spec, features, labelled=labelled)
         return SiteFacts(seat=seat, trains=trains, own_course=self.own_course, columns=columns)

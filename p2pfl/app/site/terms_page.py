@@ -43,6 +43,8 @@ def terms_page(
         for text in paragraphs:
             lines += textwrap.wrap(one_line(text), _WIDTH, initial_indent="  - ", subsequent_indent="    ")
     verdict = "would REFUSE this course" if any(breach.binding for breach in found) else "would accept this course"
+    if "accept" in verdict and site.trains and site.rows is None and not site.own_code:
+        verdict += ", if its data pass too: check them with --data FILE"
     return [*lines, "", f"This site {verdict}. It has not joined, and has sent nothing about its data."]
 
 

@@ -36,6 +36,7 @@ def test_each_promise_is_in_the_table_with_all_its_limits(setting: str, view: Vi
     config = {table: {key: value} for table, key, value in re.findall(r'(\w+)\.(\w+) = "(.+?)"', setting)}
     if "ddp" in setting:
         config["course"] = {"privacy": "secagg"}
+        config["privacy"]["epsilon"] = 1.0
     said, curious = who_can_read(config, "gossip" if "gossip" in setting else view), ROWS[setting][0].strip()
     assert ("Nobody" in said.answer) == curious.startswith("Sees only")
     if "noise" in said.answer or "Epsilon" in said.detail:
@@ -59,3 +60,8 @@ def test_each_promise_is_in_the_table_with_all_its_limits(setting: str, view: Vi
 )
 def test_courses_outside_of_the_table_get_no_promise(config: dict[str, Any], answer: str) -> None:
     assert who_can_read(config, "client").answer == answer
+
+
+@pytest.mark.parametrize("more", [{"nodes": {"2": {"train": {"lr": 0.0}}}}, {"train": {"batch_size": 1, "steps": 1}}])
+def test_a_sum_that_hides_little_is_not_called_safe(more: dict[str, Any]) -> None:
+    assert who_can_read({"course": {"privacy": "secagg"}, **more}, "client").answer == "The coordinator, in effect"

@@ -1,0 +1,69 @@
+"""`--dry-run` prints the terms of a course, and joins nothing."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pfl.app.commands.main import main
+from p2pfl.app.host.dry_run import review_course
+from p2pfl.app.site.policy_file import read_policy
+from p2pfl.errors import PolicyError
+from p2pfl.node.node import Node
+from tests.app.host.kit import Sites, course, patients
+from tests.app.host.test_vetting import Heard
+from tests.app.traps import Trap
+
+
+async def page(sites: Sites, node: Node, data: str = "", **policy: Any) -> tuple[str, bool]:
+    """The printed text on one line, and whether the site would join."""
+    enrolment, joins = sites.enrolment(node, data, dry_run=True, **policy), False
+    with suppress(PolicyError):
+        enrolment.vetting.show(*await review_course(enrolment))
+        joins = True
+    return " ".join(" ".join(sites.lines.pop(node.name)).split()), joins
+
+
+async def test_a_site_reads_the_terms_and_leaves_no_trace(tmp_path: Path) -> None:
+    sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), course={"evaluate": "both"}))
+    async with sites.node("hub") as hub, sites.node("a") as a:
+        heard, table = Heard(hub), patients(tmp_path / "a.csv")
+        await sites.enrol(hub)
+        text, joins = await page(sites, a, table)
+        assert joins and "train on 48 rows" in text and "age, pressure, diagnosis" in text
+        assert "Its update (without noise). Goes to: the server." in text and "Metrics of a model" in text
+        assert "deviation" not in text, "only the hub describes its data"
+        text, joins = await page(sites, a, table, require="secure-sum", min_rows=50, epsilon_delta=1e-6)
+        assert not joins and text.count("BROKEN") == 3 and "Kept: epsilon_delta" in text
+        text, joins = await page(sites, a, columns=("age", "diagnosis"))
+        assert not joins and "BROKEN: the course uses 'pressure'" in text
+        text, joins = await page(sites, a, patients(tmp_path / "b.csv", iron=["1"] * 60))
+        assert not joins and "do not fit" in text and "Its update" in text
+    assert set(heard.tags) == {"Roster", "FetchCourse"} and not (tmp_path / "a").exists()
+
+
+async def test_a_hub_reads_which_of_its_values_would_leave(tmp_path: Path) -> None:
+    table = patients(tmp_path / "hub.csv", town=["Aarau"] * 2 + ["Bern"] * 58)
+    sites = Sites(tmp_path, course(table, course={"name": "dpsgd"}))
+    async with sites.node("hub") as hub:
+        text, joins = await page(sites, hub)
+    assert joins and "town=Bern" in text and "Aarau" not in text and "deviation" in text and "neighbouring" in text
+
+
+async def test_code_that_is_not_allowed_is_not_imported(tmp_path: Path) -> None:
+    trap = Trap(tmp_path / "mine.py")
+    sites = Sites(tmp_path, course(course={"name": trap.algorithm}))
+    async with sites.node("hub") as hub, sites.node("a") as a:
+        await sites.enrol(hub)
+        trap.arm()
+        text, joins = await page(sites, a)
+    assert not joins and "--code" in text and not trap.ran
+
+
+def test_init_writes_a_policy_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert [main(["init", "--policy", *more]) for more in (["--nodes", "4"], [], [])] == [2, 0, 2]
+    assert read_policy()["require"] == "secure-sum" and not Path("course.toml").exists()

@@ -73,8 +73,9 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "dataclass_transform", "dataclasses.dataclass", "dataclasses.field", "datetime.timedelta", "dict", "field",
     "frozenset", "functools.lru_cache", "len", "logging.getLogger", "lru_cache", "max", "min", "np.dtype", "range",
     "re.compile", "struct.Struct", "threading.Lock", "threading.RLock", "time.get_clock_info", "tuple",
-    "type", "tyro.conf.arg",
-    "Aead", "Algorithm", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values", "Versions",  # ours
+    "slice", "type", "tyro.conf.arg",
+    "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
+    "Versions",  # ours
     "fields", "including", "only",  # make values
     "mixing", "paced", "sampling", "starred",  # make an Algorithm
     "_Catalogue",  # of names

@@ -104,6 +104,7 @@ async def test_a_killed_script_goes_on_and_the_model_is_the_same(tmp_path: Path)
         address = (await hub.address()).removeprefix("ws://").partition("/")[0]
         for site in ("0", "1"):
             (tmp_path / site).mkdir()
+            (tmp_path / site / "policy.toml").write_text('seeds = "course"')  # which `by_hand` can compute
             text = (FOLDER / "client.py").read_text("utf-8")
             (tmp_path / site / "client.py").write_text(text.replace("localhost:7700", address), "utf-8")
         (tmp_path / "1" / "mortal.py").write_text(MORTAL)

@@ -272,7 +272,7 @@ def run_folder_of(file: Path) -> Path | None:
 
 
 def seal_code(folder: Path, tables: Mapping[str, Any]) -> None:
-    """Let the code of a simulation that the user has started run later without --code. `tables`: the stored course."""
+    """Let the code of a course file that the user has started run later without --code. `tables`: the stored course."""
     if any(reach.is_code for reach in references(tables)):
         seal(folder, tables)
 
@@ -282,11 +282,11 @@ def _needing_permission(file: Path, named: list[Reach]) -> list[Reach]:
     folder, code = run_folder_of(file), [reach for reach in named if reach.is_code]
     if folder is None:
         return [] if _is_own(file) else code
-    if is_of_hosts(folder):
-        return named
     if code and file in (folder, folder / "course.json") and is_sealed(folder):
         # the folder may have come back from somebody, with its seal and with other code
         return [reach for reach in code if may_be_in(reach.value, folder)]
+    if is_of_hosts(folder):
+        return named
     if len(code) < len(named) or not _is_own(file):  # the user's code may load a file that the course names
         return code
     # Older releases sealed nothing. Their runs keep the code that the user has beside the course files.

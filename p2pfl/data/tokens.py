@@ -19,15 +19,13 @@ PADDING = -100
 """Fills up short rows, in inputs and in targets. torch's cross_entropy ignores it."""
 
 _OLDEST = (5, 3)  # older versions run code that the config.json of a model names: CVE-2026-4372
-_TRANSFORMERS = f"transformers>={_OLDEST[0]}.{_OLDEST[1]}"
 
 
-def import_transformers(need: str, *others: str) -> Any:
+def import_transformers(need: str, install: str) -> Any:
     """The package `transformers`. Raises MissingPackage if it is missing or too old.
 
-    `need`: what needs it; `others`: more packages for the command that installs it.
+    `need`: what needs it; `install`: the command that installs it, with all else that is needed.
     """
-    install = pip_install(_TRANSFORMERS, *others)
     try:
         import transformers  # noqa: PLC0415 - optional, and takes seconds
     except ImportError as error:
@@ -110,7 +108,7 @@ def open_tokenizer(name: str) -> Any:
         from huggingface_hub import hf_hub_download  # noqa: PLC0415 - optional, as the next
         from tokenizers import Tokenizer  # noqa: PLC0415
     except ImportError as error:
-        raise MissingPackage("data.tokenizer", pip_install(_TRANSFORMERS)) from error
+        raise MissingPackage("data.tokenizer", pip_install("transformers>=5.3")) from error
     folder = Path(name).expanduser()
     try:
         file = folder / "tokenizer.json" if folder.is_dir() else hf_hub_download(name, "tokenizer.json")

@@ -25,7 +25,7 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Encoding
 from p2pfl.privacy.floors import Floors
-from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionStage, Terms
+from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionStage, SessionTerms
 from p2pfl.privacy.secagg_masks import SeededMask
 from p2pfl.privacy.thresholds import Resilience
 from p2pfl.privacy.unanimous import Party
@@ -45,7 +45,7 @@ def neighbourhood_session(
     purpose = msgspec.json.encode(["neighbourhood", receiver, sorted(weights.items())])
     encoding, schema = terms
     nobody = Resilience(0.0, 0.0, active=False)  # no neighbour may drop out, and nobody has shares of another's keys
-    agreed = Terms(encoding, nobody, len(weights), 0, schema)
+    agreed = SessionTerms(encoding, nobody, len(weights), 0, schema)
     return AggregationSession(run, round, nonce, hashlib.sha256(purpose).hexdigest(), agreed)
 
 

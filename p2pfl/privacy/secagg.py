@@ -46,7 +46,7 @@ __all__ = [
     "Revealed",
     "SessionRoster",
     "SessionStage",
-    "Terms",
+    "SessionTerms",
     "digest_of",
 ]
 
@@ -68,7 +68,7 @@ class SessionStage(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class SessionTerms:
     """The parameters that all clients of a session must agree on.
 
     Each takes them from the course, never from a message.
@@ -106,7 +106,7 @@ class AggregationSession:
     round: int
     nonce: str
     model: str
-    terms: Terms
+    terms: SessionTerms
 
     def statement(self, stage: str, *body: object) -> bytes:
         """The bytes that a client signs in a stage. They are equal only for equal sessions, stages and bodies. A body

@@ -15,9 +15,9 @@ import pytest
 from p2pfl.app.commands.main import main
 from p2pfl.app.config import course_hash, course_text, from_mapping, load_config, stored_course, to_mapping
 from p2pfl.app.console import Display
-from p2pfl.app.host.array_client import _checked
 from p2pfl.app.host.doctor.doctor import _hash_of
 from p2pfl.app.host.former_defaults import as_begun
+from p2pfl.app.host.offers import checked_tables
 from p2pfl.app.host.process import StationOptions
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.resume import begin
@@ -107,7 +107,8 @@ def test_the_stored_course_of_a_run_with_other_hosts(
 TRUSTED = {  # by module, the origin of the tables that it reads
     "app.commands.init": "options",
     "app.config": "files, which it checks itself",
-    "app.host.enrolment": "peers, checked there",
+    "app.host.course_text": "peers, checked there",
+    "app.host.enrolment": "the name of an algorithm that has been read before",
     "app.simulation": "a user's program",
     "app.tuning.options": "a course that has been read before",
     "app.tuning.worker": "the same",
@@ -125,8 +126,8 @@ def test_a_client_without_torch_never_imports_it(trap: Trap) -> None:
     text = orjson.dumps(tables).decode()
     given = CourseText(text, course_hash(from_mapping(tables)), "hub", "run")
     trap.arm()
-    assert _checked(given)["course"]["name"] == trap.algorithm
+    assert checked_tables(given)["course"]["name"] == trap.algorithm
     assert not trap.ran
     tables["course"]["name"] = "./\x1b[2J.py:X"
     with pytest.raises(CourseError, match="the name of the peer's course is invalid"):
-        _checked(CourseText(orjson.dumps(tables).decode(), "", "hub", "run"))
+        checked_tables(CourseText(orjson.dumps(tables).decode(), "", "hub", "run"))

@@ -13,7 +13,7 @@ from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.floors import Floors
-from p2pfl.privacy.secagg import AggregationSession, Terms
+from p2pfl.privacy.secagg import AggregationSession, SessionTerms
 from p2pfl.privacy.secagg_client import Client
 from p2pfl.privacy.secagg_masks import add_masks
 from p2pfl.privacy.secagg_server import Aggregator
@@ -36,8 +36,8 @@ def terms(
     dropouts: float = 0.2,
     bits: int = 16,
     encoding: Encoding | Distributed | None = None,
-) -> Terms:
-    return Terms(encoding or Encoding(bits=bits), Resilience(adversaries, dropouts, active), n, 100, "schema")
+) -> SessionTerms:
+    return SessionTerms(encoding or Encoding(bits=bits), Resilience(adversaries, dropouts, active), n, 100, "schema")
 
 
 @dataclass

@@ -14,7 +14,7 @@ from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.additive import MOST_CLIENTS, Adder, Splitter, sealed_bytes
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.floors import Floors
-from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Terms
+from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionTerms
 from p2pfl.privacy.thresholds import Resilience
 from tests.privacy.session import signer
 
@@ -22,7 +22,7 @@ SIZE = 6
 
 
 def session(n: int, model: str = "model") -> AggregationSession:
-    terms = Terms(Encoding(), Resilience(0.0, 0.0, active=False), max(n, MOST_CLIENTS), 100, "schema", wide=True)
+    terms = SessionTerms(Encoding(), Resilience(0.0, 0.0, active=False), max(n, MOST_CLIENTS), 100, "schema", wide=True)
     return AggregationSession("run", 0, "nonce", model, terms)
 
 

@@ -16,7 +16,7 @@ from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.additive import MOST_CLIENTS
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.floors import Floors
-from p2pfl.privacy.secagg import AggregationSession, Terms
+from p2pfl.privacy.secagg import AggregationSession, SessionTerms
 from p2pfl.privacy.threshold_shares import FIELD, Interpolator, Sharer, evaluated, uniform
 from p2pfl.privacy.thresholds import Resilience, plan
 from tests.privacy.session import signer
@@ -29,7 +29,7 @@ class Table:
     """A server and its clients. Some are lost before they have shared, others before they add up."""
 
     def __init__(self, n: int, silent: Collection[int] = (), lost: Collection[int] = (), size: int = SIZE) -> None:
-        terms = Terms(Encoding(24), RESILIENCE, n, 100, "schema")
+        terms = SessionTerms(Encoding(24), RESILIENCE, n, 100, "schema")
         session = AggregationSession("run", 0, "nonce", "model", terms)
         signers = [signer(seat) for seat in range(n)]
         self.clients = [Sharer(session, each, Floors()) for each in signers]

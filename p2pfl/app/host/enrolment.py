@@ -31,6 +31,7 @@ from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, different_sources, sources_of
 from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
+from p2pfl.app.references import seal_code
 from p2pfl.app.results.run_folder import RunFolder, RunMark
 from p2pfl.app.seat_data import told_kind
 from p2pfl.data.kind import DataKind
@@ -390,7 +391,10 @@ class Enrolment:
             if before is not None:
                 return go_on(self.display, before)
             mark = RunMark(run, course_hash(config), self.node.id, own.seat, grant=own.grant)
-            return begin(self.options, mark, to_mapping(config))
+            kept = begin(self.options, mark, to_mapping(config))
+            if self.config is not None:
+                seal_code(kept.folder.path, to_mapping(config))
+            return kept
 
         kept = await _unless_cancelled(opened, lambda kept: kept.folder.close())
         try:

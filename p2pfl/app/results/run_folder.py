@@ -2,7 +2,7 @@
 
 runs/fedavg-1a2b3c-20260102-030405/
     course.json          the course with all defaults; `p2pfl simulate` accepts it as a course file
-    course.seal          simulation with code only: proves that this user has started the course; see seal.py
+    course.seal          only for a course with code: proves that this user has started the course; see seal.py
     metrics.jsonl        one object per round
     clients.jsonl        one object per client and evaluation, if `metrics.clients` has `each`
     log.txt              one line per event

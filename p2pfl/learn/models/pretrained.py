@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from p2pfl.data.specs import choose
 from p2pfl.data.tokens import PADDING, has_tokenizer, import_transformers, same_tokens
-from p2pfl.errors import ConfigError, require, unknown
+from p2pfl.errors import ConfigError, pip_install, require, unknown
 from p2pfl.learn.models.adapters import Adapters, saved_name
 from p2pfl.learn.models.hub_code import plain_config, without_hub_code
 from p2pfl.learn.models.quantized import QUANTIZED, quantize
@@ -240,7 +240,7 @@ def _load(kind: str, name: str, base: str, **settings: object) -> Any:
 
     Raises ConfigError if the name cannot be loaded, MissingPackage without a safe version of `transformers`.
     """
-    transformers = import_transformers("a pretrained model", "peft>=0.18")
+    transformers = import_transformers("a pretrained model", pip_install("transformers>=5.3", "peft>=0.18"))
     try:
         with without_hub_code(), _quiet(transformers.utils.logging):
             module: nn.Module = getattr(transformers, kind).from_pretrained(

@@ -26,7 +26,7 @@ from p2pfl.privacy.additive import MOST_CLIENTS
 from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.encoding import Encoding, Mean, Ring, Words
 from p2pfl.privacy.noise import Keyed, Source, source_of
-from p2pfl.privacy.secagg import AggregationSession, Terms
+from p2pfl.privacy.secagg import AggregationSession, SessionTerms
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
@@ -92,7 +92,7 @@ class Secrecy:
     """The parameters of secure aggregation that the server and the clients share."""
 
     rule: Strategy
-    terms: Terms
+    terms: SessionTerms
     run: str
     """The name of the run; empty without a journal."""
     noise: Source | None = None
@@ -117,7 +117,7 @@ class Secrecy:
             encoding = distributed(settings, place.privacy, clients, rule.up.numel, multiplier)
             encoding.ring(clients)  # raises if the sum does not fit
             noise = source_of(place.privacy.deterministic_noise, learner.seed, "shares of noise", learner.seat)
-        terms = Terms(encoding, resilience, clients, weighed, schema, wide=additive)
+        terms = SessionTerms(encoding, resilience, clients, weighed, schema, wide=additive)
         return cls(rule, terms, place.journal.run if place.journal is not None else "", noise)
 
     @property

@@ -17,10 +17,11 @@ from safetensors.torch import load
 from p2pfl.app.build import prepare
 from p2pfl.app.commands.main import main
 from p2pfl.app.config import from_mapping, load_config, to_mapping
-from p2pfl.app.host.array_client import ArrayClient, _checked, _scaling_notes
+from p2pfl.app.host.array_client import ArrayClient, _scaling_notes
 from p2pfl.app.host.joining import agreed_hash
+from p2pfl.app.host.offers import checked_tables
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.process import StationOptions
+from p2pfl.app.host.process import SiteOptions
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.simulate import simulate
@@ -243,8 +244,10 @@ async def test_a_course_whose_clients_do_more_is_refused(changed: str, tmp_path:
     hub = leading(course, tmp_path / "0")
     leads = asyncio.create_task(hub.run())
     async with asyncio.timeout(30):
-        options = StationOptions(identity=tmp_path / "client.key", peers=(await address(hub),))
-        with pytest.raises(ConfigError, match=r"do more than train .*; install torch and join with python -m p2pfl"):
+        options = SiteOptions(identity=tmp_path / "client.key", peers=(await address(hub),))
+        with pytest.raises(
+            ConfigError, match=r"(do more than train|in the clear).*; install torch and join with python -m p2pfl"
+        ):
             await ArrayClient(options, lambda weights: (weights, 1, 0.0), None).run()
     leads.cancel()
     await asyncio.wait([leads])
@@ -254,7 +257,7 @@ def test_a_course_names_no_topology_file_of_this_host() -> None:
     tables = to_mapping(from_mapping({"course": {"name": "fedavg"}, "topology": {"file": "/etc/hosts"}}))
     course = CourseText(json.dumps(tables), agreed_hash(tables), "hub", "run")
     with pytest.raises(CourseError, match="names a topology file without its text"):
-        _checked(course)
+        checked_tables(course)
 
 
 def test_mistakes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

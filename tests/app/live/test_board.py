@@ -92,7 +92,9 @@ def test_a_budget_that_earlier_runs_have_used_ends_when_the_status_says(tmp_path
 
     first = watched(setup, tmp_path, spend)[1].seen[1]
     assert first.troubles[0].title == "The privacy budget ends" and "Earlier runs" in first.troubles[0].meaning
-    assert first.round + first.privacy.budget.rounds_left == len(read_sent(tmp_path / "1")) < 6
+    kinds = [item.what for item in read_sent(tmp_path / "1")]
+    assert first.round + first.privacy.budget.rounds_left == kinds.count("model update") < 6
+    assert kinds[0] == "the kind of a failure"
 
 
 def test_the_coordinator_hears_of_a_full_disk_and_of_its_end(tmp_path: Path) -> None:
@@ -132,7 +134,7 @@ async def test_a_gossip_node_says_for_whom_it_waits_and_keeps_its_record_over_a_
             (board := StatusBoard(node)).begin(facts, folder)
             again = board.status()
     assert (again.members[0].missed, again.curve[0].value) == ([(1, 1)], 0.5)
-    assert again.privacy.left.answer == "1 update, no training data"
+    assert again.privacy.left.answer == "1 update"
 
 
 class LargeUpdates:

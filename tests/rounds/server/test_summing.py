@@ -65,13 +65,14 @@ def repeated(privacy: str, rounds: int, clients: int = 6, **settings: object) ->
 
 @pytest.mark.parametrize("groups", [0, 3])
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
-def test_a_server_that_sends_a_model_twice_gets_one_sum(privacy: str, groups: int) -> None:
+def test_a_server_that_sends_a_model_twice_gets_one_sum_from_it(privacy: str, groups: int) -> None:
     """The difference between two sums from one model would nearly tell who was absent from one of them."""
     robust = {"robust": RobustSpec(rule="median", groups=groups)} if groups else {}
     clients = 9 if groups else 6
     played = repeated(privacy, 2, clients, **robust)
     assert {event.round for event in played.told(AggregationFailed)} == {2}
-    assert [event.participants for event in played.told(RoundEnded)] == [clients, 0]
+    assert [event.participants for event in played.told(RoundEnded)] == [clients, clients]
+    assert [event.round for event in played.told(ModelShifted)] == [2]
     assert len(played.told(AggregationLeft)) == clients
 
 
@@ -79,8 +80,8 @@ def test_a_server_that_sends_a_model_twice_gets_one_sum(privacy: str, groups: in
 def test_a_server_that_has_lost_a_sum_goes_on_from_a_model_beside_its_own(privacy: str) -> None:
     """So it is after a crash between the end of a session and the end of its round."""
     played = repeated(privacy, 4)
-    assert [event.participants for event in played.told(RoundEnded)] == [6, 0, 6, 6]
-    assert [event.round for event in played.told(ModelShifted)] == [3]
+    assert [event.participants for event in played.told(RoundEnded)] == [6, 6, 6, 6]
+    assert [event.round for event in played.told(ModelShifted)] == [2]
     assert played.metric("accuracy")[-1] > played.metric("accuracy")[0]
 
 

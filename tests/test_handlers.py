@@ -1,0 +1,365 @@
+"""Each handler of each role, under each protection, refuses, charges the ledger, or is in the table of what leaves.
+
+The handlers come from the code. Most are classified by the declaration of their reply. The others need a proof in
+REFUSALS or CHARGES, which calls them. Nodes here bar no kind of message, so a handler has to refuse by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import Counter
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import cache
+from itertools import product
+
+import pytest
+import torch
+
+from p2pfl.algorithms.server.hierarchical import Edge
+from p2pfl.app.build import prepare
+from p2pfl.app.config import from_mapping
+from p2pfl.app.host.inquiry import Inquiry
+from p2pfl.app.host.registrar import CourseServer, Registrar
+from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.host.source_files import SourceServer
+from p2pfl.app.host.twins import TwinGuard
+from p2pfl.app.live.disks import DiskReports
+from p2pfl.app.site.disclosures import leaving
+from p2pfl.app.site.rules import SiteFacts, breaches
+from p2pfl.compute.inline import Inline
+from p2pfl.errors import ConfigError, RemoteError
+from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.link.memory import MemoryNetwork
+from p2pfl.node.diagnostics.probe import Probed
+from p2pfl.node.membership import Membership
+from p2pfl.node.node import Node
+from p2pfl.node.relay.introductions import Introductions
+from p2pfl.node.relay.relay import Relay
+from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.spec import COORDINATED, GOSSIPING
+from p2pfl.rounds.election.candidate import Candidate
+from p2pfl.rounds.gossip.catch_up import Pull
+from p2pfl.rounds.gossip.node import Gossiping
+from p2pfl.rounds.gossip.synchronous import Model
+from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
+from p2pfl.rounds.secure.messages import Enlist
+from p2pfl.rounds.secure.neighbourhood import SummingMixer
+from p2pfl.rounds.secure.settings import HOOD, PRIVACY
+from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.duties import Duties
+from p2pfl.rounds.server.messages import Evaluate, Train
+from p2pfl.rounds.server.numpy_client import ArrayTrainer
+from p2pfl.rounds.vertical.prediction import PredictingHost
+from p2pfl.sim.register import Register
+from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.wire.codec import decode
+from p2pfl.wire.message import Request, answer_of, handled_by, reveals_of
+from p2pfl.wire.reveals import Reveals
+from tests.matrix.table import COURSES, tables_of
+from tests.node.kit import until
+from tests.package_classes import package_classes
+
+OF_EVERY_HOST = (Membership, Relay, Introductions, Probed, TwinGuard, DiskReports, CourseServer)
+OF_THE_HUB = (Registrar, SourceServer, Inquiry)
+OF_ONE_SITE = {
+    Reveals.UPDATE,
+    Reveals.OWN_MODEL,
+    Reveals.MASKED_UPDATE,
+    Reveals.OWN_SHARES,
+    Reveals.MIXED_MODEL,  # the site's own model is a large part of it
+}
+ROUNDS = 2
+
+# -- the courses -------------------------------------------------------------------------------------------------------
+
+VARIANTS = {  # settings that bring other roles, beside those of the matrix
+    "fedavg, elected": ("fedavg", {"coordinator": "elect", "keep": "last"}),
+    "dpsgd, signed": ("dpsgd", {"signed": True}),
+    "gossip-diloco, streaming": ("gossip-diloco", {"fragments": 2}),
+}
+USUAL = {"fedavg", "hierarchical", "fedbuff", "ditto", "dpsgd", "adpsgd", "plexus", "vertical-logistic", *VARIANTS}
+
+
+def tables_under(name, sums, noise, evaluate):
+    line, settings = VARIANTS.get(name, (name, {}))
+    tables = tables_of(line, rounds=ROUNDS, **settings)
+    usual = from_mapping(tables).course
+    tables["data"]["subsample"] = 0.2 if "partition" in tables else 0.05
+    if hasattr(usual, "privacy") or sums != "plain":
+        tables["course"]["privacy"] = sums
+    if evaluate:
+        tables["course"]["evaluate"] = evaluate
+    if noise != "plain":
+        tables["privacy"] = {"mode": noise, "epsilon": 8.0}
+        tables["course"] |= {"weights": "equal"} if hasattr(usual, "weights") else {}
+    if line.startswith("dpsgd"):  # sums need enough neighbours, and here all have the same weight
+        tables["topology"] = {"family": "full", "n": 4}
+    return tables
+
+
+@cache
+def setups(name):
+    """The course under each protection that it can have, with and without evaluation by clients."""
+    found = []
+    noises = dict.fromkeys(("plain", *COORDINATED, *GOSSIPING))
+    for sums, noise, evaluate in product((*PRIVACY, HOOD), noises, ("", "none", "clients")):
+        if evaluate or (sums, noise) == ("plain", "plain"):
+            with suppress(ConfigError):
+                found.append(prepare(from_mapping(tables_under(name, sums, noise, evaluate))))
+    assert found
+    return found
+
+
+def accepts_own_code(setup):
+    """Whether a client with training code of its own takes a seat in this course."""
+    found = breaches(Policy(), terms_of(setup.config), SiteFacts(own_code=True))
+    return not any(breach.binding for breach in found) and bool(setup.plain_layout)
+
+
+def roles_of(setup):
+    """The classes of all roles that a host can have in a course."""
+    played = {type(role) for seat in range(setup.topology.n) for role in setup.roles(seat, Inline())}
+    played |= {ArrayTrainer} if accepts_own_code(setup) else set()
+    return {*played, *OF_EVERY_HOST, *OF_THE_HUB, *([PredictingHost] if setup.parts else [])}
+
+
+def handlers(roles):
+    """The message that each handler takes, by its function. A role shares the handlers that it inherits."""
+    return {inspect.getattr_static(role, name): kind for role in roles for name, kind in handled_by(role)}
+
+
+def listed(setup):
+    return {Reveals.NOTHING, *(kind for row, _ in leaving(terms_of(setup.config)) for kind in row.kinds)}
+
+
+# -- a course in progress ----------------------------------------------------------------------------------------------
+
+
+@dataclass
+class Seat:
+    """A node, and the tap on it. `sent` has each message with its receiver, and the charges in the ledger by then."""
+
+    node: Node
+    roles: tuple
+    charges: list
+    sent: list = field(default_factory=list)
+
+    def sending(self, peer, body):
+        self.sent.append((peer, body, len(self.charges)))
+
+    def received(self, peer, content):
+        pass
+
+    def last(self, kind):
+        """The last message of a type that this node has sent."""
+        return decode(kind, next(body for _, body, _ in reversed(self.sent) if body.tag == kind.tag).content)
+
+    async def ask(self, other, request):
+        peer = self.node.peer(other.node.id)
+        await until(lambda: peer.connected)
+        return await peer.ask(request)
+
+
+def own_code(setup):
+    settings = setup.config.course
+    layout = ArrayLayout(setup.plain_layout)
+    trainer = ArrayTrainer(lambda params: (params, 20, 0.5), layout, score=lambda weights: (0.5, 0.5, 20))
+    trainer.duties = Duties.of(settings.name, settings.rounds, settings.evaluate)
+    return trainer
+
+
+class Gated(Inline):
+    """Computes nothing until the gate is open, so that a course stays in its first round."""
+
+    def __init__(self):
+        super().__init__()
+        self.gate = asyncio.Event()
+
+    async def run_all(self, jobs):
+        await self.gate.wait()
+        return await super().run_all(jobs)
+
+
+@asynccontextmanager
+async def begun(setup):
+    """Begin a course. Gives the seats, and a function that plays it to its end, after which the nodes still answer.
+
+    The last seat is a client with its own code, if the course accepts one.
+    """
+    compute = Gated()
+    setup = replace(setup, budgets=setup.budgets and replace(setup.budgets, accounts={}))
+    network, register, seats = MemoryNetwork(), Register(setup.topology.n), []
+    async with asyncio.timeout(3600), AsyncExitStack() as stack:
+        for number in range(setup.topology.n):
+            is_own = number == setup.topology.n - 1 and accepts_own_code(setup)
+            roles, members = (
+                (own_code(setup),) if is_own else setup.roles(number, compute),
+                register.membership(number),
+            )
+            transport = network.transport(members.own.id, signer=SimulatedSigner(members.own.id))
+            node = Node(*roles, transport=transport, listen=members.own.id, members=members)
+            charges = setup.budgets.accounts[number].ledger.charges if setup.budgets else []
+            seats.append(Seat(await stack.enter_async_context(node), roles, charges))
+            node.dispatch.tap = seats[-1]
+        runs = [asyncio.create_task(seat.node.run()) for seat in seats]
+        for run in runs:
+            stack.callback(run.cancel)
+
+        async def finish():
+            compute.gate.set()
+            ended, _ = await asyncio.wait(runs, timeout=60)  # some gossip nodes stay until their neighbours leave
+            assert [run.result() for run in ended]
+
+        yield seats, finish
+
+
+# -- the proofs. Each gets the course, its seats, and the seat that has the handler ------------------------------------
+
+
+def server_of(seats, seat):
+    """The seat that has asked a client to train; None if none has."""
+    orders = {(seat.node.id, Train.tag), (seat.node.id, Enlist.tag)}
+    return next((each for each in seats if any((to, body.tag) in orders for to, body, _ in each.sent)), None)
+
+
+def evaluation(setup):
+    return Evaluate(0, setup.learner(0, Inline()).tensors(setup.model.initial), each=True)
+
+
+async def refuses_to_evaluate(setup, seats, seat):
+    server = server_of(seats, seat)
+    with pytest.raises(RemoteError, match=r"course\.evaluate does not include clients|course\.privacy forbids"):
+        await server.ask(seat, evaluation(setup))
+
+
+async def passes_on_that_its_clients_refuse(setup, seats, seat):
+    server = server_of(seats, seat)
+    score = await server.ask(seat, evaluation(setup))
+    assert (score.rating.metrics, score.rating.num_examples, score.clients) == ({}, 0, {})
+
+
+async def refuses_to_train_in_the_clear(setup, seats, seat):
+    server = server_of(seats, seat)
+    with pytest.raises(RemoteError, match=r"course\.privacy forbids"):
+        await server.ask(seat, Train(0, server.last(Enlist).params))
+
+
+def is_charged_before_it_leaves(kind):
+    """A proof that the n-th answer of this kind to any peer left after the n-th charge."""
+
+    async def proof(setup, seats, seat):
+        answers = Counter()
+        for peer, body, charges in seat.sent:
+            if body.reveals is kind:
+                answers[peer] += 1
+                assert answers[peer] <= charges
+        assert set(answers.values()) == {ROUNDS}
+
+    return proof
+
+
+async def charges_each_update_and_gives_no_further_one(setup, seats, seat):
+    await is_charged_before_it_leaves(Reveals.UPDATE)(setup, seats, seat)
+    server = server_of(seats, seat)
+    with pytest.raises(RemoteError, match="PrivacySpent"):
+        await server.ask(seat, replace(server.last(Train), round=0))
+
+
+async def gives_only_a_mean_of_models_that_have_left(setup, seats, seat):
+    learner = setup.learner(0, Inline())
+    pulled = learner.vector((await seats[seats.index(seat) - 1].ask(seat, Pull(0))).params)
+    if isinstance(seat.roles[0], SummingMixer):  # no model has left it, except in a sum
+        assert torch.equal(pulled, setup.model.initial)
+        return
+    await is_charged_before_it_leaves(Reveals.OWN_MODEL)(setup, seats, seat)
+    models = [next(body for _, body, _ in reversed(each.sent) if body.reveals is Reveals.OWN_MODEL) for each in seats]
+    kinds = {kind.tag: kind for kind in (Model, *Model.__subclasses__())}
+    mean = torch.stack([learner.vector(decode(kinds[body.tag], body.content).params) for body in models]).mean(0)
+    torch.testing.assert_close(pulled, mean, atol=1e-4, rtol=0)
+
+
+REFUSALS = {
+    Trainer.evaluate: refuses_to_evaluate,
+    ArrayTrainer.evaluate: refuses_to_evaluate,
+    Candidate.evaluate: refuses_to_evaluate,
+    Edge.evaluate: passes_on_that_its_clients_refuse,
+    PledgedTrainer.evaluate: refuses_to_evaluate,
+    PledgedTrainer.train: refuses_to_train_in_the_clear,
+}
+"""For handlers whose reply is not in the table of what leaves. They are called in the first round."""
+
+CHARGES = {
+    Trainer.train: charges_each_update_and_gives_no_further_one,
+    SecretTrainer.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
+    SummingMixer.give: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
+    Gossiping.pull: gives_only_a_mean_of_models_that_have_left,
+}
+"""For handlers that answer with the update of a site, in a course with noise. They are called after the last round."""
+
+
+def proofs_needed(setup):
+    """The proof for each handler that the declaration of its reply does not settle. Fails if there is none."""
+    needed, terms = {}, terms_of(setup.config)
+    for handler, kind in handlers(roles_of(setup)).items():
+        replies = {reveals_of(reply) for reply in answer_of(kind).kinds} if issubclass(kind, Request) else set()
+        if not replies <= listed(setup):
+            assert handler in REFUSALS, f"{handler.__qualname__} reveals what is not listed; show that it refuses"
+            needed[handler] = REFUSALS[handler]
+        elif (replies & OF_ONE_SITE and not terms.noise.plain) or (Reveals.MIXED_MODEL in replies and terms.sums):
+            assert handler in CHARGES, f"{handler.__qualname__} gives an update; show that it charges the ledger"
+            needed[handler] = CHARGES[handler]
+    return needed
+
+
+async def prove(proofs, setup, seats):
+    for handler, proof in proofs.items():
+        having = [seat for seat in seats if handler in handlers(map(type, seat.roles))]
+        await proof(setup, seats, next((seat for seat in having if server_of(seats, seat)), having[0]))
+
+
+# -- the tests ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in USUAL else pytest.mark.full) for name in (*COURSES, *VARIANTS)]
+)
+async def test_each_handler_refuses_charges_or_is_listed(name):
+    for setup in setups(name):
+        terms, needed = terms_of(setup.config), proofs_needed(setup)
+        print(name, terms.sums, terms.noise.mode, terms.setting("evaluate", ""))  # shown if the test fails
+        async with begun(setup) as (seats, finish):
+            if refusals := {handler: proof for handler, proof in needed.items() if handler in REFUSALS}:
+                await until(lambda: any(server_of(seats, seat) for seat in seats))
+                await asyncio.sleep(0.1)  # edges pass the request on
+                await prove(refusals, setup, seats)
+            probed = [len(seat.sent) for seat in seats]
+            await finish()
+            sent = {body.reveals for seat, at in zip(seats, probed, strict=True) for _, body, _ in seat.sent[at:]}
+            assert sent <= listed(setup), "a host would bar a message that the course needs"
+            await prove({handler: needed[handler] for handler in needed if handler not in refusals}, setup, seats)
+
+
+def test_the_courses_here_have_every_handler_of_the_package():
+    """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
+    plain = [prepare(from_mapping(tables_of(name))) for name in COURSES]
+    protected = [setup for name in ("fedavg", "dpsgd", *VARIANTS) for setup in setups(name)]
+    covered = handlers({role for setup in (*plain, *protected) for role in roles_of(setup)})
+    assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
+
+
+def test_every_protection_and_every_proof_is_used():
+    chosen = [setup for name in ("fedavg", "dpsgd", "hierarchical", *VARIANTS) for setup in setups(name)]
+    terms = [terms_of(setup.config) for setup in chosen]
+    assert {each.sums for each in terms} == {"", *PRIVACY[1:], HOOD}
+    assert {each.noise.mode for each in terms} == {"plain", *COORDINATED, *GOSSIPING}
+    assert {handler for setup in chosen for handler in proofs_needed(setup)} == {*REFUSALS, *CHARGES}
+
+
+def test_a_client_with_its_own_code_takes_no_seat_in_a_protected_course():
+    """It can neither mask its update nor add noise, so its handlers must never run there."""
+    for setup in setups("fedavg"):
+        terms = terms_of(setup.config)
+        refuses = any(each.binding for each in breaches(Policy(), terms, SiteFacts(own_code=True)))
+        assert refuses == (bool(terms.sums) or not terms.noise.plain)

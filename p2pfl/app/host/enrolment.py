@@ -152,7 +152,8 @@ class Enrolment:
             office = self._receive(config, draft, own, kept.journal)
             first = holders_of(config)[0]
             self.node.add(Inquiry(draft, lambda peer_id: office.holds(peer_id, first), adopt))
-            await self.node.members.announce()  # nodes that were refused the course ask again
+            # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
+            await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
             with self.node.waiting(f"the client in seat {first}, which describes its data"):
                 setup, course = await described
             return Enrolled(await self._bounded(setup, own.seat, run), CourseServer(course), kept)

@@ -161,7 +161,7 @@ class Federation:
 
     def capture(self, link, packet):
         seat = self.seats[link.local]
-        record = b"".join(file.read_bytes() for file in (self.folder / str(seat)).glob("runs/*/sent.jsonl"))
+        record = b"".join(file.read_bytes() for file in (self.folder / str(seat)).glob("runs/**/sent.jsonl"))
         buffers, body = [bytes(each) for each in packet.buffers], packet.said and packet.said[2]
         self.sent.append(Sent(seat, link.remote, packet.head, buffers, body, record))
 
@@ -408,7 +408,6 @@ async def test_a_site_with_noise_sends_no_unlisted_value_however_common(federati
 
 
 @pytest.mark.sockets(patient=True)
-@pytest.mark.xfail(raises=AssertionError, strict=True, reason="a site that refuses has no run folder for sent.jsonl")
 async def test_a_refusal_is_recorded_before_it_leaves(federation):
     await ask_for_names(federation, "ldp")
     assert federation.unrecorded() == set()

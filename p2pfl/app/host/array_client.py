@@ -81,7 +81,7 @@ class ArrayClient:
         self._entered = entered
         self._station = NodeProcess(options, bar=False)  # the user's functions may print
         self._display = self._station.display
-        self._vetting = Vetting(self.node, options, self._display)
+        self._vetting = Vetting(self.node, options, self._display, self._station.board.sent)
 
     @property
     def node(self) -> Node:

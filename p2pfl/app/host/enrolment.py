@@ -32,9 +32,9 @@ from p2pfl.app.host.source_files import SourceServer, common_code, different_sou
 from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
 from p2pfl.app.references import seal_code
-from p2pfl.app.results.run_folder import RunFolder, RunMark
+from p2pfl.app.results.run_folder import RunMark
 from p2pfl.app.seat_data import told_kind
-from p2pfl.data.kind import DataKind
+from p2pfl.data.kind import DataKind, is_withheld
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import is_table
@@ -77,10 +77,8 @@ class Enrolment:
         data: LocalData,
         display: Display,
         vetting: Vetting | None = None,
-        record: Callable[[RunFolder], None] = lambda folder: None,
     ) -> None:
-        """`config`: its own course file, if it has one. `record`: gets the run folder before any data leave."""
-        self._record = record
+        """`config`: its own course file, if it has one."""
         self.node, self.options, self.config, self.data, self.display = node, options, config, data, display
         self.vetting = vetting or Vetting(node, options, display)
         self.site = SiteData(options, data, display, own_course=config is not None)
@@ -270,12 +268,15 @@ class Enrolment:
         setup = None
         if own.seat == holders_of(config)[0] and not self.site.is_absent(config, own.seat):
             setup = await self._prepared(config, own.seat, None, describes=True)
+            ours = self.site.description(setup, own.seat)
+            signs = bool(draft.signature) or self.node.transport.signer is None
+            older = "this site withholds rare values, but the hub's p2pfl is too old to pass that on; upgrade the hub"
+            require(signs or not any(map(is_withheld, (*ours.features, *ours.classes))), older)
         kept = await self._folder(config, draft.run, own, before)
         try:
             if setup is None:
                 course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
             else:
-                ours = self.site.description(setup, own.seat)
                 course = await ask_registrar(self.node, draft.registrar, DescribeData(ours))
                 setup = setup if course.kind == ours else None  # before a restart it may have described other data
             if course.run == draft.run:
@@ -399,7 +400,7 @@ class Enrolment:
 
         kept = await _unless_cancelled(opened, lambda kept: kept.folder.close())
         try:
-            self._record(kept.folder)
+            self.vetting.sent.open(kept.folder)  # before any data leave
         except BaseException:
             kept.folder.close()
             raise

@@ -13,10 +13,14 @@ from torch import Tensor
 
 from p2pfl.app.build import build_topology
 from p2pfl.app.catalogue import COURSES
-from p2pfl.app.host.process import NodeProcess, StationOptions, run_player
+from p2pfl.app.config import to_mapping
+from p2pfl.app.host.process import NodeProcess, SiteOptions, StationOptions, run_player
 from p2pfl.app.joint_model import JointModel, open_parts
 from p2pfl.app.new_rows import read_rows
 from p2pfl.app.results.run_folder import RunMark, read_mark
+from p2pfl.app.site.policy_file import read_policy
+from p2pfl.app.site.rules import SiteFacts, breaches, refuse
+from p2pfl.app.site.terms import Terms
 from p2pfl.app.trained_model import scaled
 from p2pfl.data.arrays import class_name
 from p2pfl.errors import ConfigError, require
@@ -58,8 +62,12 @@ def predict_jointly(
     mark = read_mark(folder)
     if mark is None:
         raise ConfigError(f"{folder} has no readable run.json, which says who this party is; copy the folder again")
-    party = _Party(options, mark, open_parts(folder, code), Path(data).expanduser())
-    return run_player(options, lambda _: party), party.found
+    model = open_parts(folder, code)
+    policy = SiteOptions(**read_policy())
+    refuse(breaches(policy, Terms(to_mapping(model.config)), SiteFacts(seat=mark.seat)))
+    party = _Party(options, mark, model, Path(data).expanduser())
+    with party.sent.written_to(folder):
+        return run_player(options, lambda _: party), party.found
 
 
 class _Party:
@@ -82,6 +90,7 @@ class _Party:
         twice = next((name for name in names if names.count(name) > 1), None) if len(set(names)) < len(names) else None
         require(twice is None, f"{data} has two rows with {spec.group} {twice!r}; remove one of them")
         self._station = NodeProcess(options)
+        self.sent = self._station.board.sent
         if self.node.id != mark.peer:
             self._station.close()
             needed = f"this node is {self.node.id[:10]}, but {mark.peer[:10]} has played the run"

@@ -74,7 +74,7 @@ class TrainerNode:
             unsaid=(RoundCommitted,),  # people already see the end of each round
         )
         self._display = self._station.display
-        self._vetting = Vetting(self.node, options, self._display)
+        self._vetting = Vetting(self.node, options, self._display, self._station.board.sent)
 
     @property
     def node(self) -> Node:
@@ -91,8 +91,7 @@ class TrainerNode:
         self._vetting.show(*review)
 
     def _enrolment(self, config: Config[Any] | None) -> Enrolment:
-        record = self._station.board.sent.open
-        return Enrolment(self.node, self._options, config, self._data, self._display, self._vetting, record)
+        return Enrolment(self.node, self._options, config, self._data, self._display, self._vetting)
 
     async def run(self) -> RunFolder:
         """Play the course to its end. Returns the run folder."""

@@ -15,12 +15,13 @@ from p2pfl.app.host.joining import ask_registrar
 from p2pfl.app.host.process import SiteOptions
 from p2pfl.app.host.registrar import CourseText, Decline
 from p2pfl.app.host.resume import interrupted
+from p2pfl.app.live.sent import SentRecord
 from p2pfl.app.results.run_folder import RunMark
 from p2pfl.app.site.disclosures import barred
-from p2pfl.app.site.rules import Breach, SiteFacts, breaches
+from p2pfl.app.site.rules import Breach, SiteFacts, breaches, refuse
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.site.terms_page import terms_page
-from p2pfl.errors import LinkError, PolicyError, RemoteError
+from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
 from p2pfl.node.node import Node
 
 __all__ = ["Vetting"]
@@ -35,6 +36,7 @@ class Vetting:
     node: Node
     options: SiteOptions
     display: Display
+    sent: SentRecord = field(default_factory=SentRecord)
     warnings: list[str] = field(default_factory=list)
     """The sentences of rules that are broken, but do not bind."""
 
@@ -44,7 +46,7 @@ class Vetting:
         From then on, the node sends only the kinds of messages that this course has.
         """
         found = breaches(self.options, terms, site)
-        _refuse(found)
+        refuse(found)
         self.node.dispatch.barred = barred(self.options, terms)
         for breach in found if site.seat is not None else ():
             if breach.sentence not in self.warnings:
@@ -54,7 +56,7 @@ class Vetting:
 
     def check_change(self, terms: Terms, course: CourseText) -> None:
         """Raise PolicyError if a course would replace this node's unfinished run, and protects less."""
-        _refuse(self.changes(terms, course))
+        refuse(self.changes(terms, course))
 
     def changes(self, terms: Terms, course: CourseText) -> list[Breach]:
         """The breach for `check_change`, if there is one."""
@@ -100,14 +102,8 @@ class Vetting:
         try:
             yield
         except PolicyError as error:
-            with suppress(LinkError, RemoteError, TimeoutError):  # an older hub does not know the request
+            # an older hub does not know the request
+            with suppress(ConfigError, LinkError, RemoteError, TimeoutError), self.sent.written_to(self.options.runs):
                 async with asyncio.timeout(_DECLINE_SECONDS):
                     await ask_registrar(self.node, hub, Decline(error.rules, frees_seat=new))
             raise
-
-
-def _refuse(found: Sequence[Breach]) -> None:
-    """Raise PolicyError with a line for each breach that binds."""
-    if binding := [breach for breach in found if breach.binding]:
-        rules = tuple(dict.fromkeys(breach.rule for breach in binding))
-        raise PolicyError("\n".join(breach.sentence for breach in binding), rules)

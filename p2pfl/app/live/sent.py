@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import groupby, islice
 from pathlib import Path
 
@@ -16,6 +16,8 @@ from p2pfl.app.live.status import PrivacyAnswer, SentItem
 from p2pfl.app.live.words import counted, listed, size
 from p2pfl.app.results.json_lines import Lines
 from p2pfl.app.results.run_folder import SENT, RunFolder
+from p2pfl.errors import ConfigError
+from p2pfl.journal.owned import make_owned_folder
 from p2pfl.wire.packet import Body
 from p2pfl.wire.reveals import Reveals
 
@@ -100,6 +102,22 @@ class SentRecord:
                 self._write(self._pending.values())
             self.flush()
 
+    @contextmanager
+    def written_to(self, folder: Path) -> Iterator[None]:
+        """Add lines to sent.jsonl of this folder during the block, for messages outside a run. Raises ConfigError."""
+        try:
+            make_owned_folder(folder)
+            file = Lines(folder / SENT, "a")
+        except OSError as error:
+            raise ConfigError(f"{folder / SENT} cannot be written ({error.strerror}); use a folder of yours") from error
+        before, self._file = self._file, file
+        try:
+            yield
+        finally:
+            self.flush()
+            self._file = before
+            file.close()
+
     def add(self, round: int, body: Body, to: Callable[[], str], epsilon: Callable[[], float | None]) -> None:
         """Record a message before it leaves. Equal messages in one turn of the event loop become one item."""
         if not (what := kind_of(body)):
@@ -134,7 +152,7 @@ class SentRecord:
             self._pending.clear()
 
     def _write(self, items: Iterable[SentItem]) -> None:
-        if self._file is not None:
+        if self._file is not None and not self._file.closed:
             for item in items:
                 self._file.add(msgspec.json.encode(item).decode())
 

@@ -49,6 +49,11 @@ class Lines:
             log.warning("lines of %s are lost: %s", self.path, reason)
         self._lost += 1
 
+    @property
+    def closed(self) -> bool:
+        """Whether the file is closed."""
+        return self._file.closed
+
     def fileno(self) -> int:
         """The file descriptor, for a lock."""
         return self._file.fileno()

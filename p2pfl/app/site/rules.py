@@ -9,11 +9,12 @@ from dataclasses import dataclass, field
 import orjson
 
 from p2pfl.app.site.terms import WEAK_EPSILON, Terms
+from p2pfl.errors import PolicyError
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.secure.settings import HOOD
 
-__all__ = ["Breach", "SiteFacts", "breaches", "columns_of"]
+__all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "refuse"]
 
 _NOISE = 'require = "noise"'
 _SHOWN = 8  # names in a sentence
@@ -65,6 +66,13 @@ def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
     checks = (_abilities, _sums, _noise, _rows, _columns, _values)
     return [breach for check in checks for breach in check(policy, terms, site)]
+
+
+def refuse(found: Sequence[Breach]) -> None:
+    """Raise PolicyError with a line for each breach that binds."""
+    if binding := [breach for breach in found if breach.binding]:
+        rules = tuple(dict.fromkeys(breach.rule for breach in binding))
+        raise PolicyError("\n".join(breach.sentence for breach in binding), rules)
 
 
 def columns_of(features: Iterable[str], policy: Policy) -> tuple[str, ...]:

@@ -75,7 +75,7 @@ class Apply(Request[Applied], reveals=Reveals.ROWS):
     nodes: Tensors
 
 
-class Predicted(Request[Finished], reveals=Reveals.NOTHING):
+class Predicted(Request[Finished], reveals=Reveals.ROWS):
     """All rows have their predictions."""
 
     rows: int

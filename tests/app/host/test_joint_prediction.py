@@ -9,6 +9,8 @@ from random import Random
 
 import pytest
 
+from p2pfl import Reveals
+from p2pfl.app.live.sent import read_sent
 from tests.end_to_end.process import Forked, Running, free_port, node, places
 
 COURSE = """
@@ -54,6 +56,8 @@ async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path)
         command = ("predict", str(run), str(data), *more, *identity, "--json")
         started.append(Running(await Forked.born(*command, dev=False)))
     assert [await party.end() for party in started] == [0, 0, 0], [party.stderr for party in started]
+    sent = [item.what for item in read_sent(tmp_path / "1" / "runs" / "run")]
+    assert sent[:2] == [Reveals.ROW_VALUES.value, Reveals.IDS.value], "the prediction is recorded too"
     simulation = Running(
         await Forked.born("simulate", str(course), "--runs", str(tmp_path), "--run", "all", "--json", dev=False)
     )

@@ -61,7 +61,7 @@ async def test_a_site_refuses_before_it_asks_for_a_seat(
         with pytest.raises(PolicyError) as caught:
             await sites.enrol(a, patients(tmp_path / "a.csv", rows), **policy)
     assert [*caught.value.rules] == heard.rules == [rule]
-    assert "Join" not in heard.tags and not (tmp_path / "a").exists()
+    assert "Join" not in heard.tags and [path.name for path in (tmp_path / "a").iterdir()] == ["sent.jsonl"]
 
 
 async def test_the_hub_hears_of_code_that_is_not_allowed(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
-from p2pfl.app.results.run_folder import CHECKPOINT
+from p2pfl.app.run_files import CHECKPOINT
 from p2pfl.errors import ConfigError
 from p2pfl.journal.owned import create_owned
 from p2pfl.rounds.algorithm import RoleState, as_tensor

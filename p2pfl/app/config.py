@@ -17,7 +17,7 @@ import msgspec
 import tyro
 
 from p2pfl.app.catalogue import COURSES
-from p2pfl.app.host.joining import agreed_hash
+from p2pfl.app.identity import agreed_hash
 from p2pfl.app.references import (
     advice_for_programs,
     references,

@@ -17,7 +17,7 @@ from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, stored_course
 from p2pfl.app.new_rows import NewRows, read_rows
 from p2pfl.app.results.model_inputs import ModelInputs
-from p2pfl.app.results.run_folder import MODEL, is_of_hosts
+from p2pfl.app.run_files import MODEL, is_of_hosts
 from p2pfl.app.trained_model import course_of, inputs_in, read_weights, scaled
 from p2pfl.data.arrays import class_name
 from p2pfl.data.kind import DataKind

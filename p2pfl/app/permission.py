@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from p2pfl.app.config import Config, course_hash, to_mapping
-from p2pfl.app.host.joining import differences
+from p2pfl.app.identity import differences
 from p2pfl.app.references import GUARDED, HARMLESS, Reach, references, refuse, refuse_references_of
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-from p2pfl.app.results.run_folder import MODEL, is_of_hosts
 from p2pfl.app.results.seal import is_sealed, seal
+from p2pfl.app.run_files import MODEL, is_of_hosts
 from p2pfl.app.user_code import is_in_working_folder, may_be_in
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ConfigError, PolicyError

@@ -23,7 +23,8 @@ from p2pfl.app.host.agreement import Agreement
 from p2pfl.app.permission import refuse_code_from_elsewhere
 from p2pfl.app.references import advice_for_programs
 from p2pfl.app.results.model_inputs import INPUTS, WHOLE, ModelInputs, read_inputs
-from p2pfl.app.results.run_folder import MODEL, SEATS, RunMark, read_mark
+from p2pfl.app.results.run_folder import RunMark, read_mark
+from p2pfl.app.run_files import MODEL, SEATS
 from p2pfl.app.seat_data import hides_figures
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.kind import DataKind

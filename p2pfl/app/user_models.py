@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.predictions import outputs_of
-from p2pfl.app.results.run_folder import SEATS, is_of_hosts
+from p2pfl.app.run_files import SEATS, is_of_hosts
 from p2pfl.app.trained_model import TrainedModel, course_of, inputs_in, prepared_again, read_weights, trains_in_part
 from p2pfl.errors import require
 

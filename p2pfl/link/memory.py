@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import heapq
 import math
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from p2pfl.errors import (
     ConfigError,
@@ -27,7 +28,6 @@ from p2pfl.errors import (
     RemoteProtocolError,
     UntrustedPeer,
 )
-from p2pfl.link.agenda import Agenda
 from p2pfl.link.base import Link, LinkLimits, LinkStatistics, Receiver
 from p2pfl.wire.frame import check_packet, framed_size
 from p2pfl.wire.packet import Packet
@@ -35,7 +35,7 @@ from p2pfl.wire.packet import Packet
 if TYPE_CHECKING:
     from p2pfl.crypto.signing import Signer
 
-__all__ = ["MemoryLink", "MemoryListener", "MemoryNetwork", "MemoryTransport"]
+__all__ = ["Agenda", "MemoryLink", "MemoryListener", "MemoryNetwork", "MemoryTransport"]
 
 CONNECT_SECONDS = 127.0  # Linux gives up an unanswered connection after this time, and so does this module
 GOODBYE_SECONDS = 2.0  # time that close() waits for the other end
@@ -499,3 +499,59 @@ def _name(address: str) -> str:
     if "://" in name:
         raise ConfigError(f"address {address!r} does not belong to a node in this process; write memory:<peer id>")
     return name
+
+
+class Arrives(Protocol):
+    """Has packets under way. Each call of `arrive` delivers the oldest one."""
+
+    def arrive(self) -> None: ...
+
+
+class Agenda:
+    """Arrivals grouped by time, with a heap of the times. On similar links, thousands arrive at the same time."""
+
+    def __init__(self) -> None:
+        self._times: list[float] = []  # a heap without duplicates
+        self._due: dict[float, list[Arrives]] = {}
+        self._alarm = math.inf  # the time of the next call by the loop
+
+    def add(self, due: float, what: Arrives) -> None:
+        """Call `what.arrive()` at `due`, on the loop's clock. Calls for the same time keep their order."""
+        together = self._due.get(due)
+        if together is not None:
+            together.append(what)
+            return
+        self._due[due] = [what]
+        heapq.heappush(self._times, due)
+        if due < self._alarm:
+            self._set_alarm(due)
+
+    def _set_alarm(self, due: float) -> None:
+        self._alarm = due
+        asyncio.get_running_loop().call_at(due, self._deliver, due)
+
+    def _deliver(self, alarm: float) -> None:
+        if alarm != self._alarm:
+            return  # an earlier arrival was added after this timer was set
+        times, now = self._times, asyncio.get_running_loop().time()
+        self._alarm = math.inf
+        try:
+            while times and times[0] <= now:
+                self._arrive(heapq.heappop(times))
+        finally:
+            if times and times[0] < self._alarm:
+                self._set_alarm(times[0])
+
+    def _arrive(self, due: float) -> None:
+        arriving = iter(self._due[due])  # includes arrivals that are added meanwhile
+        try:
+            for what in arriving:
+                what.arrive()
+        finally:
+            del self._due[due]
+            if rest := list(arriving):  # one has raised an error; the others still arrive
+                self._due[due] = rest
+                heapq.heappush(self._times, due)
+
+    def __repr__(self) -> str:
+        return f"<Agenda of {sum(map(len, self._due.values()))}>"

@@ -20,8 +20,11 @@ the other end gets no details.
 
 from __future__ import annotations
 
+import asyncio
+import math
 import re
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from struct import Struct
 from typing import Final
@@ -31,8 +34,19 @@ import orjson
 from p2pfl.crypto.aead import AESGCM, CHACHAPOLY, Aead, Buffer, aes_available
 from p2pfl.crypto.identity import Identity, NetworkKey, Succession, peer_id_of, short_id, verify
 from p2pfl.crypto.noise import HandshakeState
-from p2pfl.errors import ConfigError, HandshakeFailed, LinkToSelf, VersionMismatch
+from p2pfl.errors import (
+    ConfigError,
+    HandshakeFailed,
+    LinkClosed,
+    LinkToSelf,
+    LinkTruncated,
+    RemoteProtocolError,
+    VersionMismatch,
+)
+from p2pfl.link.base import CloseCode, LinkLimits, MessageSocket
 from p2pfl.link.channel import MAX_MESSAGE, MAX_RECORD, MAX_RECORDS, RECORD_OVERHEAD, SecureChannel
+from p2pfl.link.sealed import BATCH_BYTES, SealedLink
+from p2pfl.link.transfers import Transfers
 from p2pfl.link.trust import AllOf, NetworkKeyTrust, TrustPolicy
 
 __all__ = [
@@ -45,9 +59,13 @@ __all__ = [
     "Handshake",
     "SecureChannel",
     "SecuritySettings",
+    "TunnelLink",
     "Versions",
     "choose_subprotocol",
+    "greet",
     "offered_subprotocols",
+    "return_greeting",
+    "shake",
 ]
 
 MAX_HANDSHAKE: Final = (1024, 2048, 2048)  # bytes of handshake messages 1, 2 and 3
@@ -61,6 +79,7 @@ _PAYLOAD: Final = Struct(">B32s64sH")  # version, public key, signature, length 
 _PAYLOAD_VERSION: Final = 1
 _SIGNED: Final = b"p2pfl noise id v1"
 _SUCCEEDS: Final = "succeeds"  # the key of a Succession in the capabilities
+MAX_GREETING = 1024  # bytes of the list of subprotocols
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,3 +382,103 @@ def _parse_caps(data: bytes) -> dict[str, object]:
     if not isinstance(caps, dict) or not canonical:
         raise HandshakeFailed("the capabilities of the other end are not a canonical JSON object")
     return caps
+
+
+async def shake(socket: MessageSocket, handshake: Handshake, limits: LinkLimits, message: bytes = b"") -> SecureChannel:
+    """Run a handshake. `message` is sent first, if there is one. An error closes the socket.
+
+    Raises HandshakeFailed (and its subclasses) and LinkRefused.
+    """
+    async with _in_time(socket, limits):
+        await _exchange(socket, handshake, message)
+    return handshake.channel
+
+
+async def greet(socket: MessageSocket, security: SecuritySettings, limits: LinkLimits, expect: str) -> SecureChannel:
+    """Select a cipher and run the handshake with `expect`, at the dialling end. See `shake`."""
+    async with _in_time(socket, limits):
+        offered = offered_subprotocols()
+        await socket.send(", ".join(offered).encode())
+        (chosen,) = _names(await socket.receive())[:1]
+        handshake = Handshake(security, initiator=True, offered=offered, chosen=chosen, expect=expect)
+        await _exchange(socket, handshake, handshake.begin())
+    return handshake.channel
+
+
+async def return_greeting(
+    socket: MessageSocket, security: SecuritySettings, limits: LinkLimits, expect: str
+) -> SecureChannel:
+    """Select a cipher and run the handshake with `expect`, at the end that was dialled. See `shake`."""
+    async with _in_time(socket, limits):
+        offered = _names(await socket.receive())
+        chosen = choose_subprotocol(offered)
+        await socket.send(chosen.encode())
+        handshake = Handshake(security, initiator=False, offered=offered, chosen=chosen, expect=expect)
+        await _exchange(socket, handshake)
+    return handshake.channel
+
+
+async def _exchange(socket: MessageSocket, handshake: Handshake, message: bytes = b"") -> None:
+    while True:
+        if message:
+            await socket.send(message)
+        if handshake.done:
+            return
+        message = handshake.receive(await socket.receive())
+
+
+def _names(message: bytes | memoryview) -> list[str]:
+    """Parse a list of subprotocols."""
+    if len(message) > MAX_GREETING:
+        raise HandshakeFailed(
+            f"the other end sent a greeting of {len(message)} bytes; at most {MAX_GREETING} are allowed"
+        )
+    try:
+        return bytes(message).decode("ascii").split(", ")
+    except UnicodeDecodeError as error:
+        raise HandshakeFailed("the other end offers no p2pfl protocol") from error
+
+
+@asynccontextmanager
+async def _in_time(socket: MessageSocket, limits: LinkLimits) -> AsyncIterator[None]:
+    """Limit the time of a handshake. An error closes the socket; errors of the connection become HandshakeFailed."""
+    try:
+        async with asyncio.timeout(limits.handshake_seconds):
+            yield
+    except TimeoutError as error:
+        await socket.close(CloseCode.HANDSHAKE)
+        raise HandshakeFailed(f"the handshake was not finished within {limits.handshake_seconds:g} s") from error
+    except (LinkClosed, LinkTruncated, RemoteProtocolError) as error:
+        await socket.close(CloseCode.HANDSHAKE)
+        raise HandshakeFailed(f"the handshake failed: {error}") from error
+    except BaseException as error:
+        if isinstance(error, asyncio.CancelledError):
+            socket.cut()  # a cancelled caller does not want to wait
+        await socket.close(CloseCode.HANDSHAKE)
+        raise
+
+
+class TunnelLink(SealedLink):
+    """A link without a WebSocket: through a relay, or through a hole in two NATs."""
+
+    _most_bytes = BATCH_BYTES  # small messages, because the relay stores whole ones
+
+    def __init__(
+        self,
+        socket: MessageSocket,
+        relay: str,
+        channel: SecureChannel,
+        limits: LinkLimits,
+        spare: Callable[[int], float] = lambda wanted: math.inf,
+        transfers: Transfers | None = None,
+    ) -> None:
+        super().__init__(socket, channel, limits, spare, transfers)
+        self.relay = relay  # peer id of the relay, if there is one
+
+    @property
+    def ended(self) -> bool:
+        """Whether the link has ended."""
+        return self._error is not None
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()[:-1]} over {self.relay[:10] or 'TCP'}>"

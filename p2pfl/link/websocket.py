@@ -42,7 +42,6 @@ from p2pfl.link.binary import CLOSE_SECONDS, MAX_MESSAGE, BinarySocket
 from p2pfl.link.channel import MAX_RECORD, SecureChannel
 from p2pfl.link.door import Door
 from p2pfl.link.endpoints import Endpoints
-from p2pfl.link.handshaking import TunnelLink, greet, return_greeting, shake
 from p2pfl.link.hearsay import heard_address, why_not_own
 from p2pfl.link.pages import Pages, open_port, peer_host, refusal
 from p2pfl.link.port_signs import put_up_signs
@@ -50,7 +49,17 @@ from p2pfl.link.proxy import proxy_for
 from p2pfl.link.punching import punch
 from p2pfl.link.revocation import Revocation
 from p2pfl.link.sealed import CloseCode, SealedLink
-from p2pfl.link.secure import VERSIONS, Handshake, SecuritySettings, choose_subprotocol, offered_subprotocols
+from p2pfl.link.secure import (
+    VERSIONS,
+    Handshake,
+    SecuritySettings,
+    TunnelLink,
+    choose_subprotocol,
+    greet,
+    offered_subprotocols,
+    return_greeting,
+    shake,
+)
 from p2pfl.link.shutdown import goodbye_at_shutdown
 from p2pfl.link.tls import TlsSettings
 from p2pfl.link.transfers import Transfers

@@ -12,7 +12,7 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.config import from_mapping, to_mapping
 from p2pfl.app.references import NeedsPermission, seal_code
-from p2pfl.app.results.run_folder import SEAL
+from p2pfl.app.run_files import SEAL
 
 NET = """from pathlib import Path
 from subprocess import run

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.link.agenda import Agenda
+from p2pfl.link.memory import Agenda
 from p2pfl.sim.loop import run_virtual
 
 

@@ -14,9 +14,8 @@ from p2pfl.errors import LinkClosed, LinkError, LinkTruncated, RemoteProtocolErr
 from p2pfl.link.asgi import AsgiSocket, Visit
 from p2pfl.link.base import CloseCode, Link, LinkLimits, error_of_close
 from p2pfl.link.binary import MAX_MESSAGE
-from p2pfl.link.handshaking import shake
 from p2pfl.link.sealed import SealedLink
-from p2pfl.link.secure import Handshake, SecuritySettings, offered_subprotocols
+from p2pfl.link.secure import Handshake, SecuritySettings, offered_subprotocols, shake
 from p2pfl.link.trust import Open
 from p2pfl.link.websocket import WebSocketTransport
 from p2pfl.wire.frame import OversizeError

@@ -10,8 +10,7 @@ from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import HandshakeFailed, LinkTruncated, UntrustedPeer
 from p2pfl.link.base import CloseCode
 from p2pfl.link.channel import SecureChannel
-from p2pfl.link.handshaking import MAX_GREETING, greet, return_greeting, shake
-from p2pfl.link.secure import Handshake, offered_subprotocols
+from p2pfl.link.secure import MAX_GREETING, Handshake, greet, offered_subprotocols, return_greeting, shake
 from p2pfl.link.trust import AllowList
 from tests.link.carrying import ALICE, BOB, LIMITS, security, tunnel
 

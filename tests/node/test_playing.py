@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.node.playing import RoleTasks
+from p2pfl.node.node import RoleTasks
 from tests.node.kit import steps
 
 

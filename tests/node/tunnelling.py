@@ -8,9 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 from p2pfl.crypto.identity import Identity
-from p2pfl.link.handshaking import TunnelLink, greet, return_greeting
 from p2pfl.link.memory import MemoryNetwork, MemoryTransport
-from p2pfl.link.secure import SecuritySettings
+from p2pfl.link.secure import SecuritySettings, TunnelLink, greet, return_greeting
 from p2pfl.link.trust import Open
 from p2pfl.node.node import Node
 from p2pfl.node.relay.relay import Relay

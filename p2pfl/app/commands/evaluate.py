@@ -18,7 +18,8 @@ from p2pfl.app.config import Config
 from p2pfl.app.joint_model import JointModel, is_joint, joint_examples, open_parts, own_tests
 from p2pfl.app.new_examples import labelled_examples
 from p2pfl.app.options import add_code
-from p2pfl.app.results.run_folder import is_of_hosts, read_mark
+from p2pfl.app.results.run_folder import read_mark
+from p2pfl.app.run_files import is_of_hosts
 from p2pfl.app.trained_model import course_of, open_run, prepared_again, read_weights, weights_of
 from p2pfl.app.user_models import has_user_models, outputs_by_user
 from p2pfl.compute.inline import Inline

@@ -17,7 +17,8 @@ from p2pfl.app.joint_model import is_joint, joint_examples, open_parts
 from p2pfl.app.new_examples import new_examples
 from p2pfl.app.options import add_code, parse
 from p2pfl.app.predictions import outputs_of, predictions, write_table
-from p2pfl.app.results.run_folder import is_of_hosts, read_mark
+from p2pfl.app.results.run_folder import read_mark
+from p2pfl.app.run_files import is_of_hosts
 from p2pfl.app.trained_model import open_run
 from p2pfl.app.user_models import has_user_models, outputs_by_user
 from p2pfl.errors import require

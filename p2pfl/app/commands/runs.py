@@ -14,7 +14,8 @@ import orjson
 from rich.filesize import decimal
 
 from p2pfl.app.results.json_lines import object_of, rows_of
-from p2pfl.app.results.run_folder import REPORT, reserved
+from p2pfl.app.results.run_folder import reserved
+from p2pfl.app.run_files import REPORT
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.text import json_line, one_line
 

@@ -36,9 +36,10 @@ from p2pfl.app.profile import Profile, profile_table, profiling
 from p2pfl.app.references import seal_code
 from p2pfl.app.results.json_lines import object_of
 from p2pfl.app.results.kept_models import ModelKeeper
-from p2pfl.app.results.run_folder import CHECKPOINT, REPORT, RunFolder, set_aside
+from p2pfl.app.results.run_folder import RunFolder, set_aside
 from p2pfl.app.results.seal import is_sealed
 from p2pfl.app.results.tracking import TrackerName, check_trackers, tracked
+from p2pfl.app.run_files import CHECKPOINT, REPORT
 from p2pfl.app.run_report import figures_of
 from p2pfl.app.simulate import Outcome, simulate
 from p2pfl.app.trained_model import inputs_of

@@ -25,7 +25,7 @@ from p2pfl.app.live.stored import stored_status
 from p2pfl.app.live.terminal import status_text
 from p2pfl.app.live.token_file import read_token
 from p2pfl.app.live.words import clock
-from p2pfl.app.results.run_folder import REPORT, STATUS
+from p2pfl.app.run_files import REPORT, STATUS
 from p2pfl.errors import ConfigError, PeerUnreachable, require
 from p2pfl.link.address import PATH, parse_address
 from p2pfl.link.pages import system_words

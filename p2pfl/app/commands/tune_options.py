@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import islice, pairwise
+from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any, Generic, TypeVar
 
@@ -14,6 +14,7 @@ from p2pfl.app.commands.simulate import WorldOptions
 from p2pfl.app.config import Config
 from p2pfl.app.tuning.halving import Rung, first_rung, hyperband, ladder
 from p2pfl.app.tuning.options import Variants
+from p2pfl.app.tuning.search import SearchPlan
 from p2pfl.app.tuning.space import Point, draws, grid
 from p2pfl.app.tuning.tpe import Tpe
 from p2pfl.data.specs import PartitionSpec
@@ -21,7 +22,7 @@ from p2pfl.errors import require
 from p2pfl.rounds.client_metrics import BY_CLIENTS
 from p2pfl.rounds.stopping import BETTER, Goal
 
-__all__ = ["SearchPlan", "TuneOptions", "plan", "warnings_of"]
+__all__ = ["TuneOptions", "plan", "warnings_of"]
 
 SettingsT = TypeVar("SettingsT")
 _SCHEDULERS = ("random", "grid", "tpe", "halving", "hyperband")
@@ -94,27 +95,6 @@ class TuneOptions(Generic[SettingsT]):
         course: Any = self.config.course
         own = getattr(course, "best_is", "auto")
         return Goal(self.metric or getattr(course, "best_by", ""), own if self.best == "auto" else self.best)
-
-
-@dataclass(frozen=True, slots=True)
-class SearchPlan:
-    """The trials of a search. `points` has the settings of each trial, starting with trial 1."""
-
-    points: Sequence[Point]
-    ladders: Sequence[Sequence[Rung]]
-    guide: Tpe | None = None  # proposes other settings than these after some trials
-
-    @property
-    def rounds(self) -> int:
-        """The number of rounds of all trials together, if none fails."""
-        first = sum(rungs[0].trials * rungs[0].rounds for rungs in self.ladders)
-        later = (up.trials * (up.rounds - low.rounds) for rungs in self.ladders for low, up in pairwise(rungs))
-        return first + sum(later)
-
-    def lines(self) -> Iterator[str]:
-        """The text that describes the plan."""
-        for rungs in self.ladders:
-            yield "trials: " + ", ".join(f"{rung.trials} to round {rung.rounds}" for rung in rungs)
 
 
 def plan(options: TuneOptions[Any], variants: Variants) -> SearchPlan:

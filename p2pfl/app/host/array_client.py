@@ -15,13 +15,14 @@ from typing import Any
 import msgspec
 
 from p2pfl.app.exit_codes import at_last
-from p2pfl.app.host.joining import differences, take_seat
+from p2pfl.app.host.joining import take_seat
 from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text
 from p2pfl.app.host.play import play, report, retell
 from p2pfl.app.host.process import NodeProcess, SiteOptions
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join
 from p2pfl.app.host.resume import Kept, begin, begun, concluded, go_on
 from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.identity import differences
 from p2pfl.app.live.facts import CourseFacts
 from p2pfl.app.results.run_folder import RunFolder, RunMark
 from p2pfl.app.results.tracking import tracked

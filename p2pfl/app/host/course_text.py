@@ -11,9 +11,8 @@ import orjson
 
 from p2pfl.app.build import Setup
 from p2pfl.app.config import Config, course_hash, from_mapping, to_mapping
-from p2pfl.app.host.added_settings import portable
-from p2pfl.app.host.joining import check_names, is_local_source
 from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.identity import check_names, is_local_source, portable
 from p2pfl.app.references import refuse_algorithm
 from p2pfl.data.kind import DataKind
 from p2pfl.data.likeness import Likeness

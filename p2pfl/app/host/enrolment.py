@@ -22,7 +22,7 @@ from p2pfl.app.host.agreement import Agreement
 from p2pfl.app.host.course_text import check_model, draft_of, likeness_of, read_course, text_of
 from p2pfl.app.host.inquiry import DescribeData, Inquiry
 from p2pfl.app.host.inviting import by_ip_address, directions, offer
-from p2pfl.app.host.joining import OwnSeat, ask_registrar, differences, fetch_course, take_seat
+from p2pfl.app.host.joining import OwnSeat, ask_registrar, fetch_course, take_seat
 from p2pfl.app.host.offers import course_to_play, store_course, stored_text, vouched
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
@@ -30,6 +30,7 @@ from p2pfl.app.host.resume import Begun, Kept, begin, begun, concluded, go_on, l
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, different_sources, sources_of
 from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.identity import differences
 from p2pfl.app.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
 from p2pfl.app.references import seal_code
 from p2pfl.app.results.run_folder import RunMark

@@ -10,29 +10,15 @@ from typing import Any
 from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, course_hash, stored_course, to_mapping
 from p2pfl.app.console import Display
-from p2pfl.app.host.joining import differences
 from p2pfl.app.host.process import StationOptions
+from p2pfl.app.identity import FORMER, differences
 from p2pfl.app.references import NeedsPermission
 from p2pfl.app.results.run_folder import all_unfinished, write_mark
 from p2pfl.errors import ConfigError
 
-__all__ = ["FORMER", "as_begun"]
+__all__ = ["as_begun"]
 
 log = logging.getLogger("p2pfl.app")
-
-FORMER: Mapping[str, Mapping[str, Any]] = {
-    "apfl": {"adapt": True},
-    "choco": {"gamma": 0.2},
-    "deepsqueeze": {"gamma": 0.5},
-    "dpsgd": {"secagg": {"window": 1}},
-    "fedasync": {"rounds": 30},
-    "fedavgm": {"server_nesterov": False},
-    "fedbabu": {"finetune_epochs": 1},
-    "fedbuff": {"rounds": 30},
-    "fedopt": {"server_momentum": 0.9},
-    "scaffold": {"weights": "equal"},
-}
-"""Former defaults of the table [course] that have changed since 0.1.0, by algorithm."""
 
 
 def as_begun(

@@ -6,17 +6,11 @@ Nothing here needs torch.
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import re
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
-import msgspec
-import orjson
-
-from p2pfl.app.host.added_settings import portable
 from p2pfl.app.host.inquiry import FetchDraft
 from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
 from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RemoteUnready
@@ -26,89 +20,11 @@ from p2pfl.node.records import Grant
 from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 
-__all__ = [
-    "OwnSeat",
-    "agreed_hash",
-    "ask_registrar",
-    "check_names",
-    "differences",
-    "fetch_course",
-    "fetch_from_hub",
-    "is_local_source",
-    "short_name",
-    "take_seat",
-]
+__all__ = ["OwnSeat", "ask_registrar", "fetch_course", "fetch_from_hub", "take_seat"]
 
 AnswerT = TypeVar("AnswerT", bound=Message)
 
-_CHECKPOINTS = "checkpoint_seconds"
 _HEAD_START_SECONDS = 3.0  # for the peers that the user has named, before others may offer the run that was begun
-_NAME = re.compile(r"[a-z0-9-]{1,64}", re.ASCII)
-
-
-def agreed_hash(course: Mapping[str, Any]) -> str:
-    """The hash of a course, given as nested tables: 32 hex digits that must be equal on all nodes.
-
-    The hash leaves out tables that only matter in simulation, the paths of local files, and the time between
-    checkpoints. It treats "auto" in `data.standardise` like `false`, because the first host decides this.
-    """
-    course = portable(course)
-    agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
-    if "model" in agreed:
-        agreed["model"] = {name: value for name, value in agreed["model"].items() if name != "start"}
-    if "train" in agreed:
-        agreed["train"] = {name: value for name, value in agreed["train"].items() if name != _CHECKPOINTS}
-    if agreed.get("nodes"):
-        agreed["nodes"] = {
-            seats: {**table, "train": train}
-            for seats, table in agreed["nodes"].items()
-            if (train := {name: value for name, value in table["train"].items() if name != _CHECKPOINTS})
-        }
-    agreed["data"] = {**agreed["data"], "standardise": agreed["data"].get("standardise") is True}
-    if is_local_source(agreed["data"]["source"]):
-        agreed["data"]["source"] = "local files"
-    encoded = msgspec.json.encode(agreed, order="sorted")
-    return hashlib.blake2b(encoded, digest_size=16, person=b"p2pfl-course").hexdigest()
-
-
-def is_local_source(source: str) -> bool:
-    """Whether `data.source` is a path or a function, which each host names for itself."""
-    return any(mark in source for mark in "/.{:")
-
-
-def short_name(algorithm: str) -> str:
-    """The name of an algorithm for a file's name. Of an import path, this is the part after the colon.
-
-    >>> short_name("gossip-diloco"), short_name("./mine.py:My_Algorithm")
-    ('gossip-diloco', 'my-algorithm')
-    """
-    return re.sub(r"[^a-z0-9]+", "-", algorithm.rpartition(":")[2].lower()).strip("-")[:64] or "own"
-
-
-def check_names(run: str, course: str) -> None:
-    """Raise CourseError if a peer's run or course has an invalid name. Files get these names; see `short_name`."""
-    known = short_name(course) if ":" in course and course.isprintable() else course
-    for what, name in (("run", run), ("course", known)):
-        if not _NAME.fullmatch(name):
-            raise CourseError(f"the name of the peer's {what} is invalid; install the same p2pfl on both hosts")
-
-
-def differences(course: Mapping[str, Any], usual: Mapping[str, Any]) -> str:
-    """List the settings of a course that differ from `usual`, both given as nested tables. Skips names not in `usual`.
-
-    >>> differences({"train": {"lr": 0.5, "epochs": 1}, "seed": 7}, {"train": {"lr": 0.1, "epochs": 1}})
-    'train.lr=0.5'
-    """
-    return " ".join(_differences(course, usual, ""))
-
-
-def _differences(given: Mapping[str, Any], usual: Mapping[str, Any], where: str) -> Iterator[str]:
-    for name in (name for name in given if name in usual):
-        value, other = given[name], usual[name]
-        if value and other and isinstance(value, Mapping) and isinstance(other, Mapping):
-            yield from _differences(value, other, f"{where}{name}.")
-        elif value != other and (value, other) != (False, "auto"):  # the first host has replaced "auto" by `false`
-            yield f"{where}{name}={orjson.dumps(value).decode()}"  # a peer wrote it: no control characters
 
 
 async def fetch_course(

@@ -10,11 +10,10 @@ from typing import Any, NamedTuple
 import orjson
 
 from p2pfl.app.console import Display
-from p2pfl.app.host.joining import agreed_hash, differences
 from p2pfl.app.host.process import StationOptions
+from p2pfl.app.identity import agreed_hash, differences
 from p2pfl.app.results.json_lines import object_of
 from p2pfl.app.results.run_folder import (
-    REPORT,
     RunFolder,
     RunMark,
     all_unfinished,
@@ -23,6 +22,7 @@ from p2pfl.app.results.run_folder import (
     set_aside,
     unfinished,
 )
+from p2pfl.app.run_files import REPORT
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Commit, Journal
 from p2pfl.journal.ledger import Ledger

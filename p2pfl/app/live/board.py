@@ -18,19 +18,12 @@ from p2pfl.app.live.facts import CourseFacts
 from p2pfl.app.live.members import MemberTable
 from p2pfl.app.live.sent import SentRecord
 from p2pfl.app.live.sentences import add_sentences
-from p2pfl.app.live.status import (
-    BudgetStatus,
-    MachineStatus,
-    MemberStatus,
-    NodeStatus,
-    PrivacyAnswer,
-    PrivacyStatus,
-    RunState,
-)
+from p2pfl.app.live.status import BudgetStatus, MachineStatus, MemberStatus, NodeStatus, PrivacyStatus, RunState
 from p2pfl.app.live.tracker import RoundTracker, SeatHistory
 from p2pfl.app.live.troubles import TroubleList
-from p2pfl.app.results.run_folder import STATUS, RunFolder
-from p2pfl.app.site.readers import who_can_read
+from p2pfl.app.results.run_folder import RunFolder
+from p2pfl.app.run_files import STATUS
+from p2pfl.app.site.readers import PrivacyAnswer, who_can_read
 from p2pfl.errors import JournalError
 from p2pfl.link.ram import ram_bytes
 from p2pfl.node.events import Event, PeerLost, PeerNamed

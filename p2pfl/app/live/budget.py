@@ -7,8 +7,9 @@ from bisect import bisect_left
 from typing import TYPE_CHECKING
 
 from p2pfl.app.live.facts import CourseFacts
-from p2pfl.app.live.status import BudgetStatus, PrivacyAnswer
+from p2pfl.app.live.status import BudgetStatus
 from p2pfl.app.live.words import counted
+from p2pfl.app.site.readers import PrivacyAnswer
 from p2pfl.privacy.spent import Spent
 
 if TYPE_CHECKING:

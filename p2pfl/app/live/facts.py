@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.live.status import Viewpoint
+from p2pfl.app.site.readers import Viewpoint
 
 if TYPE_CHECKING:
     from p2pfl.privacy.account import Account

@@ -12,10 +12,12 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.app.live.status import PrivacyAnswer, SentItem
+from p2pfl.app.live.status import SentItem
 from p2pfl.app.live.words import counted, listed, size
 from p2pfl.app.results.json_lines import Lines
-from p2pfl.app.results.run_folder import SENT, RunFolder
+from p2pfl.app.results.run_folder import RunFolder
+from p2pfl.app.run_files import SENT
+from p2pfl.app.site.readers import PrivacyAnswer
 from p2pfl.errors import ConfigError
 from p2pfl.journal.owned import make_owned_folder
 from p2pfl.wire.packet import Body

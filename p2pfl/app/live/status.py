@@ -19,6 +19,8 @@ from typing import Literal
 
 from msgspec import Struct, field
 
+from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint
+
 __all__ = [
     "BudgetStatus",
     "CurvePoint",
@@ -27,16 +29,12 @@ __all__ = [
     "MemberStatus",
     "NodeStatus",
     "Phrase",
-    "PrivacyAnswer",
     "PrivacyStatus",
     "RunState",
     "SentItem",
     "TroubleRow",
-    "Viewpoint",
 ]
 
-Viewpoint = Literal["server", "edge", "client", "gossip", "none"]
-"""The role of the node that reports. `none`: it has no course yet."""
 
 RunState = Literal["starting", "running", "waiting", "finished", "stopped"]
 """`starting`: before the first round. `waiting`: a round needs a missing node. `stopped`: the run ended early."""
@@ -121,13 +119,6 @@ class SentItem(Struct, kw_only=True):
     """For all recipients together."""
     epsilon: float | None = None
     """The privacy budget that was spent after it."""
-
-
-class PrivacyAnswer(Struct, frozen=True):
-    """A short answer, and a line that explains it."""
-
-    answer: str = "Not known"
-    detail: str = ""
 
 
 class BudgetStatus(Struct, frozen=True, kw_only=True):

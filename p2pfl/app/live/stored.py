@@ -12,20 +12,12 @@ from msgspec.structs import replace
 
 from p2pfl.app.catalogue import MODULES
 from p2pfl.app.live.curve import MetricCurve
-from p2pfl.app.live.status import (
-    BudgetStatus,
-    MachineStatus,
-    NodeStatus,
-    Phrase,
-    PrivacyAnswer,
-    PrivacyStatus,
-    Viewpoint,
-)
+from p2pfl.app.live.status import BudgetStatus, MachineStatus, NodeStatus, Phrase, PrivacyStatus
 from p2pfl.app.live.words import clock, counted, size, span
 from p2pfl.app.results.compare import Result
 from p2pfl.app.results.json_lines import object_of
-from p2pfl.app.results.run_folder import REPORT, STATUS, is_of_hosts
-from p2pfl.app.site.readers import who_can_read
+from p2pfl.app.run_files import REPORT, STATUS, is_of_hosts
+from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint, who_can_read
 
 __all__ = ["status_of", "stored_status"]
 

@@ -39,9 +39,10 @@ import numpy as np
 import orjson
 from safetensors.numpy import save
 
-from p2pfl.app.host.joining import agreed_hash, short_name
+from p2pfl.app.identity import agreed_hash, short_name
 from p2pfl.app.results.json_lines import Lines, rows_of
 from p2pfl.app.results.model_inputs import INPUTS, ModelInputs
+from p2pfl.app.run_files import CHECKPOINT, MARKS, MODEL, REPORT, SEAL, SEATS, SENT, STATUS
 from p2pfl.errors import ConfigError, JournalError, P2pflError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.ledger import LEDGER
@@ -53,13 +54,6 @@ from p2pfl.node.records import Grant
 from p2pfl.text import one_line
 
 __all__ = [
-    "CHECKPOINT",
-    "MODEL",
-    "REPORT",
-    "SEAL",
-    "SEATS",
-    "SENT",
-    "STATUS",
     "RunFolder",
     "RunMark",
     "all_unfinished",
@@ -72,16 +66,12 @@ __all__ = [
 ]
 
 log = logging.getLogger("p2pfl.app")
-CHECKPOINT, MODEL, REPORT = "checkpoint.safetensors", "model.safetensors", "report.json"
-SEATS, SEAL = "seats.safetensors", "course.seal"
-STATUS, SENT = "status.json", "sent.jsonl"
-_MARKS = ("run.json", "run-copy.json")
 _LOG, _CLIENTS = "log.txt", "clients.jsonl"
 _GLANCE_SECONDS = 0.2  # another process may lock a folder for a moment, to see whether it is in use
 _PASSING = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # temporary problems of a disk
 _OF_TRACKERS = ("tracker-*.json", "events.out.tfevents.*")  # see trackers.py
 _OF_A_RUN = (
-    CHECKPOINT, MODEL, SEATS, INPUTS, *_MARKS, REPORT, _CLIENTS, f"{LEDGER}*", "round-*", "kept-*", "models/*",
+    CHECKPOINT, MODEL, SEATS, INPUTS, *MARKS, REPORT, _CLIENTS, f"{LEDGER}*", "round-*", "kept-*", "models/*",
     "adapter_*", STATUS, SENT, SEAL, *_OF_TRACKERS,
 )  # fmt: skip
 
@@ -147,13 +137,8 @@ def all_unfinished(base: Path, peer: str | None, name: str = "") -> Iterator[tup
             yield path, mark
 
 
-def is_of_hosts(folder: Path) -> bool:
-    """Whether this is the folder of a run between hosts, not of a simulation."""
-    return any((folder / name).exists() for name in _MARKS)
-
-
 def _folders(base: Path) -> Iterator[Path]:
-    return iter({path.parent for name in _MARKS for path in base.glob(f"*/{name}")})
+    return iter({path.parent for name in MARKS for path in base.glob(f"*/{name}")})
 
 
 def _age(path: Path) -> float:
@@ -162,7 +147,7 @@ def _age(path: Path) -> float:
 
 def read_mark(path: Path) -> RunMark | None:
     """Read run.json or, if it is damaged, its copy. Returns None if neither can be read."""
-    for name in _MARKS:
+    for name in MARKS:
         try:
             row = msgspec.json.decode((path / name).read_bytes(), type=dict[str, Any])
             if row.pop("digest", None) == _digest(row):
@@ -382,7 +367,7 @@ class RunFolder:
 def write_mark(folder: Path, mark: RunMark) -> None:
     """Write run.json and a copy, because a run without it cannot be resumed. Raises JournalError."""
     row = orjson.loads(orjson.dumps(mark))
-    for name in _MARKS:
+    for name in MARKS:
         _write_whole(folder / name, orjson.dumps({**row, "digest": _digest(row)}, option=orjson.OPT_INDENT_2))
 
 

@@ -17,7 +17,7 @@ from typing import Any
 import orjson
 
 from p2pfl.app.results.json_lines import object_of
-from p2pfl.app.results.run_folder import SEAL
+from p2pfl.app.run_files import SEAL
 from p2pfl.crypto.keyfile import read_secret, write_secret
 from p2pfl.errors import IdentityError
 from p2pfl.journal.owned import write_owned

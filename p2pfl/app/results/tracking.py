@@ -13,8 +13,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
 
-from p2pfl.app.results.run_folder import REPORT
 from p2pfl.app.results.trackers import ENDED
+from p2pfl.app.run_files import REPORT
 from p2pfl.errors import MissingPackage, pip_install
 
 __all__ = ["TrackerName", "check_trackers", "tracked"]

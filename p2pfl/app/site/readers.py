@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
+from msgspec import Struct
 
-from p2pfl.app.live.status import PrivacyAnswer, Viewpoint
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.policy import MIN_ROWS
 
-__all__ = ["who_can_read"]
+__all__ = ["PrivacyAnswer", "Viewpoint", "who_can_read"]
 
 _GUESSED = "Records can be guessed from an update."
 _SUMS = {
@@ -34,6 +34,8 @@ _SUMS = {
     ),
     "secagg-hood": "Each neighbour gets only sums of 3 or more, as long as it keeps to the protocol and {colluders}.",
 }
+Viewpoint = Literal["server", "edge", "client", "gossip", "none"]
+"""The role of the node that reports. `none`: it has no course yet."""
 
 
 def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
@@ -95,3 +97,10 @@ def _receiver(course: Mapping[str, Any], view: Viewpoint) -> str:
 def _colluders(table: Mapping[str, Any]) -> str:
     most = table.get("colluders", 1)
     return "no nodes work together" if most <= 1 else f"at most {most} nodes work together"
+
+
+class PrivacyAnswer(Struct, frozen=True):
+    """A short answer, and a line that explains it."""
+
+    answer: str = "Not known"
+    detail: str = ""

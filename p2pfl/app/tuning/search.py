@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from multiprocessing.connection import wait
 
-from p2pfl.app.commands.tune_options import SearchPlan
 from p2pfl.app.config import course_text, to_mapping
 from p2pfl.app.console import Display, table, writing
-from p2pfl.app.tuning.halving import Bracket, TrialStep
+from p2pfl.app.tuning.halving import Bracket, Rung, TrialStep
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record, TrialResult, judge
 from p2pfl.app.tuning.space import Point
+from p2pfl.app.tuning.tpe import Tpe
 from p2pfl.app.tuning.worker import Answer, Task, TrialFailed, TrialWorker
 from p2pfl.errors import CourseError, require
 from p2pfl.journal.owned import write_owned
 from p2pfl.rounds.stopping import USUAL, Goal
 
-__all__ = ["TrialSearch"]
+__all__ = ["SearchPlan", "TrialSearch"]
 
 _DRAWN = 10  # random trials before `tpe` begins to propose settings
 _MOST_ROWS = 20  # of the printed table; trials.jsonl has all trials
@@ -148,3 +148,24 @@ class TrialSearch:
         self.display.row("best", **asdict(best), course=str(path))
         self.display.line(f"the best settings: p2pfl simulate {path}")
         return best
+
+
+@dataclass(frozen=True, slots=True)
+class SearchPlan:
+    """The trials of a search. `points` has the settings of each trial, starting with trial 1."""
+
+    points: Sequence[Point]
+    ladders: Sequence[Sequence[Rung]]
+    guide: Tpe | None = None  # proposes other settings than these after some trials
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds of all trials together, if none fails."""
+        first = sum(rungs[0].trials * rungs[0].rounds for rungs in self.ladders)
+        later = (up.trials * (up.rounds - low.rounds) for rungs in self.ladders for low, up in pairwise(rungs))
+        return first + sum(later)
+
+    def lines(self) -> Iterator[str]:
+        """The text that describes the plan."""
+        for rungs in self.ladders:
+            yield "trials: " + ", ".join(f"{rung.trials} to round {rung.rounds}" for rung in rungs)

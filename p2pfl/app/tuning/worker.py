@@ -18,7 +18,8 @@ from p2pfl.app.build import prepare
 from p2pfl.app.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.config import from_mapping
 from p2pfl.app.references import seal_code
-from p2pfl.app.results.run_folder import CHECKPOINT, RunFolder
+from p2pfl.app.results.run_folder import RunFolder
+from p2pfl.app.run_files import CHECKPOINT
 from p2pfl.app.run_report import figures_of
 from p2pfl.app.simulate import simulate
 from p2pfl.compute.forked import settle

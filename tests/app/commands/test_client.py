@@ -18,12 +18,12 @@ from p2pfl.app.build import prepare
 from p2pfl.app.commands.main import main
 from p2pfl.app.config import from_mapping, load_config, to_mapping
 from p2pfl.app.host.array_client import ArrayClient, _scaling_notes
-from p2pfl.app.host.joining import agreed_hash
 from p2pfl.app.host.offers import checked_tables
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.process import SiteOptions
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.trainer_node import TrainerNode
+from p2pfl.app.identity import agreed_hash
 from p2pfl.app.simulate import simulate
 from p2pfl.data.kind import DataKind
 from p2pfl.data.scaling import Scaling

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.commands.tune_options import SearchPlan, TuneOptions, plan, warnings_of
+from p2pfl.app.commands.tune_options import TuneOptions, plan, warnings_of
 from p2pfl.app.config import Config, from_mapping
 from p2pfl.app.tuning.halving import Rung
 from p2pfl.app.tuning.options import Variants
+from p2pfl.app.tuning.search import SearchPlan
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.stopping import Goal
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, course_hash, from_mapping, to_mapping
-from p2pfl.app.host.added_settings import portable
+from p2pfl.app.identity import portable
 
 HASHES = json.loads((Path(__file__).parents[2] / "releases/a00d6f5/hashes.json").read_text("utf-8"))
 

@@ -11,10 +11,10 @@ import pytest
 from p2pfl.app.catalogue import COURSES
 from p2pfl.app.config import Config, course_hash, from_mapping, to_mapping
 from p2pfl.app.console import Display
-from p2pfl.app.host.former_defaults import FORMER, as_begun
-from p2pfl.app.host.joining import differences
+from p2pfl.app.host.former_defaults import as_begun
 from p2pfl.app.host.process import StationOptions
 from p2pfl.app.host.resume import begin, begun
+from p2pfl.app.identity import FORMER, differences
 from p2pfl.app.results.run_folder import RunMark
 
 

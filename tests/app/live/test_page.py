@@ -23,12 +23,12 @@ from p2pfl.app.live.status import (
     MemberStatus,
     NodeStatus,
     Phrase,
-    PrivacyAnswer,
     PrivacyStatus,
     SentItem,
     TroubleRow,
 )
 from p2pfl.app.live.stored_runs import runs_answer
+from p2pfl.app.site.readers import PrivacyAnswer
 from tests.app.live.browser import Browser, serving
 from tests.app.live.run_folders import two_runs
 

@@ -10,9 +10,10 @@ import msgspec
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.live.status import CurvePoint, MemberStatus, NodeStatus, PrivacyAnswer, PrivacyStatus
+from p2pfl.app.live.status import CurvePoint, MemberStatus, NodeStatus, PrivacyStatus
 from p2pfl.app.live.stored import stored_status
 from p2pfl.app.live.stored_runs import runs_answer, runs_in
+from p2pfl.app.site.readers import PrivacyAnswer
 from tests.app.live.run_folders import two_runs, write_run
 from tests.test_releases import unpacked
 

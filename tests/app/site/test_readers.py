@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.live.status import Viewpoint
-from p2pfl.app.site.readers import who_can_read
+from p2pfl.app.site.readers import Viewpoint, who_can_read
 
 PAGE = re.sub(r"<!--.*?-->", "", (Path(__file__).parents[3] / "docs" / "privacy.md").read_text(encoding="utf-8"))
 TABLE = PAGE.partition("| Setting | A curious")[2].partition("\n\n")[0].splitlines()[2:]

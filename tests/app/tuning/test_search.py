@@ -8,13 +8,12 @@ from typing import Any
 import pytest
 import torch
 
-from p2pfl.app.commands.tune_options import SearchPlan
 from p2pfl.app.config import Config, from_mapping, load_config
 from p2pfl.app.console import Display
 from p2pfl.app.tuning.halving import ladder
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record
-from p2pfl.app.tuning.search import TrialSearch
+from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.worker import TrialWorker
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.rounds.stopping import Goal

@@ -1,0 +1,119 @@
+"""The identity of a course: its hash and its name, and the settings that were added or changed between releases.
+
+Nothing here needs torch.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+import orjson
+
+from p2pfl.errors import CourseError
+
+__all__ = ["ADDED", "FORMER", "agreed_hash", "check_names", "differences", "is_local_source", "portable", "short_name"]
+
+ADDED: Mapping[str, Any] = {
+    "gossip-diloco": {"fragments": 1, "gain": 1.0, "history": 32, "retain": 0.5},
+    "model": {"start": "", "wire": "float32"},
+    "train": {"checkpoint_seconds": 300.0, "warmup_rounds": 0},
+}
+"""The settings that were added since protocol version 2, each with the value at which older hosts do the same.
+Those of [course] are listed by algorithm, because a user's own may have the same names with other defaults.
+"""
+FORMER: Mapping[str, Mapping[str, Any]] = {
+    "apfl": {"adapt": True},
+    "choco": {"gamma": 0.2},
+    "deepsqueeze": {"gamma": 0.5},
+    "dpsgd": {"secagg": {"window": 1}},
+    "fedasync": {"rounds": 30},
+    "fedavgm": {"server_nesterov": False},
+    "fedbabu": {"finetune_epochs": 1},
+    "fedbuff": {"rounds": 30},
+    "fedopt": {"server_momentum": 0.9},
+    "scaffold": {"weights": "equal"},
+}
+"""Former defaults of the table [course] that have changed since 0.1.0, by algorithm."""
+_CHECKPOINTS = "checkpoint_seconds"
+_NAME = re.compile(r"[a-z0-9-]{1,64}", re.ASCII)
+
+
+def portable(course: Mapping[str, Any], added: Mapping[str, Any] = ADDED) -> dict[str, Any]:
+    """A course, given as nested tables, without the newer settings that it does not use. This is sent and hashed."""
+    kept = {}
+    for name, value in course.items():
+        table = value.get("name", "") if name == "course" and isinstance(value, Mapping) else name
+        if isinstance(value, Mapping) and isinstance(added.get(table), Mapping):
+            kept[name] = portable(value, added[table])
+        elif name not in added or value != added[name]:
+            kept[name] = value
+    return kept
+
+
+def agreed_hash(course: Mapping[str, Any]) -> str:
+    """The hash of a course, given as nested tables: 32 hex digits that must be equal on all nodes.
+
+    The hash leaves out tables that only matter in simulation, the paths of local files, and the time between
+    checkpoints. It treats "auto" in `data.standardise` like `false`, because the first host decides this.
+    """
+    course = portable(course)
+    agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
+    if "model" in agreed:
+        agreed["model"] = {name: value for name, value in agreed["model"].items() if name != "start"}
+    if "train" in agreed:
+        agreed["train"] = {name: value for name, value in agreed["train"].items() if name != _CHECKPOINTS}
+    if agreed.get("nodes"):
+        agreed["nodes"] = {
+            seats: {**table, "train": train}
+            for seats, table in agreed["nodes"].items()
+            if (train := {name: value for name, value in table["train"].items() if name != _CHECKPOINTS})
+        }
+    agreed["data"] = {**agreed["data"], "standardise": agreed["data"].get("standardise") is True}
+    if is_local_source(agreed["data"]["source"]):
+        agreed["data"]["source"] = "local files"
+    encoded = msgspec.json.encode(agreed, order="sorted")
+    return hashlib.blake2b(encoded, digest_size=16, person=b"p2pfl-course").hexdigest()
+
+
+def is_local_source(source: str) -> bool:
+    """Whether `data.source` is a path or a function, which each host names for itself."""
+    return any(mark in source for mark in "/.{:")
+
+
+def short_name(algorithm: str) -> str:
+    """The name of an algorithm for a file's name. Of an import path, this is the part after the colon.
+
+    >>> short_name("gossip-diloco"), short_name("./mine.py:My_Algorithm")
+    ('gossip-diloco', 'my-algorithm')
+    """
+    return re.sub(r"[^a-z0-9]+", "-", algorithm.rpartition(":")[2].lower()).strip("-")[:64] or "own"
+
+
+def check_names(run: str, course: str) -> None:
+    """Raise CourseError if a peer's run or course has an invalid name. Files get these names; see `short_name`."""
+    known = short_name(course) if ":" in course and course.isprintable() else course
+    for what, name in (("run", run), ("course", known)):
+        if not _NAME.fullmatch(name):
+            raise CourseError(f"the name of the peer's {what} is invalid; install the same p2pfl on both hosts")
+
+
+def differences(course: Mapping[str, Any], usual: Mapping[str, Any]) -> str:
+    """List the settings of a course that differ from `usual`, both given as nested tables. Skips names not in `usual`.
+
+    >>> differences({"train": {"lr": 0.5, "epochs": 1}, "seed": 7}, {"train": {"lr": 0.1, "epochs": 1}})
+    'train.lr=0.5'
+    """
+    return " ".join(_differences(course, usual, ""))
+
+
+def _differences(given: Mapping[str, Any], usual: Mapping[str, Any], where: str) -> Iterator[str]:
+    for name in (name for name in given if name in usual):
+        value, other = given[name], usual[name]
+        if value and other and isinstance(value, Mapping) and isinstance(other, Mapping):
+            yield from _differences(value, other, f"{where}{name}.")
+        elif value != other and (value, other) != (False, "auto"):  # the first host has replaced "auto" by `false`
+            yield f"{where}{name}={orjson.dumps(value).decode()}"  # a peer wrote it: no control characters

@@ -20,14 +20,16 @@ import tarfile
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from io import BytesIO
 from pathlib import Path
 from subprocess import PIPE, Popen
 
 HERE = Path(__file__).parent
 ADDRESS = "127.71.0.1"
+LISTENING = ("--listen", f"{ADDRESS}:0")
 PEOPLE = "people.csv"
+UNINTERRUPTED = ("simulate", "course.toml", "--run", "uninterrupted")  # gives the same model as hosts
 
 SERVER = f"""\
 # A server and two clients. One column is far from 1, and the first release never scaled a column by itself.
@@ -47,6 +49,37 @@ PRIVATE = (
     .replace("rounds = 12,", 'rounds = 12, weights = "equal",')
     + 'privacy = { mode = "ldp", clip = 0.1, noise_multiplier = 5.0, delta = 1e-5 }\n'
 )
+SECURE = (  # entries are rounded at random; with 24 bits, two runs differ less than two processors do
+    SERVER.replace("A server and two clients.", "A server that sees only the sum of three clients.")
+    .replace("n = 3", "n = 4")
+    .replace("rounds = 12,", 'rounds = 12, privacy = "secagg", secagg = { most_examples = 30, clip = 1.0, bits = 24 },')
+    + 'partition = { scheme = "iid" }\n'
+)
+TABLES = """\
+# Each host has a table of its own. Incomes are scaled, and few people live on the island.
+seed = 3
+course = { name = "fedavg", rounds = 12, rejoin_seconds = 600 }
+topology = { n = 3 }
+data = { source = "site-{seat}.csv", label = "label", missing = "fill" }
+partition = { scheme = "own" }
+model = { name = "logistic" }
+train = { epochs = 2, lr = 0.05 }
+"""
+INVITED = SERVER.replace("A server and two clients.", "A hub and a client that it has invited.").replace(
+    "n = 3", "n = 2"
+)
+ADAPTER = """\
+# Two clients tune adapters of a tiny language model with random weights.
+seed = 3
+course = { name = "fedavg" }
+topology = { n = 3 }
+data = { source = "sums.jsonl", task = "language", tokenizer = "tiny", window = 24 }
+partition = { scheme = "iid" }
+model = { name = "language-model", parameters = { pretrained = "tiny", method = "lora", rank = 2 } }
+train = { optimizer = "AdamW", lr = 0.01, steps = 2, batch_size = 2 }
+metrics = { own = ["perplexity"] }
+"""
+PATIENCE_SECONDS = 300  # for one sample: a server waits for ever for a client that has failed
 KILLED_AFTER = 4  # rounds of the first node
 
 NO_CHECKPOINTS = {"cdp", "ddp", "decor"}  # noise is charged to ledgers that end with the process
@@ -55,7 +88,14 @@ SMALL = ("--data.source", PEOPLE, "--partition.scheme", "iid", "--model.name", "
 STOPPED = ("--course.rounds", "5", "--checkpoint-every", "2")  # so that one round is left
 
 PLAY = """
-import json, runpy, sys
+import collections, json, runpy, shutil, sys
+written = collections.Counter()
+def keep_second_checkpoint(event, arguments):  # since 0.2.0, the end of a run replaces it by a third
+    if event == "os.rename" and str(arguments[1]).endswith("checkpoint.safetensors"):
+        written[path := str(arguments[1])] += 1
+        if written[path] == 3:
+            shutil.copy(path, f"{path}.second")
+sys.addaudithook(keep_second_checkpoint)
 for arguments in json.load(sys.stdin):
     sys.argv = ["p2pfl", *arguments]
     try:
@@ -76,6 +116,75 @@ assert all(table == tables["fedavg"] for table in tables.values())
 print(json.dumps({"tables": tables["fedavg"], "courses": courses}))
 """
 
+HASHES = """
+import json
+from p2pfl.app.catalogue import COURSES
+from p2pfl.app.config import Config, course_hash
+print(json.dumps({name: course_hash(Config(course.settings())) for name, course in COURSES.items()}, indent=1))
+"""
+
+OWN_CODE = """\
+# Logistic regression in numpy. `fit` is for `p2pfl client --fit`; as a program, this is a training loop.
+import sys
+
+import numpy as np
+
+import p2pfl
+
+rows = np.loadtxt("people.csv", str, delimiter=",", skiprows=1)
+features, classes = rows[:, :2].astype("f4"), np.eye(2, dtype="f4")[(rows[:, 2] == "yes").astype(int)]
+
+
+def step(weights, part, lr):
+    weight, bias = weights["1.weight"], weights["1.bias"]
+    chances = np.exp(features[part] @ weight.T + bias)
+    chances /= chances.sum(1, keepdims=True)
+    error = chances - classes[part]
+    weight -= lr * error.T @ features[part] / len(error)
+    bias -= lr * error.mean(0)
+    return len(error), float(-np.log((chances * classes[part]).sum(1)).mean())
+
+
+def fit(weights, spec):
+    return weights, *step(weights, slice(0, 40), spec.lr)
+
+
+if __name__ == "__main__":
+    model = {"1.weight": np.zeros((2, 2), "f4"), "1.bias": np.zeros(2, "f4")}
+    files = {"identity": "bob/identity.key", "runs": "bob/runs", "run": "run"}
+    with p2pfl.join(sys.argv[1], model, **files) as rounds:
+        for round in rounds:
+            count, loss = step(model, slice(40, 90), round.settings.lr)
+            round.done(count, {"loss": loss})
+"""
+
+TINY = """
+import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+words = ["[UNK]", "[END]", "system", "user", "assistant", "plus", "is", *"0123456789"]
+tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, unk_token="[UNK]"))
+tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+template = (
+    "{% for message in messages %}{{ message.role }} {{ message.content }} [END] {% endfor %}"
+    "{% if add_generation_prompt %}assistant {% endif %}"
+)
+PreTrainedTokenizerFast(
+    tokenizer_object=tokenizer, unk_token="[UNK]", eos_token="[END]", chat_template=template
+).save_pretrained("tiny")
+sizes = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 2, "num_attention_heads": 2}
+torch.manual_seed(0)
+config = LlamaConfig(vocab_size=len(words), initializer_range=0.3, bos_token_id=None, eos_token_id=1, **sizes)
+LlamaForCausalLM(config).save_pretrained("tiny")
+"""
+
+OUTPUTS = """
+import json, p2pfl, torch
+inputs = {inputs}
+with torch.no_grad():
+    print(json.dumps({{"inputs": inputs, "outputs": p2pfl.load_run("runs/run"){call}.tolist()}}))
+"""
+
 
 class Release:
     """The code of a commit, unpacked in a folder; its programs run in another."""
@@ -86,7 +195,8 @@ class Release:
             archive.extractall(code, filter="data")
         self.code = self.home = code
         self._environment = {
-            **os.environ, "PYTHONPATH": str(code), "OMP_NUM_THREADS": "1", "XDG_DATA_HOME": str(code / "data")
+            **os.environ, "PYTHONPATH": str(code), "OMP_NUM_THREADS": "1", "XDG_DATA_HOME": str(code / "data"),
+            "HF_HUB_OFFLINE": "1",
         }  # fmt: skip
 
     def play(self, *commands: tuple[str, ...]) -> None:
@@ -99,19 +209,27 @@ class Release:
         command = [sys.executable, "-c", program]
         return subprocess.run(command, check=True, cwd=self.home, env=self._environment, stdout=PIPE).stdout
 
+    def output(self, *arguments: str, folder: str = ".") -> bytes:
+        """The output of one command of `p2pfl`."""
+        command = [sys.executable, "-m", "p2pfl", *arguments]
+        return subprocess.run(command, check=True, cwd=self.home / folder, env=self._environment, stdout=PIPE).stdout
+
     @contextmanager
-    def node(self, name: str, *options: str) -> Iterator[Popen[str]]:
-        """A node that is killed at the end of the block. Its files are in a folder of its name."""
-        home = self.home / name
-        home.mkdir()
-        files = ("--identity", f"{name}/identity.key", "--runs", f"{name}/runs", "--run", "run")
-        ledgers = ("--privacy-ledgers", f"{name}/ledgers", "--known-peers", f"{name}/known_peers.json")
-        command = [sys.executable, "-m", "p2pfl.node", *options, *files, *ledgers, "--json"]
-        with Popen(command, cwd=self.home, env=self._environment, stdout=PIPE, text=True) as process:
+    def python(self, *arguments: str, folder: str = ".") -> Iterator[Popen[str]]:
+        """A process that is killed at the end of the block."""
+        command = [sys.executable, *arguments]
+        with Popen(command, cwd=self.home / folder, env=self._environment, stdout=PIPE, text=True) as process:
             try:
                 yield process
             finally:
                 process.kill()
+
+    def node(self, name: str, *options: str) -> AbstractContextManager[Popen[str]]:
+        """A node that is killed at the end of the block. Its files are in a folder of its name."""
+        (self.home / name).mkdir()
+        files = ("--identity", f"{name}/identity.key", "--runs", f"{name}/runs", "--run", "run")
+        ledgers = ("--privacy-ledgers", f"{name}/ledgers", "--known-peers", f"{name}/known_peers.json")
+        return self.python("-m", "p2pfl.node", *options, *files, *ledgers, "--json")
 
 
 def row(process: Popen[str], **fields: object) -> dict[str, object]:
@@ -124,24 +242,29 @@ def row(process: Popen[str], **fields: object) -> dict[str, object]:
     raise SystemExit(f"a node ended before it told {fields}")
 
 
+def address(process: Popen[str]) -> str:
+    """Where a node listens."""
+    return str(row(process, kind="node")["addresses"][0])  # type: ignore[index]
+
+
 def killed(release: Release, course: str, *clients: str, trust: tuple[str, ...] = (), listen: bool = False) -> None:
     """Play a course, and kill all nodes in the middle of it."""
     (release.home / PEOPLE).write_text(people())
     (release.home / "course.toml").write_text(course)
-    listening = ("--listen", f"{ADDRESS}:0")
     with ExitStack() as running:
-        first = running.enter_context(release.node("first", "--course", "course.toml", *listening, *trust))
-        peers = ("--peers", str(row(first, kind="node")["addresses"][0]), "--data.source", PEOPLE)  # type: ignore[index]
-        nodes = [first]
-        for name in clients:
-            options = (*peers, *trust, *(listening if listen else ()))
-            nodes.append(running.enter_context(release.node(name, *options)))
-        row(first, kind="round", round=KILLED_AFTER)
-        while not stopped_together(release.home, nodes):
-            for process in nodes:
-                process.send_signal(signal.SIGCONT)
-            time.sleep(0.01)
-    release.play(("simulate", "course.toml", "--run", "uninterrupted"))  # gives the same model as hosts
+        first = running.enter_context(release.node("first", "--course", "course.toml", *LISTENING, *trust))
+        options = ("--peers", address(first), "--data.source", PEOPLE, *trust, *(LISTENING if listen else ()))
+        stop_midway(release.home, [first, *(running.enter_context(release.node(name, *options)) for name in clients)])
+    release.play(UNINTERRUPTED)
+
+
+def stop_midway(home: Path, nodes: list[Popen[str]]) -> None:
+    """Stop all nodes when the first of them has played some rounds."""
+    row(nodes[0], kind="round", round=KILLED_AFTER)
+    while not stopped_together(home, nodes):
+        for process in nodes:
+            process.send_signal(signal.SIGCONT)
+        time.sleep(0.01)
 
 
 def stopped_together(home: Path, nodes: list[Popen[str]]) -> bool:
@@ -165,6 +288,18 @@ def people() -> str:
     )
 
 
+def residents(seed: int, islanders: int, count: int = 60) -> str:
+    """A table with large numbers, empty cells and a category. Its first rows have the category's rare value."""
+    draw = random.Random(seed)
+    lines = ["income,sleep,region,label"]
+    for number in range(count):
+        income, sleep = draw.randint(20_000, 90_000), draw.random()
+        region = "island" if number < islanders else ("coast", "valley")[number % 2]
+        label = "yes" if income / 55_000 + sleep + (region == "coast") / 2 + draw.gauss(0, 0.2) > 1.75 else "no"
+        lines.append(f"{income},{'' if number % 17 == 5 else f'{sleep:.2f}'},{region},{label}")
+    return "\n".join(lines) + "\n"
+
+
 def server(release: Release) -> None:
     """A run with a server, between nodes that pin each other; afterwards the server's identity is renewed in a copy."""
     release.play(("key", "network.key"))
@@ -185,6 +320,103 @@ def private(release: Release) -> None:
     killed(release, PRIVATE, "ann")
 
 
+def secure(release: Release) -> None:
+    """A run with secure aggregation."""
+    killed(release, SECURE, "ann", "bob", "cleo")
+
+
+def tables(release: Release) -> None:
+    """A run in which each host has its own table. All have the rare value, in a few rows."""
+    (release.home / "course.toml").write_text(TABLES)
+    for seat, islanders in enumerate((4, 3, 1)):
+        (release.home / f"site-{seat}.csv").write_text(residents(seat, islanders))
+    with ExitStack() as running:
+        nodes = [running.enter_context(release.node("first", "--course", "course.toml", *LISTENING))]
+        peers = ("--peers", address(nodes[0]))
+        for seat, name in enumerate(("ann", "bob"), 1):
+            own = ("--seat", str(seat), "--data.source", f"site-{seat}.csv")
+            nodes.append(running.enter_context(release.node(name, *peers, *own)))
+        stop_midway(release.home, nodes)
+    release.play(UNINTERRUPTED)
+
+
+def own_code(release: Release) -> None:
+    """A run whose clients train with their own code: one with `--fit`, and one with `p2pfl.join`."""
+    for name, text in {PEOPLE: people(), "course.toml": SERVER, "mine.py": OWN_CODE}.items():
+        (release.home / name).write_text(text)
+
+    @contextmanager
+    def started() -> Iterator[list[Popen[str]]]:
+        for name in ("ann", "bob"):
+            (release.home / name).mkdir()
+        ann_files = ("--identity", "ann/identity.key", "--runs", "ann/runs", "--run", "run")
+        with release.node("first", "--course", "course.toml", *LISTENING) as first:
+            hub = address(first)
+            with (
+                release.python("-m", "p2pfl", "client", "--peers", hub, "--fit", "mine.py:fit", *ann_files) as ann,
+                release.python("mine.py", hub) as bob,
+            ):
+                yield [first, ann, bob]
+
+    with started() as nodes:  # a simulation cannot play these clients
+        for process in nodes:
+            process.communicate()
+    (release.home / "runs/uninterrupted").mkdir(parents=True)
+    shutil.copy(release.home / "first/runs/run/model.safetensors", release.home / "runs/uninterrupted")
+    for name in ("first", "ann", "bob"):
+        shutil.rmtree(release.home / name)
+    with started() as nodes:
+        stop_midway(release.home, nodes)
+
+
+def invitations(release: Release) -> None:
+    """The folders of `p2pfl host` and `p2pfl join`, and the line that `p2pfl invite` prints."""
+    for folder in (release.home, release.home / "first", release.home / "ann"):
+        folder.mkdir(exist_ok=True)
+        (folder / PEOPLE).write_text(people())
+    (release.home / "first/course.toml").write_text(INVITED)
+    common = ("--run", "run", "--json")
+    with release.python("-m", "p2pfl", "host", *LISTENING, *common, folder="first") as first:
+        (release.home / "address.txt").write_text(address(first))
+        invitation = release.output("invite", folder="first")
+        (release.home / "invitation.txt").write_bytes(invitation)
+        with release.python("-m", "p2pfl", "join", invitation.decode(), "--data", PEOPLE, *common, folder="ann") as ann:
+            stop_midway(release.home, [first, ann])
+    release.play(("simulate", "first/course.toml", "--run", "uninterrupted"))
+
+
+def predictions(release: Release) -> None:
+    """A finished run on a table, and what it says of new rows. The table is removed: `data.json` has to suffice."""
+    course = TABLES.replace("site-{seat}.csv", "old.csv").replace('"own"', '"iid"').partition("\n")[2]
+    files = {"course.toml": course, "old.csv": residents(1, 4, 90), "new.csv": residents(2, 2, 24)}
+    for name, text in files.items():
+        (release.home / name).write_text(text)
+    release.play(("simulate", "course.toml", "--run", "run"))
+    (release.home / "old.csv").unlink()
+    inputs = [[30_000.0, 0.2, 0.0, 1.0, 0.0], [80_000.0, 0.9, 1.0, 0.0, 0.0]]
+    results = {
+        "predictions.csv": release.output("predict", "runs/run", "new.csv"),
+        "evaluation.json": release.output("evaluate", "runs/run", "--data", "new.csv", "--json"),
+        "outputs.json": release.printed(OUTPUTS.format(inputs=inputs, call="(torch.tensor(inputs))")),
+    }
+    for name, content in results.items():
+        (release.home / name).write_bytes(content)
+
+
+def adapter(release: Release) -> None:
+    """A finished run that has tuned adapters, with a checkpoint, its base model, and what the tuned model computes."""
+    release.printed(TINY)
+    sums = [{"prompt": f"{a} plus {b} is", "answer": str((a + b) % 10)} for a in range(8) for b in range(8)]
+    (release.home / "sums.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in sums))
+    (release.home / "course.toml").write_text(ADAPTER)
+    simulate = ("simulate", "course.toml", "--run")
+    release.play((*simulate, "run", "--course.rounds", "5"), (*simulate, "killed", *STOPPED))
+    rewind(release.home / "runs/killed")
+    program = OUTPUTS.format(inputs=[[3, 9, 5, 10, 6, 1, 4]], call=".model(torch.tensor(inputs)).logits")
+    (release.home / "outputs.json").write_bytes(release.printed(program))
+    (release.home / "evaluation.json").write_bytes(release.output("evaluate", "runs/run", "--json"))
+
+
 def simulations(release: Release) -> None:
     """Each algorithm, with the settings of its example."""
     (release.home / PEOPLE).write_text(people())
@@ -193,35 +425,61 @@ def simulations(release: Release) -> None:
     files = [path for path in sorted((examples / "compare").glob("*.toml")) if path.stem not in left_out]
     files += [examples / f"{name}.toml" for name in ("adpsgd", "hierarchical", "pushsum")]
     release.play(*(("simulate", str(path), "--run", path.stem, *SMALL, *STOPPED) for path in files))
-    for folder in (release.home / "runs").iterdir():  # as if the process had been killed behind the checkpoint
-        (folder / "model.safetensors").rename(folder / "uninterrupted.safetensors")
-        for name in ("report.json", "log.txt"):
-            (folder / name).unlink()
+    for folder in (release.home / "runs").iterdir():
+        rewind(folder)
+
+
+def rewind(folder: Path) -> None:
+    """Make a finished simulation look as if its process had been killed after the second checkpoint."""
+    if (second := folder / "checkpoint.safetensors.second").exists():
+        second.replace(folder / "checkpoint.safetensors")
+    (folder / "model.safetensors").rename(folder / "uninterrupted.safetensors")
+    for name in ("report.json", "log.txt"):
+        (folder / name).unlink()
 
 
 def examples(release: Release) -> None:
-    """The release's own folder `examples/`."""
-    shutil.copytree(
-        release.code / "examples", release.home / "examples", ignore=shutil.ignore_patterns("*.md", "deploy")
-    )
+    """The programs and course files in the release's own folder `examples/`."""
+    others = shutil.ignore_patterns("*.md", "*.png", "*.jsonl", "deploy")
+    shutil.copytree(release.code / "examples", release.home / "examples", ignore=others)
+
+
+def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    """A file of a sample, without its owner. Compiled code is left out, because it has paths of this machine."""
+    member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
+    return None if "__pycache__" in member.name else member
+
+
+ARCHIVES = (
+    server, gossip, private, secure, tables, own_code, invitations, predictions, adapter, simulations, examples
+)  # fmt: skip
+LISTS = {
+    "defaults": DEFAULTS,
+    "hashes": HASHES,
+    "imports": f"import runpy; runpy.run_path({str(HERE.resolve() / 'public_names.py')!r})['print_all']()",
+}
 
 
 def main(commit: str, *wanted: str) -> None:
-    """Make the defaults and the wanted samples of a commit; without names, all samples."""
+    """Make the wanted samples of a commit; without names, all samples."""
+    archives = {sample.__name__: sample for sample in ARCHIVES}
+    if unknown := set(wanted) - {*LISTS, *archives}:
+        raise SystemExit(f"there is no sample {min(unknown)}; choose from {', '.join((*LISTS, *archives))}")
+    signal.signal(signal.SIGALRM, lambda *_: sys.exit("a sample is not ready in time; see the errors of its nodes"))
     samples = HERE / commit
     samples.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as code:
         release = Release(commit, Path(code))
-        (samples / "defaults.json").write_bytes(release.printed(DEFAULTS))
-        for sample in (server, gossip, private, simulations, examples):
-            if not wanted or sample.__name__ in wanted:
-                with (
-                    tempfile.TemporaryDirectory() as home,
-                    tarfile.open(samples / f"{sample.__name__}.tar.gz", "w:gz") as archive,
-                ):
-                    release.home = Path(home)
-                    sample(release)
-                    archive.add(home, ".")
+        for name in wanted or (*LISTS, *archives):
+            with tempfile.TemporaryDirectory() as home:
+                release.home = Path(home)
+                signal.alarm(PATIENCE_SECONDS)
+                if name in LISTS:
+                    (samples / f"{name}.json").write_bytes(release.printed(LISTS[name]))
+                    continue
+                archives[name](release)
+                with tarfile.open(samples / f"{name}.tar.gz", "w:gz") as archive:
+                    archive.add(home, ".", filter=packed)
 
 
 if __name__ == "__main__":

@@ -1,42 +1,45 @@
-"""Data of earlier releases open with the present code, and their examples run; see tests/releases/README.md.
+"""Data of earlier releases open with the present code; see tests/releases/README.md.
 
 Runs go on from copies of the samples, by commands and options that the release had already.
 """
 
 from __future__ import annotations
 
+import asyncio
+import csv
 import json
-import runpy
-import sys
+import shutil
 import tarfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from safetensors.numpy import load_file
 
-from tests.end_to_end.process import Running, launch, node
+from p2pfl import load_run
+from p2pfl.app.config import course_hash, from_mapping
+from tests.end_to_end.process import Running, launch, node, places
+from tests.releases.kit import (
+    FIRST,
+    RELEASES,
+    SECOND,
+    each_release,
+    in_folder,
+    one_release_each_time,
+    p2pfl,
+    run_script,
+    unpacked,
+)
 
-SAMPLES = Path(__file__).parent / "releases"
-FIRST = SAMPLES / "71ecd0f"  # the first release, whose formats have the version 1
-WITH_EXAMPLES = (FIRST, SAMPLES / "40a9dca")
 ROUNDS = 12
-CORRECTED = {"adpsgd", "swift"}  # here nodes train on until all have played their rounds
-BY_HAND = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}  # these take long
-WITH_DOWNLOADS = {"graph.toml", "language.toml", "recommendation.toml"}
-COMPARED = {"cdp", "ddp", "decor", "fedbn", "heads/fedrep", "personal/apfl", "stragglers/fedbuff"}
+CORRECTED = {FIRST: {"adpsgd", "swift"}}  # here nodes train on until all have played their rounds
+EACH_TIME = {"adpsgd", "choco", "ditto", "fedbuff", "fedopt", "gradtrack", "hierarchical", "scaffold"}
 Vector = np.ndarray[Any, np.dtype[np.float32]]
-
-
-def unpacked(sample: str, home: Path, release: Path = FIRST, *, only: str = "") -> Path:
-    """A copy of a sample, with the rights that its files had. `only`: of what has this name, and of no folder else."""
-    with tarfile.open(release / f"{sample}.tar.gz") as archive:
-        members = [each for each in archive if only in each.name or each.name.count("/") < 2]
-        archive.extractall(home, members, filter="data")
-    return home
 
 
 def model(file: Path) -> Vector:
@@ -50,36 +53,25 @@ def equal(one: Vector, other: Vector) -> bool:
     return np.allclose(one, other, rtol=1e-4, atol=1e-5)
 
 
-@pytest.fixture
-def p2pfl(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """The command `p2pfl`, in this process; returns the exit code."""
-
-    def run(*arguments: str) -> int:
-        monkeypatch.setattr(sys, "argv", ["p2pfl", *arguments])
-        with pytest.raises(SystemExit) as end:
-            runpy.run_module("p2pfl", run_name="__main__")
-        return int(end.value.code or 0)
-
-    return run
-
-
 @asynccontextmanager
-async def continued(home: Path, *options: str, listen: bool = False, **more: str) -> AsyncIterator[dict[str, Running]]:
+async def continued(
+    home: Path, *options: str, listen: bool = False, source: str = "people.csv", **more: str
+) -> AsyncIterator[dict[str, Running]]:
     """The nodes of a run, started again by the commands with which it was begun. `more`: options of one node."""
-    data, listening = ("--data.source", str(home / "people.csv")), ("--listen", ":0")
+    data, listening = ("--data.source", str(home / source)), ("--listen", ":0")
 
-    def places(name: str) -> tuple[str, ...]:
-        own = home / name
-        ledgers = ("--privacy-ledgers", str(own / "ledgers"), "--known-peers", str(own / "known_peers.json"))
+    def own(name: str) -> tuple[str, ...]:
+        folder = home / name
+        ledgers = ("--privacy-ledgers", str(folder / "ledgers"), "--known-peers", str(folder / "known_peers.json"))
         return (*data, *ledgers, *options, *more.get(name, "").split())
 
-    others = [name for name in ("ann", "bob") if (home / name).exists()]
+    others = [name for name in ("ann", "bob", "cleo") if (home / name).exists()]
     async with AsyncExitStack() as kept:
         course = ("--course", str(home / "course.toml"), *listening)
-        first = await kept.enter_async_context(node(home / "first", *course, *places("first")))
+        first = await kept.enter_async_context(node(home / "first", *course, *own("first")))
         nodes, peers = {"first": first}, ("--peers", await first.address(), *(listening if listen else ()))
         for name in others:
-            nodes[name] = await kept.enter_async_context(node(home / name, *peers, *places(name)))
+            nodes[name] = await kept.enter_async_context(node(home / name, *peers, *own(name)))
         yield nodes
         for running in nodes.values():
             assert await running.end() == 0, running.stderr
@@ -90,21 +82,27 @@ def played(running: Running) -> list[int]:
     return [row["round"] for row in running.rows if row["kind"] == "round"]
 
 
+async def assert_ends_as_if_uninterrupted(home: Path, server: Running) -> None:
+    """The server has played only the remaining rounds, and has the model of a run that nobody killed."""
+    before = (await server.row("resumed"))["round"]
+    assert 0 < before < ROUNDS and played(server) == list(range(before + 1, ROUNDS + 1))
+    assert equal(model(home / "first/runs/run/model.safetensors"), model(home / "runs/uninterrupted/model.safetensors"))
+
+
 @pytest.mark.sockets
 class TestARunOfHostsThatWereKilled:
     """All of them are started again, and find the run, their seats and keys, and the others."""
 
-    async def test_with_a_server(self, tmp_path: Path) -> None:
-        home = unpacked("server", tmp_path)
+    @each_release
+    async def test_with_a_server(self, release: Path, tmp_path: Path) -> None:
+        home = unpacked("server", tmp_path, release)
         async with continued(home, "--network-key", str(home / "network.key")) as nodes:
-            before = (await nodes["first"].row("resumed"))["round"]
-        assert 0 < before < ROUNDS and played(nodes["first"]) == list(range(before + 1, ROUNDS + 1))
-        assert equal(
-            model(home / "first/runs/run/model.safetensors"), model(home / "runs/uninterrupted/model.safetensors")
-        )
+            pass
+        await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
-    async def test_in_gossip(self, tmp_path: Path) -> None:
-        home = unpacked("gossip", tmp_path)
+    @each_release
+    async def test_in_gossip(self, release: Path, tmp_path: Path) -> None:
+        home = unpacked("gossip", tmp_path, release)
         async with continued(home, listen=True) as nodes:
             before = {name: (await running.row("resumed"))["round"] for name, running in nodes.items()}
         for name, running in nodes.items():
@@ -112,20 +110,84 @@ class TestARunOfHostsThatWereKilled:
         found = [model(home / name / "runs/run/model.safetensors") for name in nodes]
         assert equal(np.mean(found, axis=0), model(home / "runs/uninterrupted/model.safetensors"))
 
-    async def test_that_spends_privacy(self, tmp_path: Path) -> None:
+    @one_release_each_time(FIRST)
+    async def test_that_spends_privacy(self, release: Path, tmp_path: Path) -> None:
         """At this limit 9 rounds may be charged, those before the kill included. The other 3 bring no update."""
-        home = unpacked("private", tmp_path)
+        home = unpacked("private", tmp_path, release)
         async with continued(home, ann="--epsilon-max 2.5") as nodes:
             pass
         rows = [row for row in nodes["first"].rows if row["kind"] == "round"]
         assert [row["round"] for row in rows if row["participants"]][-1] == 9
         assert [row["round"] for row in rows if not row["participants"]] == [10, 11, 12]
 
+    async def test_with_secure_aggregation(self, tmp_path: Path) -> None:
+        home = unpacked("secure", tmp_path, SECOND)
+        async with continued(home) as nodes:
+            pass
+        await assert_ends_as_if_uninterrupted(home, nodes["first"])
+
+    async def test_on_own_tables_with_scaling_and_a_rare_category(self, tmp_path: Path) -> None:
+        home = unpacked("tables", tmp_path, SECOND)
+        before = json.loads((home / "first/runs/run/data.json").read_bytes())
+        seats = {"ann": "--seat 1", "bob": "--seat 2"}
+        async with continued(home, source="site-{seat}.csv", **seats) as nodes:
+            pass
+        await assert_ends_as_if_uninterrupted(home, nodes["first"])
+        assert json.loads((home / "first/runs/run/data.json").read_bytes()) == before
+
+    async def test_with_clients_that_have_their_own_training_code(self, tmp_path: Path) -> None:
+        home = unpacked("own_code", tmp_path, SECOND)
+        course = ("--course", str(home / "course.toml"), "--data.source", str(home / "people.csv"), "--listen", ":0")
+        async with node(home / "first", *course) as first:
+            address = await first.address()
+            fit = ("client", "--peers", address, "--fit", "mine.py:fit", *places(home / "ann"))
+            async with asyncio.TaskGroup() as group:
+                group.create_task(run_script(home, "-m", "p2pfl", *fit))
+                group.create_task(run_script(home, "mine.py", address))
+            assert await first.end() == 0, first.stderr
+        await assert_ends_as_if_uninterrupted(home, first)
+
+    @pytest.mark.full
+    async def test_by_host_and_join_with_the_stored_invitation(self, tmp_path: Path) -> None:
+        home = unpacked("invitations", tmp_path, SECOND)
+        host = ("host", "--listen", (home / "address.txt").read_text(), "--run", "run")
+        join = ("join", "--data", "people.csv", "--run", "run")
+        async with in_folder(home / "first", *host) as first:
+            await first.address()
+            async with in_folder(home / "ann", *join) as ann:
+                for running in (ann, first):
+                    assert await running.end() == 0, running.stderr
+        await assert_ends_as_if_uninterrupted(home, first)
+
+
+def test_a_hub_prints_the_invitation_that_it_printed_before(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(unpacked("invitations", tmp_path, SECOND) / "first")
+    assert p2pfl("invite") == 0
+    assert capsys.readouterr().out == (tmp_path / "invitation.txt").read_text()
+
 
 @pytest.mark.sockets
-async def test_a_renewed_identity_is_known_to_those_that_pinned_it(tmp_path: Path) -> None:
+@one_release_each_time(SECOND)
+async def test_a_privacy_ledger_counts_in_a_new_run(release: Path, tmp_path: Path) -> None:
+    """At this limit 9 rounds may be charged. Only the ledger is left to tell how many of them were."""
+    home = unpacked("private", tmp_path, release)
+    [ledger] = (home / "ann/ledgers").glob("*.ledger")
+    charged = len(ledger.read_text().splitlines())
+    for name in ("first", "ann"):
+        shutil.rmtree(home / name / "runs")
+    async with continued(home, ann="--epsilon-max 2.5") as nodes:
+        pass
+    updated = [row["round"] for row in nodes["first"].rows if row["kind"] == "round" and row["participants"]]
+    assert charged > 0 and updated == list(range(1, 9 - charged + 1))
+
+
+@pytest.mark.sockets
+@one_release_each_time(FIRST)
+async def test_a_renewed_identity_is_known_to_those_that_pinned_it(release: Path, tmp_path: Path) -> None:
     """At the address that a client has pinned, first a stranger answers, and then the server with a new key."""
-    home = unpacked("server", tmp_path)
+    home = unpacked("server", tmp_path, release)
     text = (home / "course.toml").read_text().replace("rounds = 12", "rounds = 1").replace("n = 3", "n = 2")
     (home / "short.toml").write_text(text)
     [(address, pinned)] = json.loads((home / "ann" / "known_peers.json").read_bytes()).items()
@@ -151,55 +213,89 @@ async def test_a_renewed_identity_is_known_to_those_that_pinned_it(tmp_path: Pat
         assert await renewed.end() == 0, renewed.stderr
 
 
-def simulated() -> list[str]:
-    """The algorithms of which there is a checkpoint."""
-    with tarfile.open(FIRST / "simulations.tar.gz") as archive:
-        return sorted(Path(name).parent.name for name in archive.getnames() if name.endswith("course.json"))
+def simulated() -> list[Any]:
+    """The algorithms of which there is a checkpoint. Of later releases, only some run each time."""
+    found = []
+    for release in RELEASES:
+        with tarfile.open(release / "simulations.tar.gz") as archive:
+            names = sorted(Path(name).parent.name for name in archive.getnames() if name.endswith("course.json"))
+        for name in names:
+            marks = () if release == FIRST or name in EACH_TIME else pytest.mark.full
+            found.append(pytest.param(release, name, id=f"{release.name}-{name}", marks=marks))
+    return found
 
 
-@pytest.mark.parametrize("name", simulated())
+@pytest.mark.parametrize(("release", "name"), simulated())
 def test_a_simulation_goes_on_from_a_checkpoint(
-    name: str, tmp_path: Path, p2pfl: Any, monkeypatch: pytest.MonkeyPatch
+    release: Path, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(unpacked("simulations", tmp_path, only=f"/runs/{name}/"))
+    monkeypatch.chdir(unpacked("simulations", tmp_path, release, only=f"/runs/{name}/"))
     assert p2pfl("simulate", f"runs/{name}", "--resume") == 0
     folder = Path("runs", name)
     rounds = [json.loads(line)["round"] for line in (folder / "metrics.jsonl").read_text().splitlines()]
     assert rounds == sorted({*rounds, 5})
-    if name not in CORRECTED:
+    if name not in CORRECTED.get(release, ()):
         assert equal(model(folder / "model.safetensors"), model(folder / "uninterrupted.safetensors"))
 
 
-def examples(ending: str) -> list[Any]:
-    """Those that are quick, and are not the same in an earlier release. Checkpoints stand for most of `compare/`."""
-    found, seen = [], set()
-    for release in WITH_EXAMPLES:
-        with tarfile.open(release / "examples.tar.gz") as archive:
-            for member in archive:
-                name = member.name.removeprefix("./examples/")
-                if not name.endswith(ending) or name in BY_HAND | WITH_DOWNLOADS:
-                    continue
-                content = archive.extractfile(member).read()  # type: ignore[union-attr] # it is a file
-                if (name, content) not in seen and ("/" not in name or name[8:-5] in COMPARED):
-                    found.append(pytest.param(release, name, id=f"{release.name}-{name}"))
-                seen.add((name, content))
-    return found
+def stored(name: str) -> Any:
+    """What the release has written into a JSON file of the working folder."""
+    return json.loads(Path(name).read_bytes())
 
 
-@pytest.mark.sockets
-@pytest.mark.parametrize(("release", "name"), examples(".py"))
-def test_a_program_runs_unchanged(
-    release: Path, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(unpacked("examples", tmp_path, release))
-    monkeypatch.setattr(sys, "argv", [name])
-    runpy.run_path(f"examples/{name}", run_name="__main__")
-    assert capsys.readouterr().out
+def assert_evaluates_as_before(capsys: pytest.CaptureFixture[str], *options: str) -> None:
+    assert p2pfl("evaluate", "runs/run", *options, "--json") == 0
+    now, then = json.loads(capsys.readouterr().out), stored("evaluation.json")
+    assert now["num_examples"] == then["num_examples"]
+    assert now["metrics"] == pytest.approx(then["metrics"], rel=1e-4)
 
 
-@pytest.mark.parametrize(("release", "name"), examples(".toml"))
-def test_a_course_file_is_played_unchanged(
-    release: Path, name: str, tmp_path: Path, p2pfl: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(unpacked("examples", tmp_path, release))
-    assert p2pfl("simulate", f"examples/{name}", "--course.rounds", "1") == 0
+class TestAFinishedRunOnATable:
+    """Its table is gone, so categories, scaling and the values for empty cells come from `data.json`."""
+
+    @pytest.fixture(autouse=True)
+    def home(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.chdir(unpacked("predictions", tmp_path, SECOND))
+
+    def test_predicts_the_same(self) -> None:
+        assert p2pfl("predict", "runs/run", "new.csv", "--to", "now.csv") == 0
+        now, then = (csv.DictReader(Path(name).read_text().splitlines()) for name in ("now.csv", "predictions.csv"))
+        assert now.fieldnames == then.fieldnames
+        for new, old in zip(now, then, strict=True):
+            for name in ("probability no", "probability yes"):
+                assert float(new.pop(name)) == pytest.approx(float(old.pop(name)), abs=2e-4)
+            assert new == old
+
+    def test_is_evaluated_the_same(self, capsys: pytest.CaptureFixture[str]) -> None:
+        assert_evaluates_as_before(capsys, "--data", "new.csv")
+
+    def test_computes_the_same_in_python(self) -> None:
+        then = stored("outputs.json")
+        assert equal(load_run("runs/run")(torch.tensor(then["inputs"])).detach().numpy(), then["outputs"])
+
+
+class TestARunWithAdapters:
+    @pytest.fixture(autouse=True)
+    def home(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.chdir(unpacked("adapter", tmp_path, SECOND))
+
+    def test_is_evaluated_the_same(self, capsys: pytest.CaptureFixture[str]) -> None:
+        assert_evaluates_as_before(capsys)
+
+    def test_computes_the_same_in_python(self) -> None:
+        then = stored("outputs.json")
+        assert equal(load_run("runs/run").model(torch.tensor(then["inputs"])).logits.detach().numpy(), then["outputs"])
+
+    def test_goes_on_from_a_checkpoint(self) -> None:
+        assert p2pfl("simulate", "runs/killed", "--resume") == 0
+        assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))
+
+
+def test_each_algorithm_with_the_defaults_of_a_release_keeps_its_hash() -> None:
+    defaults, hashes = (json.loads((SECOND / name).read_bytes()) for name in ("defaults.json", "hashes.json"))
+    usual = from_mapping({**defaults["tables"], "course": defaults["courses"]["fedavg"]})
+    now = {}
+    for name, table in defaults["courses"].items():
+        needed = {"partition": {"scheme": "columns"}} if name.startswith("vertical") else {}
+        now[name] = course_hash(replace(usual, course=from_mapping({"course": table, **needed}).course))
+    assert now == hashes

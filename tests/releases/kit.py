@@ -1,0 +1,67 @@
+"""The samples of earlier releases, and what their tests share; see README.md."""
+
+from __future__ import annotations
+
+import asyncio
+import runpy
+import sys
+import tarfile
+from asyncio.subprocess import PIPE
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from tests.end_to_end.process import Running
+
+SAMPLES = Path(__file__).parent
+FIRST = SAMPLES / "71ecd0f"  # 0.1.0, whose formats have the version 1
+SECOND = SAMPLES / "266ab05"  # 0.2.0, whose formats have the version 2
+RELEASES = (FIRST, SECOND)
+
+each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+
+
+def one_release_each_time(usual: Path) -> pytest.MarkDecorator:
+    """As `each_release`, but the other releases are marked `full`."""
+    cases = [pytest.param(each, id=each.name, marks=() if each == usual else pytest.mark.full) for each in RELEASES]
+    return pytest.mark.parametrize("release", cases)
+
+
+def unpacked(sample: str, home: Path, release: Path = FIRST, *, only: str = "") -> Path:
+    """A copy of a sample, with the rights that its files had. `only`: of what has this name, and of no folder else."""
+    with tarfile.open(release / f"{sample}.tar.gz") as archive:
+        members = [each for each in archive if only in each.name or each.name.count("/") < 2]
+        archive.extractall(home, members, filter="data")
+    return home
+
+
+def p2pfl(*arguments: str) -> int:
+    """The command `p2pfl`, in this process; returns the exit code."""
+    with patch.object(sys, "argv", ["p2pfl", *arguments]), pytest.raises(SystemExit) as end:
+        runpy.run_module("p2pfl", run_name="__main__")
+    return int(end.value.code or 0)
+
+
+@asynccontextmanager
+async def in_folder(folder: Path, *arguments: str) -> AsyncIterator[Running]:
+    """The command `p2pfl` with its own working folder, which a forked node cannot have."""
+    command = (sys.executable, "-m", "p2pfl", *arguments, "--json")
+    running = Running(await asyncio.create_subprocess_exec(*command, cwd=folder, stdout=PIPE, stderr=PIPE))
+    try:
+        yield running
+    finally:
+        await running.stop()
+
+
+async def run_script(folder: Path, *arguments: str) -> None:
+    """Run a user's program, which has to succeed."""
+    process = await asyncio.create_subprocess_exec(sys.executable, *arguments, cwd=folder)
+    try:
+        assert await process.wait() == 0, arguments
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()

@@ -1,0 +1,90 @@
+"""The public names of each release can be imported, and accept the calls that they accepted then."""
+
+from __future__ import annotations
+
+import json
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.releases.kit import FIRST, RELEASES
+from tests.releases.public_names import described, parameters, public_names
+
+Parameters = dict[str, list[str]]
+SLOW = {"p2pfl.integrations.lightning:FederatedCallback"}
+# 0.2.0 inserted fields before these. Their old positions cannot come back without breaking the calls of 0.2.0.
+MOVED = {
+    (FIRST, "p2pfl.data.specs:DataSpec"): ("standardise", "negatives", "window", "image_size", "colour", "hops"),
+    (FIRST, "p2pfl:NodeSettings"): ("direct_seconds",),
+}
+
+
+@cache
+def listed(release: Path) -> dict[str, Parameters | None]:
+    return json.loads((release / "imports.json").read_bytes())
+
+
+def owner(name: str) -> str:
+    """The class of `module:Class.member`. Any other name stays as it is."""
+    module, colon, rest = name.partition(":")
+    return module + colon + rest.partition(".")[0]
+
+
+def names() -> list[Any]:
+    """All but the members of classes, which are tested with their class."""
+    return [
+        pytest.param(release, name, id=f"{release.name}-{name}", marks=pytest.mark.full if name in SLOW else ())
+        for release in RELEASES
+        for name in listed(release)
+        if owner(name) == name
+    ]
+
+
+def broken_calls(then: Parameters | None, now: Parameters | None) -> list[str]:
+    """Why a call that was right then fails now, or means something else."""
+    if then is None or now is None:
+        return [] if then is None else ["it cannot be called"]
+    found = [f"{name} is no keyword" for name in then["keyword"] if not {name, "**"} & {*now["keyword"]}]
+    for place, name in enumerate(then["position"]):
+        if now["position"][place : place + 1] != [name] and "*" not in now["position"][: place + 1]:
+            found.append(f"{name} is not at position {place}")
+    return found + [f"{name} is required" for name in now["required"] if name not in then["required"]]
+
+
+@pytest.mark.parametrize(("release", "name"), names())
+def test_a_public_name_is_imported_and_called_as_before(release: Path, name: str) -> None:
+    now = described(name)
+    then = {key: value for key, value in listed(release).items() if owner(key) == name}
+    assert [key for key in then if key not in now] == []
+    known = MOVED.get((release, name), ())
+    moved = [f"{each} is not at position {then[name]['position'].index(each)}" for each in known]
+    found = {key: broken for key in then if (broken := broken_calls(then[key], now[key]))}
+    assert found == ({name: moved} if moved else {})
+
+
+@pytest.mark.parametrize(
+    ("now", "broken"),
+    [
+        (lambda a, b=1, d=2, *, c=3, e=4: None, []),
+        (lambda *arguments, **options: None, []),
+        (lambda a, b=1, *, renamed=3: None, ["c is no keyword"]),
+        (lambda a, c=3, b=1: None, ["b is not at position 1"]),
+        (lambda a, b, *, c=3, d: None, ["b is required", "d is required"]),
+        (None, ["it cannot be called"]),
+    ],
+)
+def test_only_changes_that_break_a_call_are_reported(now: Any, broken: list[str]) -> None:
+    assert broken_calls(parameters(lambda a, b=1, *, c=3: None), parameters(now)) == broken
+
+
+def test_names_are_found_in_imports_and_in_dotted_paths(tmp_path: Path) -> None:
+    (tmp_path / "README.md").write_text("Call `p2pfl.join`, or `python -m p2pfl.node`. Keys are in `.p2pfl/hub.key`.")
+    (tmp_path / "examples").mkdir()
+    program = (
+        "from p2pfl.algorithms import (\n    SET,  # one, two\n    only,\n)\nfrom p2pfl import Node as Host, Peer\n"
+    )
+    (tmp_path / "examples/mine.py").write_text(program)
+    expected = {"p2pfl:join", "p2pfl.node", "p2pfl.algorithms:SET", "p2pfl.algorithms:only", "p2pfl:Node", "p2pfl:Peer"}
+    assert set(public_names(tmp_path)) == expected

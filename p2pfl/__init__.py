@@ -10,11 +10,11 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from p2pfl.app.build import prepare
-    from p2pfl.app.config import load_config
-    from p2pfl.app.host.training_loop import join
-    from p2pfl.app.simulation import simulate
-    from p2pfl.app.trained_model import load_run
+    from p2pfl.app.client.training_loop import join
+    from p2pfl.app.course.build import prepare
+    from p2pfl.app.course.config import load_config
+    from p2pfl.app.inference.trained_model import load_run
+    from p2pfl.app.simulation.api import simulate
     from p2pfl.crypto.identity import Identity, NetworkKey
     from p2pfl.errors import (
         ConfigError,
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
         UserError,
     )
     from p2pfl.link.memory import MemoryNetwork
-    from p2pfl.link.websocket import WebSocketTransport
+    from p2pfl.link.web.websocket import WebSocketTransport
     from p2pfl.node.events import (
         CourseEnded,
         Event,
@@ -125,13 +125,13 @@ _HOMES = {
     "UserError": "p2pfl.errors",
     "Vocabulary": "p2pfl.wire.message",
     "Waiting": "p2pfl.node.events",
-    "WebSocketTransport": "p2pfl.link.websocket",
-    "join": "p2pfl.app.host.training_loop",
-    "load_config": "p2pfl.app.config",
-    "load_run": "p2pfl.app.trained_model",
+    "WebSocketTransport": "p2pfl.link.web.websocket",
+    "join": "p2pfl.app.client.training_loop",
+    "load_config": "p2pfl.app.course.config",
+    "load_run": "p2pfl.app.inference.trained_model",
     "mount": "p2pfl.node.mounting",
-    "prepare": "p2pfl.app.build",
-    "simulate": "p2pfl.app.simulation",
+    "prepare": "p2pfl.app.course.build",
+    "simulate": "p2pfl.app.simulation.api",
 }
 
 

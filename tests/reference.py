@@ -17,8 +17,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.catalogue import COURSES, MODULES
-from p2pfl.app.config import Config
+from p2pfl.app.course.catalogue import COURSES, MODULES
+from p2pfl.app.course.config import Config
 from p2pfl.app.site.disclosures import DISCLOSURES
 from p2pfl.app.site.terms import Terms
 from p2pfl.privacy.policy import Policy

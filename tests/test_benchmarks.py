@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.build import prepare
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.sim.report import Round
 from tests.benchmarks import by_name, compare, graphs, rules
 from tests.benchmarks.flood import Survived, flood, lines

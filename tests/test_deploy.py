@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.exit_codes import Exit
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.progress import CourseProgress
-from p2pfl.app.host.prometheus import NodeMetrics
-from p2pfl.app.live.board import StatusBoard
+from p2pfl.app.status.board import StatusBoard
+from p2pfl.app.status.progress import CourseProgress
+from p2pfl.app.status.prometheus import NodeMetrics
+from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from tests.node.kit import make

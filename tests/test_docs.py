@@ -14,17 +14,17 @@ from typing import Any
 import pytest
 
 from p2pfl import MemoryNetwork, Node, prepare, simulate
-from p2pfl.app.catalogue import COURSES
 from p2pfl.app.commands.client import ClientOptions
 from p2pfl.app.commands.main import main
 from p2pfl.app.commands.simulate import SimulateOptions
 from p2pfl.app.commands.tune_options import TuneOptions
-from p2pfl.app.config import from_mapping
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.options import parse, parse_options
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.process import SiteOptions
+from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.options import parse, parse_options
-from p2pfl.app.simulate import Outcome
+from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.rules import SiteFacts, breaches
 from tests.reference import described, written

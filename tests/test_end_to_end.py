@@ -20,16 +20,16 @@ import pytest
 from aiohttp import ClientSession, WSMsgType, WSServerHandshakeError
 
 from p2pfl import Identity, LinkError, Message, NetworkKey, Node, Peer, Request, Tensors, TensorSpec, WebSocketTransport
-from p2pfl.app.build import prepare
 from p2pfl.app.commands.main import main
-from p2pfl.app.config import Config, course_hash, from_mapping
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import Config, course_hash, from_mapping
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.registrar import FetchCourse, Join
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
-from p2pfl.link.secure import offered_subprotocols
+from p2pfl.link.encrypted.handshake import offered_subprotocols
 from p2pfl.link.trust import Open
 from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.sim.loop import run_virtual

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.config import load_config
+from p2pfl.app.course.config import load_config
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 

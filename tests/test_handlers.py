@@ -18,38 +18,38 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.hierarchical import Edge
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.inquiry import Inquiry
 from p2pfl.app.host.registrar import CourseServer, Registrar
+from p2pfl.app.host.service.duplicate_identity import TwinGuard
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.source_files import SourceServer
-from p2pfl.app.host.twins import TwinGuard
-from p2pfl.app.live.disks import DiskReports
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.rules import SiteFacts, breaches
+from p2pfl.app.status.disks import DiskReports
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.diagnostics.probe import Probed
+from p2pfl.node.introductions import Introductions
 from p2pfl.node.membership import Membership
 from p2pfl.node.node import Node
-from p2pfl.node.relay.introductions import Introductions
-from p2pfl.node.relay.relay import Relay
+from p2pfl.node.relay import Relay
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import COORDINATED, GOSSIPING
 from p2pfl.rounds.election.candidate import Candidate
 from p2pfl.rounds.gossip.catch_up import Pull
 from p2pfl.rounds.gossip.node import Gossiping
 from p2pfl.rounds.gossip.synchronous import Model
+from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
 from p2pfl.rounds.secure.messages import Enlist
 from p2pfl.rounds.secure.neighbourhood import SummingMixer
-from p2pfl.rounds.secure.settings import HOOD, PRIVACY
+from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.duties import Duties
-from p2pfl.rounds.server.messages import Evaluate, Train
 from p2pfl.rounds.server.numpy_client import ArrayTrainer
 from p2pfl.rounds.vertical.prediction import PredictingHost
 from p2pfl.sim.register import Register

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.exit_codes import Exit
+from p2pfl.app.terminal.exit_codes import Exit
 from tests.end_to_end.process import Forked, Running, free_port, launch, node, places
 
 ROWS = [f"{age},{age % 7},{'ill' if age % 2 else 'well'}" for age in range(20, 60)]

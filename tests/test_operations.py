@@ -15,9 +15,9 @@ from aiohttp import ClientSession
 from prometheus_client.parser import text_string_to_metric_families
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.exit_codes import Exit
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.process import NodeProcess
+from p2pfl.app.host.service.process import NodeProcess
+from p2pfl.app.terminal.exit_codes import Exit
 from tests.end_to_end.process import node, places
 
 pytestmark = pytest.mark.sockets

@@ -19,11 +19,11 @@ import numpy as np
 import orjson
 import pytest
 
-from p2pfl.app.host.array_client import ArrayClient
+from p2pfl.app.client.array_client import ArrayClient
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.errors import UserError
-from p2pfl.link.sealed import SealedLink
+from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.rounds.vertical.parties import Host
 
 # -- what is planted ---------------------------------------------------------------------------------------------------

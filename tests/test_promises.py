@@ -14,7 +14,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.privacy.plan import plan_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
-from tests.link.test_channel import channels
+from tests.link.encrypted.test_channel import channels
 from tests.test_faults_page import functions
 
 ROOT = Path(__file__).parents[1]

@@ -22,7 +22,7 @@ import torch
 from safetensors.numpy import load_file
 
 from p2pfl import load_run
-from p2pfl.app.config import course_hash, from_mapping
+from p2pfl.app.course.config import course_hash, from_mapping
 from tests.end_to_end.process import Running, launch, node, places
 from tests.releases.kit import (
     FIRST,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.app.config import load_config
+from p2pfl.app.course.config import load_config
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.link.trust import AllowList
 from p2pfl.topology.file import load

@@ -18,10 +18,10 @@ import torch
 from safetensors.numpy import load_file
 from torch.utils.data import DataLoader
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import load_config
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import load_config
 from p2pfl.learn.own_module import OwnModule
-from p2pfl.learn.training.seeded import reseed
+from p2pfl.learn.seeded import reseed
 from p2pfl.rounds.seeds import seed_of
 from tests.end_to_end.process import node
 

@@ -16,18 +16,18 @@ from torch import Tensor
 from p2pfl.errors import AggregationAborted, RemoteError
 from p2pfl.learn.model import Model
 from p2pfl.node.events import Event
+from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys
-from p2pfl.privacy.secagg_server import Aggregator
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
+from p2pfl.rounds.assembly.summing import SecretServer
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_server import Play, SecretClients
 from p2pfl.rounds.secure.messages import Enlist, Keys, Reveal, Seeds
 from p2pfl.rounds.secure.session import Secrecy
 from p2pfl.rounds.server.clients import Clients
-from p2pfl.rounds.server.messages import Train
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy, averaging
-from p2pfl.rounds.server.summing import SecretServer
 
 __all__ = ["DoubleRevealServer", "InconsistentServer", "SeedsTaken", "suppressed", "usurped"]
 

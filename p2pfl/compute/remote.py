@@ -25,11 +25,11 @@ from p2pfl.data.shift import Shift
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.evaluation.evaluate import Evaluation
+from p2pfl.learn.gradients import put_hooks, take_hooks
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.accelerator import Accelerator, DeviceUsage, devices_of
 from p2pfl.learn.training.backends import fit_all
-from p2pfl.learn.training.gradients import put_hooks, take_hooks
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import FitResult
 

@@ -10,7 +10,7 @@ from typing import TypeVar, cast
 from p2pfl.compute.around import Around
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.learn.params import model_hash
-from p2pfl.learn.training.seeded import secret_seed
+from p2pfl.learn.seeded import secret_seed
 
 __all__ = ["SecretSeeds"]
 

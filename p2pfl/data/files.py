@@ -15,7 +15,7 @@ from typing import IO, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.images import Images, as_pixels, find_parts, read_image_folder
+from p2pfl.data.arrays.images import Images, as_pixels, find_parts, read_image_folder
 from p2pfl.data.limits import OBJECT_BYTES, SizeLimit, unpacked
 from p2pfl.errors import ConfigError, require
 

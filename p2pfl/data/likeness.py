@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.kind import DataKind, is_withheld
+from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.withheld import matched
 from p2pfl.errors import ConfigError, require
 

@@ -17,28 +17,28 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.data.arrays import array_notes, with_usual_names
-from p2pfl.data.bookings import bookings
-from p2pfl.data.cifar import is_cifar, read_cifar
+from p2pfl.data.arrays.arrays import array_notes, with_usual_names
+from p2pfl.data.arrays.from_arrays import features_of, graph_or_arrays, of_arrays, passages, targets_of, undivided
+from p2pfl.data.arrays.images import class_notes, even_depth, find_parts, level_notes, read_image_folder
+from p2pfl.data.arrays.saved import is_saved, read_saved
+from p2pfl.data.arrays.streams import Given
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.files import find_idx, idx_classes, is_idx, read_npz
-from p2pfl.data.from_arrays import features_of, graph_or_arrays, of_arrays, passages, targets_of, undivided
-from p2pfl.data.given import read_given
-from p2pfl.data.images import class_notes, even_depth, find_parts, level_notes, read_image_folder
-from p2pfl.data.leaf import is_leaf, read_leaf
+from p2pfl.data.generated.bookings import bookings
+from p2pfl.data.in_memory import read_given
 from p2pfl.data.likeness import with_labels
 from p2pfl.data.limits import within_memory
-from p2pfl.data.plain_text import read_plain_text
-from p2pfl.data.planetoid import is_planetoid, read_planetoid
-from p2pfl.data.saved import is_saved, read_saved
+from p2pfl.data.published.cifar import is_cifar, read_cifar
+from p2pfl.data.published.leaf import is_leaf, read_leaf
+from p2pfl.data.published.planetoid import is_planetoid, read_planetoid
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.specs import TABLES, DataSpec, is_table
-from p2pfl.data.streams import Given
-from p2pfl.data.texts import Windows, read_plays
+from p2pfl.data.text.plain_text import read_plain_text
+from p2pfl.data.text.speeches import Windows, read_plays
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require, unknown
 
 if TYPE_CHECKING:
-    from p2pfl.data.ratings import Ratings
+    from p2pfl.data.tables.ratings import Ratings
 
 __all__ = ["SOURCES", "load_dataset"]
 
@@ -63,7 +63,7 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
     if spec.is_plain_text and given is None:
         dataset = read_plain_text(spec)
     elif spec.task == "language" and not spec.text and (given is not None or spec.source not in SOURCES):
-        from p2pfl.data.instructions import read_instructions  # noqa: PLC0415 - few courses have them
+        from p2pfl.data.text.instructions import read_instructions  # noqa: PLC0415 - few courses have them
 
         dataset = read_instructions(spec, given)
     elif given is not None:
@@ -158,7 +158,7 @@ def _polblogs(spec: DataSpec) -> Dataset:
 
 def _bookings(spec: DataSpec) -> Dataset:
     """Generated instructions with answers."""
-    from p2pfl.data.instructions import read_instructions  # noqa: PLC0415 - few courses have them
+    from p2pfl.data.text.instructions import read_instructions  # noqa: PLC0415 - few courses have them
 
     sentence = "data.source bookings has instructions; set data.task to 'language', and data.tokenizer to your model"
     require(spec.task == "language", sentence)
@@ -182,7 +182,7 @@ def _load_path(spec: DataSpec, seed: int) -> Dataset:
             raise ConfigError(f"data.source: there is no file or folder {path}; the path is relative to {Path.cwd()}")
         raise unknown("data.source", spec.source, SOURCES)
     if path.suffix.lower() != ".npz":
-        from p2pfl.data.ratings import find_ratings, read_ratings  # noqa: PLC0415 - polars takes 30 MB
+        from p2pfl.data.tables.ratings import find_ratings, read_ratings  # noqa: PLC0415 - polars takes 30 MB
 
         if (file := find_ratings(path, spec)) is not None:
             return _ratings(path.stem, read_ratings(file, spec, seed))
@@ -198,7 +198,7 @@ def _load_path(spec: DataSpec, seed: int) -> Dataset:
 
 def _file(path: Path, spec: DataSpec) -> Dataset:
     if is_table(path):
-        from p2pfl.data.from_tables import table_of  # noqa: PLC0415 - loads polars
+        from p2pfl.data.tables.frames import table_of  # noqa: PLC0415 - loads polars
 
         return table_of(path, spec)
     if is_cifar(path):

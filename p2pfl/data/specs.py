@@ -154,7 +154,7 @@ class PartitionSpec:
     `natural` (by the data's own ids), `community` (for graphs, with few edges between clients), `bootstrap` (every
     client draws with replacement: for any number of clients), `own` (every host has its own files, and `{seat}` in
     data.source stands for its number), `columns` (all clients have the same rows, but different columns: for vertical
-    courses, see p2pfl/data/columns.py), or a function of yours that divides the examples, as `./mine.py:by_region`."""
+    courses), or a function of yours that divides the examples, as `./mine.py:by_region`."""
     columns: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """columns: the columns of each seat, as in `{1 = ["income", "mean *"]}`, where * matches anything. Seat 0, which
     has the labels, gets the others. Empty: columns are spread evenly, in order."""

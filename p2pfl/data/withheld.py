@@ -10,7 +10,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.kind import DataKind, is_withheld, placeholder
+from p2pfl.data.schema import DataKind, is_withheld, placeholder
 from p2pfl.data.specs import DataSpec
 
 __all__ = ["Values", "matched", "unlisted_values", "withhold"]

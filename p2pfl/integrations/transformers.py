@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from p2pfl.app.host.keyword_options import NodeKeywords
-from p2pfl.app.host.training_loop import Evaluate
+from p2pfl.app.client.keyword_options import NodeKeywords
+from p2pfl.app.client.training_loop import Evaluate
 from p2pfl.integrations.exchange import Exchange
 
 if TYPE_CHECKING:

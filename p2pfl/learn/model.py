@@ -19,15 +19,15 @@ from torch.nn import functional
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError, UserError, require, unknown
+from p2pfl.learn.gradients import Graph, carry_hooks
 from p2pfl.learn.import_path import failure, load_callable
 from p2pfl.learn.memory import file_backed
 from p2pfl.learn.models.builtin import MODELS
-from p2pfl.learn.models.start import load_start
+from p2pfl.learn.module_state import Held, Writes, computed
 from p2pfl.learn.params import Layout, flatten, is_finite, own_buffers
+from p2pfl.learn.seeded import drawn_from, seeded
 from p2pfl.learn.specs import ModelSpec
-from p2pfl.learn.training.gradients import Graph, carry_hooks
-from p2pfl.learn.training.held import Held, Writes, computed
-from p2pfl.learn.training.seeded import drawn_from, seeded
+from p2pfl.learn.start import load_start
 
 __all__ = ["LOSSES", "Loss", "Model", "build_model"]
 

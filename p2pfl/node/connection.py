@@ -21,11 +21,11 @@ from p2pfl.errors import (
 )
 from p2pfl.link.base import Finishing, Link
 from p2pfl.node.dispatch import Dispatch, HandlerError
-from p2pfl.node.handling import Handling, begin, beyond
-from p2pfl.node.home import Home
+from p2pfl.node.flow.handling import Handling, begin, beyond
+from p2pfl.node.flow.home import Home
+from p2pfl.node.flow.streams import STREAMED, Sender
+from p2pfl.node.flow.turns import Turns
 from p2pfl.node.settings import NodeSettings
-from p2pfl.node.streams import STREAMED, Sender
-from p2pfl.node.turns import Turns
 from p2pfl.wire.codec import Body, Incoming, MismatchError, unpack
 from p2pfl.wire.message import Message
 from p2pfl.wire.packet import Packet

@@ -21,7 +21,7 @@ from p2pfl.errors import (
     UnknownRequest,
 )
 from p2pfl.node.events import Event, HandlerFailed
-from p2pfl.node.streams import Sender, Streams
+from p2pfl.node.flow.streams import Sender, Streams
 from p2pfl.text import plain
 from p2pfl.wire.codec import Body, Incoming, MismatchError, announced, decode, encode
 from p2pfl.wire.fields import has_tensors

@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import ClassVar, Literal, Protocol, Self
 
 from p2pfl.errors import LinkError, RemoteProtocolError, UserError
-from p2pfl.link.admission import LINES_PER_SECOND, TokenBucket
+from p2pfl.link.tcp.admission import LINES_PER_SECOND, TokenBucket
 from p2pfl.link.ways import shown
 from p2pfl.text import plain
 

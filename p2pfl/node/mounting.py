@@ -12,7 +12,7 @@ from aiohttp import web
 
 from p2pfl.errors import ConfigError
 from p2pfl.link.address import PATH
-from p2pfl.link.asgi import Receive, Scope, Send
+from p2pfl.link.web.asgi import Receive, Scope, Send
 from p2pfl.node.node import Node
 
 __all__ = ["AsgiApp", "mount"]

@@ -13,23 +13,23 @@ from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 from p2pfl.errors import ConfigError, LinkError, UserError, require
 from p2pfl.link.address import Address
 from p2pfl.link.base import Bounded, ChecksAddresses, DialsHearsay, Link, Listener, Mountable, Punching, Transport
-from p2pfl.link.endpoints import endpoints_of
-from p2pfl.link.hearsay import check_advertised
+from p2pfl.link.tcp.endpoints import endpoints_of
+from p2pfl.link.tcp.peer_addresses import check_advertised
 from p2pfl.node.connection import Connection
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import Event, EventStream, Listening, Observer, Observers, PeerJoined, PeerLost, PeerRefused
-from p2pfl.node.home import Home
+from p2pfl.node.flow.home import Home
+from p2pfl.node.flow.statistics import NodeStatistics
+from p2pfl.node.introductions import Introductions
 from p2pfl.node.meeting import dial, missing_seats
 from p2pfl.node.membership import MOST_CHARACTERS, Member, Membership
 from p2pfl.node.membership_gossip import Gossip
 from p2pfl.node.peer import Peer, tell_all
 from p2pfl.node.peers import Peers
-from p2pfl.node.relay.introductions import Introductions
-from p2pfl.node.relay.relay import Relay, RelayDispatch
+from p2pfl.node.relay import Relay, RelayDispatch
 from p2pfl.node.replies import Asking, Replies
 from p2pfl.node.services import Services
 from p2pfl.node.settings import NodeSettings
-from p2pfl.node.statistics import NodeStatistics
 from p2pfl.node.waiting import Change, Waits
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request, Statement, statement
@@ -476,7 +476,7 @@ def _addresses(argument: str, given: object) -> tuple[str, ...]:
 def _local_websockets() -> Transport:
     from p2pfl.crypto.identity import Identity  # noqa: PLC0415 - loads nacl, only where sockets are used
     from p2pfl.link.trust import Open  # noqa: PLC0415 - as above
-    from p2pfl.link.websocket import WebSocketTransport  # noqa: PLC0415 - loads aiohttp, as above
+    from p2pfl.link.web.websocket import WebSocketTransport  # noqa: PLC0415 - loads aiohttp, as above
 
     return WebSocketTransport(Identity.generate(), trust=Open())
 

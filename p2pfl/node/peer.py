@@ -12,11 +12,11 @@ from p2pfl.errors import LinkClosed, LinkError, LinkRefused, MessageError, P2pfl
 from p2pfl.link.base import LinkStatistics, Local
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import MessageIgnored, PeerMisbehaved
-from p2pfl.node.handling import patiently
+from p2pfl.node.flow.handling import patiently
+from p2pfl.node.flow.quota import LineQuota
+from p2pfl.node.flow.statistics import PeerStatistics, summed
 from p2pfl.node.quarantine import Quarantine
-from p2pfl.node.quota import LineQuota
 from p2pfl.node.reading import Reading
-from p2pfl.node.statistics import PeerStatistics, summed
 from p2pfl.wire.codec import Body, encode
 from p2pfl.wire.message import Message, Request, Statement, Stream, replies_to, statement
 from p2pfl.wire.packet import Packet

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from p2pfl.errors import LinkRefused
 from p2pfl.link.base import Link, LinkStatistics
 from p2pfl.node.events import PeerRefused
+from p2pfl.node.flow.statistics import summed
 from p2pfl.node.peer import Peer
-from p2pfl.node.statistics import summed
 
 if TYPE_CHECKING:
     from p2pfl.node.services import Services

@@ -17,8 +17,8 @@ from p2pfl.errors import (
     RemoteProtocolError,
     UserError,
 )
-from p2pfl.node.handling import patiently
-from p2pfl.node.streams import STREAM_NUMBER, STREAMED, WINDOW, Sender, StreamEnded, Taken
+from p2pfl.node.flow.handling import patiently
+from p2pfl.node.flow.streams import STREAM_NUMBER, STREAMED, WINDOW, Sender, StreamEnded, Taken
 from p2pfl.wire.codec import Body, Incoming, MismatchError, encode
 from p2pfl.wire.message import Message, Request, Stream, answer_of
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Generic, Self, TypeGuard, TypeVar, cast
 
 from p2pfl.errors import LinkClosed, LinkError, P2pflError, RemoteUnready, UserError
 from p2pfl.node.connection import Connection
-from p2pfl.node.handling import patiently
+from p2pfl.node.flow.handling import patiently
 from p2pfl.node.peer import Peer
 from p2pfl.wire.codec import Body, encode
 from p2pfl.wire.message import Message, Request, replies_to

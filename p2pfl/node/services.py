@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from p2pfl.link.base import Link, Transport
     from p2pfl.node.events import Event
-    from p2pfl.node.home import Home
+    from p2pfl.node.flow.home import Home
     from p2pfl.node.membership import Membership
     from p2pfl.node.peer import Peer
     from p2pfl.node.settings import NodeSettings

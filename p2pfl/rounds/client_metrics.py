@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from p2pfl.learn.evaluation.fairness import summaries
 from p2pfl.learn.specs import MetricsSpec
 from p2pfl.node.events import Event
-from p2pfl.rounds.server.messages import Rating, Score, number
+from p2pfl.rounds.messages import Rating, Score, number
 
 __all__ = ["BY_CLIENTS", "CLIENT", "UNSEEN", "ClientScores", "ClientsEvaluated", "weighted_mean"]
 

@@ -16,7 +16,7 @@ from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.client_metrics import BY_CLIENTS, CLIENT, UNSEEN
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, including, only
-from p2pfl.rounds.secure.settings import CONSISTENT, HOOD, PRIVACY, SECAGG
+from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG
 
 __all__ = ["CHECKPOINTS", "TABLE", "Conflict", "check_options", "check_seat", "compatibility_table", "conflicts"]
 

@@ -17,7 +17,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.params import model_hash
 from p2pfl.learn.specs import MetricsSpec, TrainSpec
 from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.aside import aside
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.wire.tensor import Schema, Tensors

@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import Outcome, simulate
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.attacks.updates import alie
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Job

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import torch
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.ascent import Ascent, ascending
 from p2pfl.attacks.membership import by_loss
 from p2pfl.attacks.scores import auc
@@ -16,7 +16,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec
-from p2pfl.rounds.server.assemble import starred
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from tests.attacks.test_membership import toy
 

@@ -7,13 +7,13 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.imitation import Imitator, imitating
 from p2pfl.data.dataset import Shard
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, averaging
 

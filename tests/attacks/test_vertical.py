@@ -12,9 +12,9 @@ import pytest
 from p2pfl.algorithms.vertical import logistic
 from p2pfl.algorithms.vertical.boosting import BoostGuest
 from p2pfl.algorithms.vertical.logistic import LogisticGuest, LogisticHost, Weighed
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError
 
 Array = npt.NDArray[Any]

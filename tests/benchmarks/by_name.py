@@ -29,10 +29,10 @@ from typing import Any
 
 import torch
 
-from p2pfl.app.build import prepare
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import P2pflError
 
 ROOT = Path(__file__).parents[2]

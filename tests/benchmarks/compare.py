@@ -17,9 +17,9 @@ from statistics import median
 
 import torch
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import load_config
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import load_config
+from p2pfl.app.simulation.run import simulate
 from p2pfl.sim.report import Round
 
 FOLDER = Path(__file__).parents[2] / "examples/compare"

@@ -23,7 +23,7 @@ from itertools import count
 from p2pfl import Identity, LinkError, Message, Node, Peer, Request, Tensors, TensorSpec, WebSocketTransport
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.link.base import LinkLimits
-from p2pfl.link.sealed import SealedLink
+from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.trust import Open
 from p2pfl.node.membership import Member, Roster
 from p2pfl.wire.codec import encode, pack

@@ -22,8 +22,8 @@ from typing import Any, TypeVar
 
 import torch
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Job
 from p2pfl.node.events import Event, RoundEnded

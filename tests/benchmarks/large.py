@@ -41,7 +41,7 @@ from p2pfl.learn.params import Entry, Layout
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import FitResult
 from p2pfl.link.trust import Open
-from p2pfl.link.websocket import WebSocketTransport
+from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from p2pfl.node.events import Event, RoundEnded, Trouble
 from p2pfl.node.node import Node

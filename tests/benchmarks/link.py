@@ -26,7 +26,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.errors import LinkError
 from p2pfl.link.base import Link
 from p2pfl.link.trust import Open
-from p2pfl.link.websocket import WebSocketTransport
+from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.wire.packet import Packet
 
 MESSAGE = 64 * 1024

@@ -15,9 +15,9 @@ from statistics import median
 import torch
 
 from p2pfl.aggregators.spec import COORDINATED_RULES, GOSSIP_RULES
-from p2pfl.app.build import prepare
-from p2pfl.app.config import load_config
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import load_config
+from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.spec import AttackSpec
 from p2pfl.data.specs import PartitionSpec
 

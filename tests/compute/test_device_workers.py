@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 
-from p2pfl.app.compute_options import ComputeOptions, device_figures, make_compute
+from p2pfl.app.course.compute_options import ComputeOptions, device_figures, make_compute
 from p2pfl.compute.job import Compute, EvaluateJob, FitJob
 from p2pfl.compute.spawned import DeviceProcesses
 from p2pfl.errors import ComputeError, ConfigError

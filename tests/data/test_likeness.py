@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec

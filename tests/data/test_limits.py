@@ -18,11 +18,12 @@ import torch
 from p2pfl.data import limits
 from p2pfl.data.files import read_npz
 from p2pfl.data.limits import SizeLimit, unpacked, within_memory
-from p2pfl.data.pickled import as_table, read_pickle
+from p2pfl.data.published.pickled import as_table, read_pickle
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
-from tests.data import test_files, test_planetoid
+from tests.data import test_files
+from tests.data.published import test_planetoid
 
 MIB = 1 << 20
 

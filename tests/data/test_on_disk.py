@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 import torch
 
+from p2pfl.data.arrays.streams import Given
 from p2pfl.data.on_disk import DiskRows, changed, scratch_folder
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.streams import Given
 from p2pfl.errors import ConfigError
 
 
@@ -56,8 +56,8 @@ def test_figures_of_data_on_disk_are_those_of_data_in_memory(standardise: bool |
 MANY = """
 import resource
 import numpy as np
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
 
 def held():
     lines = open("/proc/self/status").read().splitlines()

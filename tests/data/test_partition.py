@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.partition import SCHEMES, deal, partition, partition_test
-from p2pfl.data.skew import PartitionReport
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
+from p2pfl.data.splitting.skew import PartitionReport
 from p2pfl.errors import ConfigError
 
 LABELS = np.repeat(np.arange(10), 100)

@@ -19,8 +19,8 @@ from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError, MissingPackage
+from tests.data.published.test_planetoid import write as write_planetoid
 from tests.data.test_files import idx
-from tests.data.test_planetoid import write as write_planetoid
 from tests.learn.kit import VOCABULARY, save_tokenizer
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from types import CodeType
 
 import p2pfl.app.host.trainer_node  # noqa: F401 - with torch, whose import runs generated code
-from p2pfl.app.catalogue import COURSES
 from p2pfl.app.commands.main import run
+from p2pfl.app.course.catalogue import COURSES
 
 ROOTS = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[2]))
 ANNOTATIONS = (inspect.__file__, typing.__file__)  # evaluate those of installed classes when they are first needed

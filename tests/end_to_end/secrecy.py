@@ -20,13 +20,13 @@ import uvloop
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.crypto.identity import Identity
 from p2pfl.link.trust import Open
-from p2pfl.link.websocket import WebSocketTransport
+from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
-from p2pfl.rounds.secure.settings import CONSISTENT, SecAggSpec
+from p2pfl.rounds.assembly.summing import SecretServer
+from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server import clients
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.summing import SecretServer
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
 from tests.rounds.staged import Staged

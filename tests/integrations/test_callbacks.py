@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from p2pfl.errors import ConfigError
-from tests.app.host.test_training_loop import hub, mine
+from tests.app.client.test_training_loop import hub, mine
 
 pytestmark = [
     pytest.mark.sockets,

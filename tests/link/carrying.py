@@ -7,7 +7,7 @@ from collections.abc import Callable
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import LinkTruncated
 from p2pfl.link.base import CloseCode, LinkLimits, error_of_close
-from p2pfl.link.secure import SecuritySettings
+from p2pfl.link.encrypted.handshake import SecuritySettings
 from p2pfl.link.trust import Open
 from p2pfl.link.tunnel import TunnelSocket
 

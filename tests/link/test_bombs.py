@@ -15,10 +15,10 @@ import pytest
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import LinkError
 from p2pfl.link.base import LinkLimits
-from p2pfl.link.binary import MAX_MESSAGE
-from p2pfl.link.secure import offered_subprotocols
+from p2pfl.link.encrypted.handshake import offered_subprotocols
 from p2pfl.link.trust import Open
-from p2pfl.link.websocket import WebSocketTransport
+from p2pfl.link.web.binary import MAX_MESSAGE
+from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.wire.frame import OversizeError
 
 pytestmark = pytest.mark.sockets

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from p2pfl.errors import HandshakeFailed, LinkError, LinkRefused, LinkTruncated
 from p2pfl.link import tunnel as module
 from p2pfl.link.base import CloseCode, MessageSocket
-from p2pfl.link.channel import MAX_RECORDS, RECORD_OVERHEAD
-from p2pfl.link.sealed import BATCH_BYTES
-from p2pfl.link.secure import TunnelLink, greet, return_greeting
+from p2pfl.link.encrypted.channel import MAX_RECORDS, RECORD_OVERHEAD
+from p2pfl.link.encrypted.handshake import TunnelLink, greet, return_greeting
+from p2pfl.link.encrypted.sealed import BATCH_BYTES
 from p2pfl.link.tunnel import MAX_CARRIED, MESSAGE_COST, TunnelSocket, cost
 from p2pfl.wire.frame import MAX_RECORD
 from p2pfl.wire.packet import Packet

@@ -18,10 +18,10 @@ import uvloop
 from p2pfl.crypto.identity import Identity
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.trust import Open
-from p2pfl.link.websocket import WebSocketTransport
+from p2pfl.link.web.websocket import WebSocketTransport
+from p2pfl.node.forwarding import wrapped
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.node.relay.forwarding import wrapped
 from p2pfl.node.settings import NodeSettings
 from p2pfl.wire.message import Message
 from p2pfl.wire.session import SessionLimits

@@ -11,7 +11,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.errors import ConfigError, MessageError, RemoteError
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.trust import Open
-from p2pfl.link.websocket import WebSocketTransport
+from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request

@@ -13,7 +13,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner, verify_signed
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.link.trust import Open
-from p2pfl.link.websocket import WebSocketTransport
+from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.membership import Membership
 from p2pfl.node.node import Node
 from p2pfl.node.records import Grant, Member, Roster

@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 from p2pfl.crypto.identity import Identity
+from p2pfl.link.encrypted.handshake import SecuritySettings, TunnelLink, greet, return_greeting
 from p2pfl.link.memory import MemoryNetwork, MemoryTransport
-from p2pfl.link.secure import SecuritySettings, TunnelLink, greet, return_greeting
 from p2pfl.link.trust import Open
 from p2pfl.node.node import Node
-from p2pfl.node.relay.relay import Relay
+from p2pfl.node.relay import Relay
 from tests.node.kit import until
 
 # ids in this order: of two, the smaller dials

@@ -13,10 +13,10 @@ from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.protocols.secagg_client import Client
+from p2pfl.privacy.protocols.secagg_masks import add_masks
+from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AggregationSession, SessionTerms
-from p2pfl.privacy.secagg_client import Client
-from p2pfl.privacy.secagg_masks import add_masks
-from p2pfl.privacy.secagg_server import Aggregator
 from p2pfl.privacy.thresholds import Resilience
 from p2pfl.sim.signer import SimulatedSigner
 

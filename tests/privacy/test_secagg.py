@@ -3,8 +3,8 @@ from collections import Counter
 import pytest
 
 from p2pfl.errors import AggregationAborted
+from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.privacy.secagg import SessionRoster
-from p2pfl.privacy.secagg_client import Client
 from tests.privacy.session import play, signer
 
 

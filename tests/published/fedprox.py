@@ -32,9 +32,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.data.files import read_npz
 
 Array = npt.NDArray[np.float32]

@@ -48,7 +48,7 @@ from p2pfl.algorithms.server.qfedavg import QFEDAVG, QFedAvgSettings
 from p2pfl.algorithms.server.scaffold import SCAFFOLD, ScaffoldSettings
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec, UpSpec
 from p2pfl.rounds.gossip.settings import DpsgdSettings
-from p2pfl.rounds.secure.settings import CONSISTENT
+from p2pfl.rounds.secure_settings import CONSISTENT
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import check_course

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from p2pfl.learn.specs import MetricsSpec
 from p2pfl.rounds.client_metrics import CLIENT, ClientScores, ClientsEvaluated, weighted_mean
-from p2pfl.rounds.server.messages import Rating, Score
+from p2pfl.rounds.messages import Rating, Score
 
 
 def score(examples, **metrics):

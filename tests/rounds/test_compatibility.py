@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 
 from p2pfl.algorithms.server.scaffold import SCAFFOLD, _rule
-from p2pfl.app.build import prepare
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import check_config, from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import check_config, from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
+from p2pfl.rounds.assembly import assemble
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.compatibility import TABLE, compatibility_table
-from p2pfl.rounds.server import assemble
-from p2pfl.rounds.server.assemble import starred
 from tests.matrix.table import tables_of
 
 Tables = Mapping[str, Mapping[str, Any]]

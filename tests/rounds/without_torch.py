@@ -11,7 +11,7 @@ import torch
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.server.messages import Update
+from p2pfl.rounds.messages import Update
 from p2pfl.rounds.server.numpy_client import ArrayTrainer
 
 __all__ = ["MIXED"]

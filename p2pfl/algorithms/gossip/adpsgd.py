@@ -28,12 +28,12 @@ from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.gossip.catch_up import begin
 from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.offload import aside
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message, Request

@@ -29,7 +29,7 @@ from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.gossip.strategy import Adapt, CombineThenAdapt, MixingStrategy
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.secure.neighbourhood import SummingMixer, check_sums
-from p2pfl.rounds.secure.settings import HOOD
+from p2pfl.rounds.secure_settings import HOOD
 
 __all__ = ["DPSGD"]
 

@@ -28,12 +28,12 @@ from p2pfl.learn.params import is_finite
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, paced
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.offload import aside
 
 __all__ = ["EPIDEMIC", "EpidemicSettings", "Spreader"]
 

@@ -42,13 +42,13 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, paced
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.gossip.token_account import Generalized, Proactive, Randomized, Simple, TokenAccount, TokenStrategy
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.offload import aside
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["GOSSIP_LEARNING", "AgedModel", "Forwarder", "GossipLearningSettings", "merged"]

@@ -34,11 +34,11 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, paced
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.offload import aside
 
 __all__ = ["PENS", "ComparisonCount", "PensSettings", "Seeker"]
 

@@ -32,13 +32,13 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.gossip.assemble import symmetric
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.staleness import Staleness
 from p2pfl.topology.weights import own_weight, topology_weights
 

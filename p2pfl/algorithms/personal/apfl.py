@@ -28,9 +28,9 @@ from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import mean_loss
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.batchwise import BY_BATCH, by_batch, step_on_a_batch
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 

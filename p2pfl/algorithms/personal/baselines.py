@@ -16,10 +16,10 @@ from torch import Tensor
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import require
 from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, only
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Owning, Strategy, Trained, Training

@@ -16,10 +16,10 @@ from p2pfl.algorithms.personal.fedper import FedPerSettings, last_layers
 from p2pfl.algorithms.personal.fedrep import fit_frozen
 from p2pfl.learn.subset import Frozen, Pieces, frozen
 from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 from p2pfl.rounds.server.wrappers.partial import Sharing
 

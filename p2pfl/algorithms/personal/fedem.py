@@ -36,14 +36,14 @@ from p2pfl.algorithms.personal.ifca import beginnings
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import require
 from p2pfl.learn.evaluation.evaluate import Evaluation
-from p2pfl.learn.models.mixture import WEIGHTS, Mixture, mixture
+from p2pfl.learn.mixture import WEIGHTS, Mixture, mixture
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import frozen
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import Requirement, only
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 

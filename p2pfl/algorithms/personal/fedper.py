@@ -26,9 +26,9 @@ from p2pfl.errors import require
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
 from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.rounds.server.wrappers.partial import PartialSettings, shared

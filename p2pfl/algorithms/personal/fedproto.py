@@ -21,12 +21,12 @@ from torch import Tensor
 
 from p2pfl.algorithms.personal.fedrep import fit_frozen
 from p2pfl.errors import require
-from p2pfl.learn.models.prototypes import Prototyped, prototyped
+from p2pfl.learn.prototypes import Prototyped, prototyped
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Owning, Strategy, Trained
 from p2pfl.rounds.server.wrappers.finetuned import fit_newcomer

@@ -20,9 +20,9 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import Frozen, frozen
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.strategy import Strategy, Trained, Training
 from p2pfl.rounds.server.wrappers.partial import shared
 

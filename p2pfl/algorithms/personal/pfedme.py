@@ -27,10 +27,10 @@ from torch import Tensor
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.batchwise import PLAIN_SGD
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import UNSET, Requirement
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 

@@ -22,8 +22,8 @@ from dataclasses import dataclass
 from p2pfl.algorithms.server.fedopt import PARTIAL, FedAvgMSettings, descending, momentum_sgd
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.strategy import Carrying, Strategy, Training
 
 __all__ = ["DILOCO", "DilocoSettings"]

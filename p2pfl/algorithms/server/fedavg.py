@@ -10,7 +10,7 @@ Deviation: a cohort is drawn from the clients that are linked at the start of th
 from __future__ import annotations
 
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.server.assemble import starred
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 

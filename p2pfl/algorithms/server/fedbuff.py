@@ -35,9 +35,9 @@ from torch import Tensor
 
 from p2pfl.errors import require
 from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, UNSET, Requirement
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.asynchronous import OF_ROUNDS, AsyncRoundEnd, AsyncServer, AsyncSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, averaging
 

@@ -35,9 +35,9 @@ from torch import Tensor
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 

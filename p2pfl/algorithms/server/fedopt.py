@@ -29,10 +29,10 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import Pieces
 from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, Requirement, only
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, ClientSide, Strategy, Training
 from p2pfl.rounds.server.wrappers.partial import shared

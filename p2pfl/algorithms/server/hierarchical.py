@@ -20,14 +20,14 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.assembly.assemble import check_robust
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.durable import Durable
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update
 from p2pfl.rounds.requirement import Requirement, only
-from p2pfl.rounds.server.assemble import check_robust
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.clients import Clients
-from p2pfl.rounds.server.messages import Evaluate, Finish, Finished, Score, Train, Update
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging

@@ -27,9 +27,9 @@ from p2pfl.errors import ComputeError, require
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.assembly.assemble import starred
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.assemble import starred
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 

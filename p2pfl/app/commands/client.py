@@ -12,10 +12,10 @@ from typing import Annotated
 
 import tyro
 
-from p2pfl.app.flower import FlowerApp
-from p2pfl.app.host.array_client import ArrayClient, JoinedCourse
-from p2pfl.app.host.process import Player, Preview, SiteOptions, run_player
-from p2pfl.app.options import last_value, parse
+from p2pfl.app.client.array_client import ArrayClient, JoinedCourse
+from p2pfl.app.client.flower import FlowerApp
+from p2pfl.app.course.options import last_value, parse
+from p2pfl.app.host.service.process import Player, Preview, SiteOptions, run_player
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable

@@ -12,16 +12,16 @@ import orjson
 import torch
 from torch import Tensor
 
-from p2pfl.app.build import Setup
 from p2pfl.app.commands.predict import SEAT_HELP, tell_notes
-from p2pfl.app.config import Config
-from p2pfl.app.joint_model import JointModel, is_joint, joint_examples, open_parts, own_tests
-from p2pfl.app.new_examples import labelled_examples
-from p2pfl.app.options import add_code
-from p2pfl.app.results.run_folder import read_mark
-from p2pfl.app.run_files import is_of_hosts
-from p2pfl.app.trained_model import course_of, open_run, prepared_again, read_weights, weights_of
-from p2pfl.app.user_models import has_user_models, outputs_by_user
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.options import add_code
+from p2pfl.app.course.run_files import is_of_hosts
+from p2pfl.app.inference.joint_model import JointModel, is_joint, joint_examples, open_parts, own_tests
+from p2pfl.app.inference.new_examples import labelled_examples
+from p2pfl.app.inference.trained_model import course_of, open_run, prepared_again, read_weights, weights_of
+from p2pfl.app.inference.user_models import has_user_models, outputs_by_user
+from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import ConfigError, UserError, require

@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import Config, is_course_file, load_config
-from p2pfl.app.console import Display
-from p2pfl.app.exit_codes import Exit
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import Config, is_course_file, load_config
+from p2pfl.app.course.options import add_code
+from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.message_flow.modules import load_module
-from p2pfl.app.options import add_code
-from p2pfl.app.permission import refuse_code_from_elsewhere
-from p2pfl.app.trial import Trial, settled_memory
+from p2pfl.app.simulation.fault_trial import Trial, settled_memory
+from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.rounds.algorithm import Algorithm

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from p2pfl.app.host.inviting import HUB_IDENTITY, HUB_KEY, HUB_PORT, hub_key
+from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, HUB_PORT, hub_key
 from p2pfl.errors import require
 
 __all__ = ["host_arguments"]

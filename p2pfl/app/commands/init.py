@@ -9,11 +9,11 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.build import data_notes, prepare
-from p2pfl.app.config import Config, course_text, from_mapping
-from p2pfl.app.own_data import names_function
+from p2pfl.app.course.build import data_notes, prepare
+from p2pfl.app.course.config import Config, course_text, from_mapping
+from p2pfl.app.course.own_data import names_function
 from p2pfl.app.site.policy_file import POLICY, TEMPLATE
-from p2pfl.data.grids import read_names
+from p2pfl.data.tables.cells import read_names
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["init_command"]

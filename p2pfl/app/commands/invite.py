@@ -6,10 +6,10 @@ import argparse
 import sys
 from dataclasses import replace
 
-from p2pfl.app.host.inviting import HUB_PORT, new_invitation, offered
+from p2pfl.app.host.service.network_access import HUB_PORT, new_invitation, offered
 from p2pfl.errors import require
 from p2pfl.link.address import parse_address
-from p2pfl.link.interfaces import own_host
+from p2pfl.link.tcp.interfaces import own_host
 
 __all__ = ["invite_command"]
 

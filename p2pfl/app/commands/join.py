@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 import sys
 
-from p2pfl.app.host.invitation import Invitation, is_invitation
-from p2pfl.app.host.inviting import accept, accepted_last, as_arguments, find_invitation
+from p2pfl.app.host.service.invitation import Invitation, is_invitation
+from p2pfl.app.host.service.network_access import accept, accepted_last, as_arguments, find_invitation
 from p2pfl.errors import ConfigError
 
 __all__ = ["join_arguments"]

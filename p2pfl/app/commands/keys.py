@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from p2pfl.app.host.link_options import own_identity
+from p2pfl.app.host.service.link_options import own_identity
 from p2pfl.crypto.identity import Identity, NetworkKey
 
 __all__ = ["id_command", "key_command"]

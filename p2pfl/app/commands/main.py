@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import NoReturn
 
 import p2pfl
-from p2pfl.app.exit_codes import EXIT_CODES, Exit, exit_of, leaving
+from p2pfl.app.terminal.exit_codes import EXIT_CODES, Exit, exit_of, leaving
 from p2pfl.errors import P2pflError, UserError
 
 __all__ = ["loading", "main", "run"]

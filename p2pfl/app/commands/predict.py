@@ -10,17 +10,17 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.app.console import writing
+from p2pfl.app.course.options import add_code, parse
+from p2pfl.app.course.run_files import is_of_hosts
 from p2pfl.app.host.joint_prediction import predict_jointly
-from p2pfl.app.host.process import StationOptions
-from p2pfl.app.joint_model import is_joint, joint_examples, open_parts
-from p2pfl.app.new_examples import new_examples
-from p2pfl.app.options import add_code, parse
-from p2pfl.app.predictions import outputs_of, predictions, write_table
-from p2pfl.app.results.run_folder import read_mark
-from p2pfl.app.run_files import is_of_hosts
-from p2pfl.app.trained_model import open_run
-from p2pfl.app.user_models import has_user_models, outputs_by_user
+from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_parts
+from p2pfl.app.inference.new_examples import new_examples
+from p2pfl.app.inference.predictions import outputs_of, predictions, write_table
+from p2pfl.app.inference.trained_model import open_run
+from p2pfl.app.inference.user_models import has_user_models, outputs_by_user
+from p2pfl.app.runs.run_folder import read_mark
+from p2pfl.app.terminal.console import writing
 from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.text import one_line

@@ -8,15 +8,15 @@ from pathlib import Path
 
 from rich.console import Console
 
-from p2pfl.app.build import Setup, attack_notes, data_notes, prepare, privacy_notes
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import is_course_file, load_config, with_topology
-from p2pfl.app.console import table, writing
+from p2pfl.app.course.build import Setup, attack_notes, data_notes, prepare, privacy_notes
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import is_course_file, load_config, with_topology
+from p2pfl.app.course.options import add_code
+from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
 from p2pfl.app.message_flow.check import Flow, check_course, check_module, draw, draw_svg
-from p2pfl.app.options import add_code
-from p2pfl.app.permission import code_notes, refuse_code_from_elsewhere
+from p2pfl.app.terminal.console import table, writing
 from p2pfl.compute.inline import Inline
-from p2pfl.data.skew import PartitionReport
+from p2pfl.data.splitting.skew import PartitionReport
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import one_line
 

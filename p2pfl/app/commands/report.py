@@ -15,9 +15,9 @@ import orjson
 from rich.console import Console
 from rich.table import Table
 
-from p2pfl.app.console import plain_console, spread_table, table, writing
-from p2pfl.app.results.compare import Result, Summary, check_metric, common_metric, read_all, summarise
-from p2pfl.app.results.html_page import page
+from p2pfl.app.runs.summaries import Result, Summary, check_metric, common_metric, read_all, summarise
+from p2pfl.app.status.html_page import page
+from p2pfl.app.terminal.console import plain_console, spread_table, table, writing
 from p2pfl.errors import require
 from p2pfl.learn.evaluation.fairness import spreads, summaries
 from p2pfl.learn.specs import MetricsSpec

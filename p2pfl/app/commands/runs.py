@@ -13,10 +13,10 @@ from pathlib import Path
 import orjson
 from rich.filesize import decimal
 
-from p2pfl.app.results.json_lines import object_of, rows_of
-from p2pfl.app.results.run_folder import reserved
-from p2pfl.app.run_files import REPORT
+from p2pfl.app.course.run_files import REPORT
+from p2pfl.app.runs.run_folder import reserved
 from p2pfl.errors import ConfigError, JournalError, require
+from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.text import json_line, one_line
 
 __all__ = ["runs_command"]

@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from p2pfl.data.sample_table import sample_table
+from p2pfl.data.generated.sample_table import sample_table
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["sample_command"]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 import tyro
 from torch import Tensor
 
-from p2pfl.app.build import (
+from p2pfl.app.course.build import (
     Setup,
     attack_notes,
     compression_notes,
@@ -24,27 +24,27 @@ from p2pfl.app.build import (
     topology_notes,
     training_notes,
 )
-from p2pfl.app.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.compute_options import ComputeOptions, device_figures, device_lines, make_compute
-from p2pfl.app.config import Config, check_config, load_config, to_mapping
-from p2pfl.app.console import Display, spread_table, table
-from p2pfl.app.divergence import diverging
-from p2pfl.app.exit_codes import Exit
-from p2pfl.app.options import parse_options
-from p2pfl.app.permission import code_notes
-from p2pfl.app.profile import Profile, profile_table, profiling
-from p2pfl.app.references import seal_code
-from p2pfl.app.results.json_lines import object_of
-from p2pfl.app.results.kept_models import ModelKeeper
-from p2pfl.app.results.run_folder import RunFolder, set_aside
-from p2pfl.app.results.seal import is_sealed
-from p2pfl.app.results.tracking import TrackerName, check_trackers, tracked
-from p2pfl.app.run_files import CHECKPOINT, REPORT
-from p2pfl.app.run_report import figures_of
-from p2pfl.app.simulate import Outcome, simulate
-from p2pfl.app.trained_model import inputs_of
+from p2pfl.app.course.compute_options import ComputeOptions, device_figures, device_lines, make_compute
+from p2pfl.app.course.config import Config, check_config, load_config, to_mapping
+from p2pfl.app.course.options import parse_options
+from p2pfl.app.course.permission import code_notes
+from p2pfl.app.course.references import seal_code
+from p2pfl.app.course.run_files import CHECKPOINT, REPORT
+from p2pfl.app.course.seal import is_sealed
+from p2pfl.app.inference.trained_model import inputs_of
+from p2pfl.app.runs.divergence import diverging
+from p2pfl.app.runs.kept_models import ModelKeeper
+from p2pfl.app.runs.run_folder import RunFolder, set_aside
+from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers, tracked
+from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.profile import Profile, profile_table, profiling
+from p2pfl.app.simulation.report import figures_of
+from p2pfl.app.simulation.run import Outcome, simulate
+from p2pfl.app.terminal.console import Display, spread_table, table
+from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.compute.processes import Processes
 from p2pfl.errors import ConfigError, require
+from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.evaluation.fairness import spread_names, spreads
 from p2pfl.link.address import is_loopback, parse_address
@@ -56,7 +56,7 @@ from p2pfl.sim.report import Round, Unbalanced
 from p2pfl.sim.world import Observer
 
 if TYPE_CHECKING:
-    from p2pfl.app.live.simulated import LiveSimulation
+    from p2pfl.app.status.simulated import LiveSimulation
 
 __all__ = ["SimulateOptions", "WorldOptions", "simulate_command"]
 
@@ -210,7 +210,7 @@ def _live(options: SimulateOptions[Any], display: Display) -> Iterator[LiveSimul
     if not options.live:
         yield None
         return
-    from p2pfl.app.live.simulated import LiveSimulation  # noqa: PLC0415 - loads aiohttp
+    from p2pfl.app.status.simulated import LiveSimulation  # noqa: PLC0415 - loads aiohttp
 
     where, seconds = parse_address(options.live_listen), options.live_round_seconds
     with LiveSimulation(where, options.runs, options.live_token, seconds) as live:

@@ -17,19 +17,19 @@ import msgspec
 from rich.live import Live
 from rich.text import Text
 
-from p2pfl.app.console import plain_console
-from p2pfl.app.exit_codes import Exit
-from p2pfl.app.live.board import SAVE_SECONDS, saved_status
-from p2pfl.app.live.status import NodeStatus, Phrase
-from p2pfl.app.live.stored import stored_status
-from p2pfl.app.live.terminal import status_text
-from p2pfl.app.live.token_file import read_token
-from p2pfl.app.live.words import clock
-from p2pfl.app.run_files import REPORT, STATUS
+from p2pfl.app.course.run_files import REPORT, STATUS
+from p2pfl.app.status.board import SAVE_SECONDS, saved_status
+from p2pfl.app.status.status import NodeStatus, Phrase
+from p2pfl.app.status.stored import stored_status
+from p2pfl.app.status.text import status_text
+from p2pfl.app.status.token_file import read_token
+from p2pfl.app.terminal.console import plain_console
+from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.words import clock
 from p2pfl.errors import ConfigError, PeerUnreachable, require
 from p2pfl.link.address import PATH, parse_address
-from p2pfl.link.pages import system_words
-from p2pfl.link.tls import TlsSettings
+from p2pfl.link.web.pages import system_words
+from p2pfl.link.web.tls import TlsSettings
 from p2pfl.text import json_line
 
 __all__ = ["status_command"]

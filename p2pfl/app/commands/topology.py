@@ -10,7 +10,7 @@ from pathlib import Path
 import orjson
 from rich.console import Console
 
-from p2pfl.app.console import table, writing
+from p2pfl.app.terminal.console import table, writing
 from p2pfl.errors import ConfigError
 from p2pfl.topology.draw import save
 from p2pfl.topology.families import FAMILIES, build, parameters

@@ -10,14 +10,14 @@ from typing import Any
 
 import orjson
 
-from p2pfl.app.build import prepare
 from p2pfl.app.commands.tune_options import TuneOptions, plan, warnings_of
-from p2pfl.app.config import Config, to_mapping
-from p2pfl.app.console import Display
-from p2pfl.app.exit_codes import Exit
-from p2pfl.app.identity import short_name
-from p2pfl.app.options import parse_options
-from p2pfl.app.permission import code_notes
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.course.identity import short_name
+from p2pfl.app.course.options import parse_options
+from p2pfl.app.course.permission import code_notes
+from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch

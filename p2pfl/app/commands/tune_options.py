@@ -11,7 +11,7 @@ from typing import Annotated, Any, Generic, TypeVar
 import tyro
 
 from p2pfl.app.commands.simulate import WorldOptions
-from p2pfl.app.config import Config
+from p2pfl.app.course.config import Config
 from p2pfl.app.tuning.halving import Rung, first_rung, hyperband, ladder
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.search import SearchPlan

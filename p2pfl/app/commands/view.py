@@ -15,15 +15,15 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
 
-from p2pfl.app.live.routes import live_routes
-from p2pfl.app.live.sent import read_sent
-from p2pfl.app.live.stored_runs import answer_about, folder_named, runs_in
-from p2pfl.app.live.token_file import new_token
-from p2pfl.app.results.compare import run_names
+from p2pfl.app.runs.summaries import run_names
+from p2pfl.app.status.routes import live_routes
+from p2pfl.app.status.sent import read_sent
+from p2pfl.app.status.stored_runs import answer_about, folder_named, runs_in
+from p2pfl.app.status.token_file import new_token
 from p2pfl.errors import require
 from p2pfl.link.address import Address, is_loopback, parse_address
-from p2pfl.link.local_users import tells_users
-from p2pfl.link.pages import PagePort, Pages
+from p2pfl.link.tcp.local_users import tells_users
+from p2pfl.link.web.pages import PagePort, Pages
 from p2pfl.rounds.stopping import BETTER, Goal
 
 __all__ = ["view_command"]

@@ -9,13 +9,13 @@ from typing import Any
 import msgspec
 import orjson
 
-from p2pfl.app.build import Setup
-from p2pfl.app.config import Config, course_hash, from_mapping, to_mapping
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.config import Config, course_hash, from_mapping, to_mapping
+from p2pfl.app.course.identity import check_names, is_local_source, portable
+from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.host.registrar import CourseText
-from p2pfl.app.identity import check_names, is_local_source, portable
-from p2pfl.app.references import refuse_algorithm
-from p2pfl.data.kind import DataKind
 from p2pfl.data.likeness import Likeness
+from p2pfl.data.schema import DataKind
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.params import frozen_hash, model_hash
 

@@ -5,18 +5,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from p2pfl.app.config import Config
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.course_text import likeness_of
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.offers import checked_tables, course_to_play, readable
 from p2pfl.app.host.resume import begun
 from p2pfl.app.host.site_data import holders_of, terms_of
-from p2pfl.app.references import NeedsPermission
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.secure.settings import absence_notes, stranger_notes
+from p2pfl.rounds.secure_settings import absence_notes, stranger_notes
 
 __all__ = ["Review", "review_course"]
 

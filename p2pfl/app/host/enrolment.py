@@ -14,29 +14,29 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from p2pfl.app.build import Setup, build_topology, topology_notes
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import Config, course_hash, from_mapping, stored_course, to_mapping
-from p2pfl.app.console import Display
-from p2pfl.app.host.agreement import Agreement
+from p2pfl.app.course.build import Setup, build_topology, topology_notes
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import Config, course_hash, from_mapping, stored_course, to_mapping
+from p2pfl.app.course.identity import differences
+from p2pfl.app.course.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
+from p2pfl.app.course.references import seal_code
+from p2pfl.app.course.seat_data import told_kind
 from p2pfl.app.host.course_text import check_model, draft_of, likeness_of, read_course, text_of
 from p2pfl.app.host.inquiry import DescribeData, Inquiry
-from p2pfl.app.host.inviting import by_ip_address, directions, offer
 from p2pfl.app.host.joining import OwnSeat, ask_registrar, fetch_course, take_seat
 from p2pfl.app.host.offers import course_to_play, store_course, stored_text, vouched
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
 from p2pfl.app.host.resume import Begun, Kept, begin, begun, concluded, go_on, left_behind
+from p2pfl.app.host.service.network_access import by_ip_address, directions, offer
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, different_sources, sources_of
 from p2pfl.app.host.vetting import Vetting
-from p2pfl.app.identity import differences
-from p2pfl.app.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
-from p2pfl.app.references import seal_code
-from p2pfl.app.results.run_folder import RunMark
-from p2pfl.app.seat_data import told_kind
-from p2pfl.data.kind import DataKind, is_withheld
+from p2pfl.app.runs.agreement import Agreement
+from p2pfl.app.runs.run_folder import RunMark
+from p2pfl.app.terminal.console import Display
 from p2pfl.data.likeness import Likeness
+from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import is_table
 from p2pfl.errors import ConfigError, PolicyError, RunReplaced, require

@@ -7,13 +7,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import Config, course_hash, stored_course, to_mapping
-from p2pfl.app.console import Display
-from p2pfl.app.host.process import StationOptions
-from p2pfl.app.identity import FORMER, differences
-from p2pfl.app.references import NeedsPermission
-from p2pfl.app.results.run_folder import all_unfinished, write_mark
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
+from p2pfl.app.course.identity import FORMER, differences
+from p2pfl.app.course.references import NeedsPermission
+from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.runs.run_folder import all_unfinished, write_mark
+from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
 
 __all__ = ["as_begun"]

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from p2pfl.app.host.registrar import CourseText
-from p2pfl.data.kind import DataKind
+from p2pfl.data.schema import DataKind
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Request

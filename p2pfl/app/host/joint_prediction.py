@@ -11,18 +11,18 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pfl.app.build import build_topology
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import to_mapping
-from p2pfl.app.host.process import NodeProcess, SiteOptions, StationOptions, run_player
-from p2pfl.app.joint_model import JointModel, open_parts
-from p2pfl.app.new_rows import read_rows
-from p2pfl.app.results.run_folder import RunMark, read_mark
+from p2pfl.app.course.build import build_topology
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import to_mapping
+from p2pfl.app.host.service.process import NodeProcess, SiteOptions, StationOptions, run_player
+from p2pfl.app.inference.joint_model import JointModel, open_parts
+from p2pfl.app.inference.new_rows import read_rows
+from p2pfl.app.inference.trained_model import scaled
+from p2pfl.app.runs.run_folder import RunMark, read_mark
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.rules import SiteFacts, breaches, refuse
 from p2pfl.app.site.terms import Terms
-from p2pfl.app.trained_model import scaled
-from p2pfl.data.arrays import class_name
+from p2pfl.data.arrays.arrays import class_name
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Trees

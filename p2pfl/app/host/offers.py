@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 import orjson
 
+from p2pfl.app.course.identity import agreed_hash, check_names
 from p2pfl.app.host.joining import fetch_course, fetch_from_hub
-from p2pfl.app.host.process import StationOptions
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.resume import Begun, begun
-from p2pfl.app.identity import agreed_hash, check_names
+from p2pfl.app.host.service.process import StationOptions
 from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node

@@ -8,10 +8,10 @@ from typing import Annotated, Any, Generic, TypeVar
 
 import tyro
 
-from p2pfl.app.compute_options import ComputeOptions
-from p2pfl.app.config import Config
-from p2pfl.app.host.process import SiteOptions
-from p2pfl.app.options import last_value, parse, parse_course
+from p2pfl.app.course.compute_options import ComputeOptions
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.options import last_value, parse, parse_course
+from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder

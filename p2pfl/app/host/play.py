@@ -10,18 +10,18 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 
-from p2pfl.app.console import Display
-from p2pfl.app.divergence import diverging
-from p2pfl.app.host.contact import remember
-from p2pfl.app.host.following import following
-from p2pfl.app.host.process import StationOptions
+from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.resume import Kept, begun, go_on
-from p2pfl.app.results.run_folder import RunFolder
+from p2pfl.app.host.service.contact import remember
+from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.runs.divergence import diverging
+from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.terminal.console import Display
 from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
 from p2pfl.node.events import Event, RoundEnded
+from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
-from p2pfl.node.statistics import NodeStatistics
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 
 __all__ = ["Played", "play", "report", "retell"]

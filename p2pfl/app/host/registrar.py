@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from p2pfl.crypto.signing import Signer
-from p2pfl.data.kind import DataKind, is_withheld
+from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import Laid

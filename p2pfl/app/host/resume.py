@@ -9,11 +9,10 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from p2pfl.app.console import Display
-from p2pfl.app.host.process import StationOptions
-from p2pfl.app.identity import agreed_hash, differences
-from p2pfl.app.results.json_lines import object_of
-from p2pfl.app.results.run_folder import (
+from p2pfl.app.course.identity import agreed_hash, differences
+from p2pfl.app.course.run_files import REPORT
+from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.runs.run_folder import (
     RunFolder,
     RunMark,
     all_unfinished,
@@ -22,9 +21,10 @@ from p2pfl.app.results.run_folder import (
     set_aside,
     unfinished,
 )
-from p2pfl.app.run_files import REPORT
+from p2pfl.app.terminal.console import Display
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Commit, Journal
+from p2pfl.journal.json_lines import object_of
 from p2pfl.journal.ledger import Ledger
 from p2pfl.rounds.server.update_cache import UPDATE
 

@@ -12,18 +12,18 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.app.build import Setup, build_topology, prepare
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import Config, to_mapping
-from p2pfl.app.console import Display
+from p2pfl.app.course.build import Setup, build_topology, prepare
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.course.seat_data import settled, told_kind, why_without_data
 from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.live.words import counted
-from p2pfl.app.seat_data import settled, told_kind, why_without_data
 from p2pfl.app.site.rules import SiteFacts, columns_of
 from p2pfl.app.site.terms import Terms
+from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.words import counted
 from p2pfl.compute.inline import Inline
-from p2pfl.data.kind import DataKind, is_withheld
 from p2pfl.data.likeness import Likeness
+from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import DataSpec, is_table
 from p2pfl.data.withheld import Values, unlisted_values, withhold
@@ -159,6 +159,6 @@ def _table_of(spec: DataSpec, seat: int) -> Path | None:
 
 
 def _column_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
-    from p2pfl.data.tables import column_names  # noqa: PLC0415 - loads polars, for tables only
+    from p2pfl.data.tables.features import column_names  # noqa: PLC0415 - loads polars, for tables only
 
     return column_names(path, wanted)

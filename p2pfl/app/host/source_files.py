@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from p2pfl.app.config import Config
-from p2pfl.app.permission import reaches
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.permission import reaches
 from p2pfl.errors import LinkError, RemoteError
 from p2pfl.learn.import_path import source_hash
 from p2pfl.node.node import Node

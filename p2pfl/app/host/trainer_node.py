@@ -16,25 +16,25 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pfl.app.build import attack_notes, compression_notes, data_notes, privacy_notes, scaling_figures
-from p2pfl.app.compute_options import device_figures, device_lines, make_compute
-from p2pfl.app.config import Config, course_hash
-from p2pfl.app.exit_codes import Exit, at_last
+from p2pfl.app.course.build import attack_notes, compression_notes, data_notes, privacy_notes, scaling_figures
+from p2pfl.app.course.compute_options import device_figures, device_lines, make_compute
+from p2pfl.app.course.config import Config, course_hash
+from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.former_defaults import as_begun
 from p2pfl.app.host.options import LocalData, NodeOptions, host_command
 from p2pfl.app.host.play import Played, play, report, retell
-from p2pfl.app.host.process import NodeProcess, Player, Preview, run_player
+from p2pfl.app.host.service.process import NodeProcess, Player, Preview, run_player
+from p2pfl.app.host.service.supervisor import supervise
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.host.supervisor import supervise
 from p2pfl.app.host.vetting import Vetting
-from p2pfl.app.live.of_setup import facts_of
-from p2pfl.app.permission import code_notes
-from p2pfl.app.results.kept_models import ModelKeeper
-from p2pfl.app.results.run_folder import RunFolder
-from p2pfl.app.results.tracking import tracked
-from p2pfl.app.trained_model import inputs_of
+from p2pfl.app.inference.trained_model import inputs_of
+from p2pfl.app.runs.kept_models import ModelKeeper
+from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.runs.tracker_processes import tracked
+from p2pfl.app.status.of_setup import facts_of
+from p2pfl.app.terminal.exit_codes import Exit, at_last
 from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.checkpointed import Checkpointed
 from p2pfl.compute.meter import FlopMeter
@@ -46,9 +46,9 @@ from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import HoldsModel
-from p2pfl.rounds.aside import HUGE, aside
 from p2pfl.rounds.durable import CheckpointFound, RoundCommitted
-from p2pfl.rounds.secure.settings import stranger_notes
+from p2pfl.rounds.offload import HUGE, aside
+from p2pfl.rounds.secure_settings import stranger_notes
 
 __all__ = ["TrainerNode", "run_host"]
 

@@ -10,17 +10,17 @@ from dataclasses import asdict, dataclass, field
 
 import orjson
 
-from p2pfl.app.console import Display
 from p2pfl.app.host.joining import ask_registrar
-from p2pfl.app.host.process import SiteOptions
 from p2pfl.app.host.registrar import CourseText, Decline
 from p2pfl.app.host.resume import interrupted
-from p2pfl.app.live.sent import SentRecord
-from p2pfl.app.results.run_folder import RunMark
+from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.site.disclosures import barred
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches, refuse
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.site.terms_page import terms_page
+from p2pfl.app.status.sent import SentRecord
+from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
 from p2pfl.node.node import Node
 

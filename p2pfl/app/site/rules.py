@@ -12,7 +12,7 @@ from p2pfl.app.site.terms import WEAK_EPSILON, Terms
 from p2pfl.errors import PolicyError
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.thresholds import plan
-from p2pfl.rounds.secure.settings import HOOD
+from p2pfl.rounds.secure_settings import HOOD
 
 __all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "refuse"]
 

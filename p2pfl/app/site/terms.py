@@ -10,13 +10,13 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from p2pfl.app.catalogue import MODULES
+from p2pfl.app.course.catalogue import MODULES
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.spec import LARGE_DELTA, PrivacySpec
 from p2pfl.privacy.spent import Spent
-from p2pfl.rounds.secure.settings import HOOD, PRIVACY, SECAGG, SecAggSpec
+from p2pfl.rounds.secure_settings import HOOD, PRIVACY, SECAGG, SecAggSpec
 from p2pfl.topology.file import loads
 
 __all__ = ["WEAK_EPSILON", "Terms"]

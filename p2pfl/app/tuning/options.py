@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import product
 from typing import Any
 
-from p2pfl.app.config import Config, from_mapping, to_mapping, with_topology
+from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_topology
 from p2pfl.app.tuning.space import Choices, Point, Range, Space
 from p2pfl.errors import require
 

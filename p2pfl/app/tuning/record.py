@@ -19,10 +19,10 @@ from typing import Any, Self
 import msgspec
 import orjson
 
-from p2pfl.app.console import writing
-from p2pfl.app.results.json_lines import Lines, object_of, rows_of
+from p2pfl.app.terminal.console import writing
 from p2pfl.app.tuning.space import Point
 from p2pfl.errors import ConfigError, require
+from p2pfl.journal.json_lines import Lines, object_of, rows_of
 from p2pfl.journal.owned import close_to_others, make_owned_folder, write_owned
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round

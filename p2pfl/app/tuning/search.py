@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass, field
 from itertools import accumulate, pairwise
 from multiprocessing.connection import wait
 
-from p2pfl.app.config import course_text, to_mapping
-from p2pfl.app.console import Display, table, writing
+from p2pfl.app.course.config import course_text, to_mapping
+from p2pfl.app.terminal.console import Display, table, writing
 from p2pfl.app.tuning.halving import Bracket, Rung, TrialStep
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record, TrialResult, judge

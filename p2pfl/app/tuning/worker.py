@@ -14,14 +14,14 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.build import prepare
-from p2pfl.app.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.config import from_mapping
-from p2pfl.app.references import seal_code
-from p2pfl.app.results.run_folder import RunFolder
-from p2pfl.app.run_files import CHECKPOINT
-from p2pfl.app.run_report import figures_of
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.references import seal_code
+from p2pfl.app.course.run_files import CHECKPOINT
+from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.report import figures_of
+from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.forked import settle
 from p2pfl.errors import P2pflError
 from p2pfl.sim.report import Round

@@ -1,6 +1,6 @@
 """Measures the answers of a language model: the texts that it writes, and its choices among lettered options.
 
-Each run of targets in a row is an answer; its prompt is what the example has before it (see data/instructions.py).
+Each run of targets in a row is an answer; its prompt is what the example has before it (see data/text/instructions.py).
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ from p2pfl.data.tokens import PADDING
 from p2pfl.learn.evaluation.answers import measure_answers
 from p2pfl.learn.evaluation.metrics import measure
 from p2pfl.learn.model import LOSSES, Model
+from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import OF_ANSWERS, OF_TOKENS
-from p2pfl.learn.training.seeded import seeded
 
 __all__ = ["Evaluation", "evaluate"]
 

@@ -26,13 +26,13 @@ from torch import nn
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError
+from p2pfl.learn.gradients import hooked
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.batched import suits, together, width_of
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.functional import fit_functional
 from p2pfl.learn.training.fused import fit_fused, large_layers
-from p2pfl.learn.training.gradients import hooked
 from p2pfl.learn.training.linear_chain import Dense, LinearChain, chain_of
 from p2pfl.learn.training.placement import fit_there
 from p2pfl.learn.training.train import Fit, FitResult, fit_plainly, training_loss

@@ -15,7 +15,7 @@ from torch.utils.flop_counter import flop_registry
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.learn.model import Model
-from p2pfl.learn.training.uncompiled_mode import UncompiledMode
+from p2pfl.learn.uncompiled_mode import UncompiledMode
 
 __all__ = ["training_flops"]
 

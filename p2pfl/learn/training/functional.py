@@ -14,9 +14,9 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from p2pfl.learn.gradients import uses_of
 from p2pfl.learn.training.batched import stacked
 from p2pfl.learn.training.batches import batches, repeated
-from p2pfl.learn.training.gradients import uses_of
 from p2pfl.learn.training.placement import fit_cohort_there
 from p2pfl.learn.training.sgd_step import StepCoefficients, parts_of
 from p2pfl.learn.training.train import Fetch, Fit, FitResult, mean_loss, training_loss

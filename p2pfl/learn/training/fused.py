@@ -21,9 +21,9 @@ import torch
 from torch import Tensor, nn
 from torch.autograd import forward_ad
 
+from p2pfl.learn.gradients import gradients_of, uses_of
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.training.batches import batches, repeated
-from p2pfl.learn.training.gradients import gradients_of, uses_of
 from p2pfl.learn.training.progress import TrainingProgress
 from p2pfl.learn.training.sgd_step import Part, StepCoefficients, parts_of
 from p2pfl.learn.training.train import Fit, FitResult, mean_loss, require_company, training_loss

@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from p2pfl.learn.module_state import Held
 from p2pfl.learn.params import Layout
+from p2pfl.learn.seeded import seeded
 from p2pfl.learn.training.batched_activations import Activation, elu, gelu, leaky_relu, relu, sigmoid, silu, tanh
-from p2pfl.learn.training.held import Held
-from p2pfl.learn.training.seeded import seeded
 
 __all__ = ["Dense", "LinearChain", "chain_of"]
 

@@ -28,9 +28,9 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.state import State, dump, parse
 from p2pfl.journal.trainings import training_name
 from p2pfl.learn.model import Model
+from p2pfl.learn.module_state import Held
 from p2pfl.learn.params import own_buffers
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.learn.training.held import Held
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

@@ -17,12 +17,12 @@ from torch.nn import functional
 from p2pfl.data.dataset import Shard
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ComputeError, ConfigError
+from p2pfl.learn.gradients import accumulates, gradients_of
 from p2pfl.learn.memory import duplicate, empty
 from p2pfl.learn.model import Loss, Model
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.accelerator import Accelerator
 from p2pfl.learn.training.batches import Work, batches, repeated
-from p2pfl.learn.training.gradients import accumulates, gradients_of
 from p2pfl.learn.training.optimizers import optimizer_of, slots_of
 from p2pfl.learn.training.progress import Checkpoints, TrainingProgress
 from p2pfl.learn.training.sam import climb, norm

@@ -48,8 +48,8 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.import_path import load_callable, taken
 from p2pfl.learn.memory import duplicate
+from p2pfl.learn.seeded import seeded
 from p2pfl.learn.training.batches import Work
-from p2pfl.learn.training.seeded import seeded
 from p2pfl.learn.training.train import Fit, FitResult
 
 __all__ = ["fit_by_own", "own_function", "takes_arrays"]

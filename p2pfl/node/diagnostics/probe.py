@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from msgspec import Meta
 
 from p2pfl.errors import ImpossibleValue, LinkError
-from p2pfl.link.admission import TokenBucket
 from p2pfl.link.base import DialsBack
+from p2pfl.link.tcp.admission import TokenBucket
 from p2pfl.node.membership import MOST_CHARACTERS
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request

@@ -22,9 +22,9 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import Durable, NotDurable
 from p2pfl.rounds.election.council import Council, Deposed
+from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.server.client import Outbox, duties_of, score
 from p2pfl.rounds.server.clients import Clients, Collected
-from p2pfl.rounds.server.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.server.server import Leader
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging

@@ -16,7 +16,6 @@ from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.gossip.assemble import connected
 from p2pfl.rounds.gossip.catch_up import Lead, begin, catch_up
 from p2pfl.rounds.gossip.node import consensus_distance
@@ -24,6 +23,7 @@ from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import seed_of
+from p2pfl.rounds.offload import aside
 from p2pfl.topology.graph import Topology
 
 __all__ = ["AsyncGossip", "Letter", "Mailbox", "mutual", "paced"]

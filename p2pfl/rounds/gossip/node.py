@@ -20,11 +20,11 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import CourseEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.durable import Durable
 from p2pfl.rounds.gossip.catch_up import NeighbourRounds, Pull, Pulled, links
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.offload import aside
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals

@@ -37,7 +37,7 @@ from p2pfl.rounds.gossip.catch_up import Lead, Pull, Pulled, begin, catch_up
 from p2pfl.rounds.gossip.node import Gossiping, RoundsDone, consensus_distance
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner, seed_of
-from p2pfl.rounds.server.messages import Finish, Finished, number
+from p2pfl.rounds.messages import Finish, Finished, number
 from p2pfl.topology.graph import Topology
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

@@ -14,8 +14,8 @@ from p2pfl.errors import (
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.client_metrics import CLIENT
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.secure.settings import HOOD, HoodSpec
-from p2pfl.rounds.server.messages import number
+from p2pfl.rounds.messages import number
+from p2pfl.rounds.secure_settings import HOOD, HoodSpec
 
 __all__ = ["DpsgdSettings", "GossipSettings", "MixingSettings"]
 

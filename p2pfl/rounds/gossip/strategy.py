@@ -25,11 +25,11 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState, as_tensor
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.gossip.catch_up import Lead, begin, catch_up
 from p2pfl.rounds.gossip.node import Gossiping, consensus_distance, neighborhood
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.update_similarity import diagnosed
 from p2pfl.topology.graph import Topology

@@ -18,16 +18,16 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.encoding import Words
 from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.protocols.secagg_client import Client
+from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
-from p2pfl.privacy.secagg_client import Client
-from p2pfl.privacy.secagg_masks import masking
 from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
 from p2pfl.rounds.secure.session import UNSAVED, AggregationLeft, Secrecy, SessionInput, digest, signer_of, unhurried
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.duties import Duties
-from p2pfl.rounds.server.messages import Evaluate, Score, Train, Update
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
 

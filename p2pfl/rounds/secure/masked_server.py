@@ -22,14 +22,14 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.privacy.encoding import Words
+from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
-from p2pfl.privacy.secagg_server import Aggregator
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
 from p2pfl.rounds.secure.session import Secrecy, digest, signer_of, unhurried
 from p2pfl.rounds.server.clients import Clients, Cohort, Collected, ReplyT, seat_of
-from p2pfl.rounds.server.messages import Train
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.message import Request

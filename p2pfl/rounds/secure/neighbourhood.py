@@ -1,9 +1,9 @@
 """Gossip with secure aggregation: a node learns the weighted sum of its neighbours' models, but no single model.
 
-The protocol is that of privacy/neighbourhood.py. In each round, every node receives one sum and contributes to those of
-its neighbours. After training, a node asks its neighbours for keys, and they answer once they have trained, too. Then
-it asks for their masked models. So a session is short. A neighbour that is lost before the session is left out of the
-sum. If one is lost during the session, the receiver gets no sum in this round; nobody else is affected.
+The protocol is that of privacy/protocols/neighbourhood.py. In each round, every node receives one sum and contributes
+to those of its neighbours. After training, a node asks its neighbours for keys, and they answer once they have trained,
+too. Then it asks for their masked models. So a session is short. A neighbour that is lost before the session is left
+out of the sum. If one is lost during the session, the receiver gets no sum in this round; nobody else is affected.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.encoding import Encoding, Words
-from p2pfl.privacy.exposure import refuse_exposure
 from p2pfl.privacy.floors import Floors
-from p2pfl.privacy.neighbourhood import Neighbour, neighbourhood_session
+from p2pfl.privacy.protocols.exposure import refuse_exposure
+from p2pfl.privacy.protocols.neighbourhood import Neighbour, neighbourhood_session
+from p2pfl.privacy.protocols.secagg_masks import masking
+from p2pfl.privacy.protocols.unanimous import Collector
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
-from p2pfl.privacy.secagg_masks import masking
 from p2pfl.privacy.sum_record import SumRecord
-from p2pfl.privacy.unanimous import Collector
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.strategy import MixedModel, MixingStrategy, Stepping

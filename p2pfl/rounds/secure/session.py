@@ -22,15 +22,15 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import ConfigError, JournalError, RemoteProtocolError, require
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
-from p2pfl.privacy.additive import MOST_CLIENTS
 from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.encoding import Encoding, Mean, Ring, Words
 from p2pfl.privacy.noise import Keyed, Source, source_of
+from p2pfl.privacy.protocols.additive import MOST_CLIENTS
 from p2pfl.privacy.secagg import AggregationSession, SessionTerms
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.secure.settings import ADDITIVE, THRESHOLD, SecAggSpec
+from p2pfl.rounds.secure_settings import ADDITIVE, THRESHOLD, SecAggSpec
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec

@@ -6,9 +6,9 @@ import asyncio
 
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.additive import Splitter
+from p2pfl.privacy.protocols.additive import Splitter
+from p2pfl.privacy.protocols.threshold_shares import Sharer
 from p2pfl.privacy.secagg import AdvertisedKeys
-from p2pfl.privacy.threshold_shares import Sharer
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.session import digest, unhurried

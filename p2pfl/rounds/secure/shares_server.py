@@ -1,22 +1,22 @@
 """The server's side of aggregation by shares: it forwards the shares and learns only the sum of the updates.
 
-The protocol is that of privacy/additive.py, or that of privacy/threshold_shares.py if some clients may be lost. Its
-first stage is `Enlist`, as in every secure aggregation. Clients are not linked to each other, so their shares go
-through the server, sealed for their receivers.
+The protocol is that of privacy/protocols/additive.py, or that of privacy/protocols/threshold_shares.py if some clients
+may be lost. Its first stage is `Enlist`, as in every secure aggregation. Clients are not linked to each other, so their
+shares go through the server, sealed for their receivers.
 """
 
 from __future__ import annotations
 
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.additive import MOST_CLIENTS, Adder, sealed_bytes
 from p2pfl.privacy.encoding import Ring
-from p2pfl.privacy.threshold_shares import Interpolator
+from p2pfl.privacy.protocols.additive import MOST_CLIENTS, Adder, sealed_bytes
+from p2pfl.privacy.protocols.threshold_shares import Interpolator
+from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_server import Play, SummedClients
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.session import digest, signer_of, unhurried
 from p2pfl.rounds.server.clients import Cohort, Collected
-from p2pfl.rounds.server.messages import Train
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec

@@ -16,10 +16,10 @@ from p2pfl.errors import P2pflError, require
 from p2pfl.node.events import RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.aside import aside
+from p2pfl.rounds.messages import Train, Update
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.clients import LATE, Clients, Cohort, Collected, UpdateCollector, seat_of
-from p2pfl.rounds.server.messages import Train, Update
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.staleness import Staleness

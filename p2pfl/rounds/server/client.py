@@ -11,11 +11,11 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.durable import Durable
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.messages import Evaluate, Finish, Finished, Rating, Score, Train, Update, number
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.server.duties import Duties
-from p2pfl.rounds.server.messages import Evaluate, Finish, Finished, Rating, Score, Train, Update, number
 from p2pfl.rounds.server.strategy import ClientSide, Strategy, Training, averaging
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import Tensors

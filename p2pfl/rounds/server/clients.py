@@ -22,13 +22,13 @@ from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking
-from p2pfl.rounds.aside import HUGE, aside
 from p2pfl.rounds.client_metrics import CLIENT, UNSEEN, ClientScores, ClientsEvaluated, weighted_mean
 from p2pfl.rounds.learner import LARGE, Learner, seed_of
+from p2pfl.rounds.messages import Evaluate, Finish, Score, Train, Update, number
+from p2pfl.rounds.offload import HUGE, aside
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
 from p2pfl.rounds.server.client_sampling import ClientRecord
 from p2pfl.rounds.server.exclusion import Attendance, ClientExcluded, ClientReadmitted
-from p2pfl.rounds.server.messages import Evaluate, Finish, Score, Train, Update, number
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy, averaging
 from p2pfl.rounds.update_similarity import Diagnosis

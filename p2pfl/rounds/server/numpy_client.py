@@ -43,16 +43,16 @@ from p2pfl.journal.state import State
 from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
 from p2pfl.learn.bfloat16 import narrow, widen
 from p2pfl.learn.import_path import taken
+from p2pfl.learn.seeded import secret_seed, seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import TrainSpecs
-from p2pfl.learn.training.seeded import secret_seed, seeded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, number
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.duties import Duties
-from p2pfl.rounds.server.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, number
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 

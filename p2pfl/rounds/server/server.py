@@ -12,12 +12,12 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState, as_tensor, below, prefixed
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.durable import Durable
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.messages import Finish, Train, number
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.server.clients import Clients, Collected
 from p2pfl.rounds.server.cohort_share import Totals
-from p2pfl.rounds.server.messages import Finish, Train, number
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, averaging, rescale

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.rounds.secure.settings import PRIVACY, SecAggSpec
+from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec
 from p2pfl.rounds.server.client_sampling import SAMPLERS, SamplerSpec
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.stopping import BETTER, Goal

@@ -25,8 +25,8 @@ from p2pfl.data.dataset import Shard
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.messages import MODEL
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
 

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable
 from p2pfl.journal.state import State
 from p2pfl.node.connection import LINK_LOST
 from p2pfl.node.node import Node
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.durable import Durable
-from p2pfl.rounds.server.messages import Update
+from p2pfl.rounds.messages import Update
+from p2pfl.rounds.offload import aside
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["UPDATE", "UpdateCache"]

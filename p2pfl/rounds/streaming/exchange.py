@@ -17,10 +17,10 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.gossip.catch_up import links
 from p2pfl.rounds.gossip.node import neighborhood
 from p2pfl.rounds.gossip.own_pace import packed
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.streaming.change_log import ChangeId, ChangeLog, FragmentChange, LogSummary
 from p2pfl.rounds.streaming.common_model import CommonModel
 from p2pfl.rounds.streaming.messages import ChangeSent, ChangesKept, SendChange, SendTotal, TotalSent

@@ -9,8 +9,8 @@ from p2pfl.errors import ComputeError, RemoteProtocolError
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, as_tensor
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.streaming.change_log import FragmentChange
 from p2pfl.rounds.streaming.fragments import Fragments, require_sound
 from p2pfl.rounds.streaming.messages import MOST_WORK

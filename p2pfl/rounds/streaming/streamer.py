@@ -12,9 +12,9 @@ from p2pfl.node.events import RoundEnded, RoundStarted, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.gossip.catch_up import CaughtUp, Pull, Pulled, WentOnAlone, begin
 from p2pfl.rounds.gossip.node import Gossiping, awaited_until, change_by, neighborhood
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.streaming.change_log import ChangeId
 from p2pfl.rounds.streaming.exchange import Announcement, ChangeExchange
 from p2pfl.rounds.streaming.local_work import LocalWork

@@ -41,9 +41,9 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
 from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.messages import Finished
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.seeds import seed_of
-from p2pfl.rounds.server.messages import Finished
 from p2pfl.rounds.vertical.columns import telling_columns
 from p2pfl.rounds.vertical.comparison import (
     Compare,

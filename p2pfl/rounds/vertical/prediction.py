@@ -27,8 +27,8 @@ from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
+from p2pfl.rounds.messages import Finished
 from p2pfl.rounds.secure.session import signer_of
-from p2pfl.rounds.server.messages import Finished
 from p2pfl.rounds.vertical.comparison import (
     Compare,
     Compared,

@@ -28,8 +28,8 @@ from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.election.messages import LeaderElected
 from p2pfl.rounds.gossip.push_sum_account import owed, whole
 from p2pfl.rounds.gossip.synchronous import Model
+from p2pfl.rounds.messages import Score, Update
 from p2pfl.rounds.secure.messages import Masked
-from p2pfl.rounds.server.messages import Score, Update
 from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.sim.faults.history import Charged, History, HistoryEntry, Injected, Opened, Sent
 from p2pfl.sim.faults.nemesis import Crash, Rot

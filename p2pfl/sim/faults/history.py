@@ -19,10 +19,10 @@ from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.gossip.push_sum_account import PushSumAccount
+from p2pfl.rounds.messages import Update
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure.messages import Masked, Seeds
 from p2pfl.rounds.secure.session import masked_hash
-from p2pfl.rounds.server.messages import Update
 from p2pfl.sim.faults.nemesis import Fault
 from p2pfl.sim.process import Process
 from p2pfl.sim.report import NOBODY

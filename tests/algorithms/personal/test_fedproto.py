@@ -5,7 +5,7 @@ from torch.nn import functional
 from p2pfl.algorithms.personal.fedproto import FEDPROTO, FedProtoSettings, Meeting, Showing
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError
-from p2pfl.learn.models.prototypes import prototyped
+from p2pfl.learn.prototypes import prototyped
 from tests.rounds.by_hand import LR, is_close, local_of, served, small
 
 PULL, ROUNDS, WIDTH = 0.7, 3, 6

@@ -5,9 +5,9 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.fedex import FEDEX, FedExSettings, Learning
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.rounds.learner import seed_of

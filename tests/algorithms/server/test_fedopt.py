@@ -18,7 +18,7 @@ from p2pfl.algorithms.server.fedopt import (
     momentum_sgd,
     yogi,
 )  # fmt: skip
-from p2pfl.app.config import from_mapping
+from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import FitResult

@@ -10,7 +10,7 @@ from p2pfl.learn.specs import MetricsSpec, TrainSpec
 from p2pfl.node.events import CourseEnded, RoundEnded, UpdateMissing
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.learner import seed_of
-from p2pfl.rounds.server.messages import Train
+from p2pfl.rounds.messages import Train
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.loop import run_virtual
 from p2pfl.topology.families import build

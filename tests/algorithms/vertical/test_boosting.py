@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from p2pfl.algorithms.vertical.boosting import BoostHost, BoostSettings, SplitNodes, _Grove, _merged
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import Outcome, simulate
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.columns.block_logistic import Floats, figures, sigmoid

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from p2pfl.algorithms.vertical.logistic import GiveScores, LogisticHost, LogisticSettings, Step
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.crypto.ciphertexts import Sealer, from_bytes, to_bytes
 from p2pfl.crypto.paillier import generate

@@ -14,19 +14,19 @@ import pytest
 import torch
 from safetensors.torch import load
 
-from p2pfl.app.build import prepare
+from p2pfl.app.client.array_client import ArrayClient, _scaling_notes
 from p2pfl.app.commands.main import main
-from p2pfl.app.config import from_mapping, load_config, to_mapping
-from p2pfl.app.host.array_client import ArrayClient, _scaling_notes
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping, load_config, to_mapping
+from p2pfl.app.course.identity import agreed_hash
 from p2pfl.app.host.offers import checked_tables
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.process import SiteOptions
 from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.identity import agreed_hash
-from p2pfl.app.simulate import simulate
-from p2pfl.data.kind import DataKind
+from p2pfl.app.simulation.run import simulate
 from p2pfl.data.scaling import Scaling
+from p2pfl.data.schema import DataKind
 from p2pfl.errors import ConfigError, CourseError
 from tests.chaos.record import committed
 from tests.end_to_end.process import Running, node, places
@@ -95,7 +95,7 @@ MORTAL = """
 import os
 import signal
 from pathlib import Path
-from p2pfl.app.results.run_folder import RunFolder
+from p2pfl.app.runs.run_folder import RunFolder
 
 def die_once(where):
     try:

@@ -9,7 +9,7 @@ import pytest
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.app.commands.fuzz import Failure, fuzz_command, try_seed
 from p2pfl.app.commands.main import main
-from p2pfl.app.trial import Trial
+from p2pfl.app.simulation.fault_trial import Trial
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.faults.nemesis import Crash

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.config import load_config
+from p2pfl.app.course.config import load_config
 
 PEOPLE = "Age;Outcome;Weight\n" + "".join(f"{20 + n};{'ill' if n % 3 else 'well'};{60 + n % 7},5\n" for n in range(40))
 HOUSES = "rooms,price\n" + "".join(f"{1 + n % 5},{100_000 + 1_037 * n}\n" for n in range(60))

@@ -11,8 +11,8 @@ import pytest
 from p2pfl.app.commands.host import host_arguments
 from p2pfl.app.commands.join import join_arguments
 from p2pfl.app.commands.main import main
-from p2pfl.app.host.invitation import Invitation
 from p2pfl.app.host.options import host_command
+from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.errors import ConfigError
 
 

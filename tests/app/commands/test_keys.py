@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.host.link_options import own_identity
+from p2pfl.app.host.service.link_options import own_identity
 from p2pfl.crypto.identity import Identity, NetworkKey
 
 

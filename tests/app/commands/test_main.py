@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import COMMANDS, loading, main
-from p2pfl.app.exit_codes import EXIT_CODES
+from p2pfl.app.terminal.exit_codes import EXIT_CODES
 
 DIGITS = str(Path(__file__).parents[3] / "examples" / "digits.toml")
 

@@ -106,7 +106,7 @@ def test_a_torn_line_is_told(runs: list[str], capsys: pytest.CaptureFixture[str]
 def test_what_is_too_wide_goes_down_instead_of_across(
     runs: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("p2pfl.app.console._WIDE", 60)
+    monkeypatch.setattr("p2pfl.app.terminal.console._WIDE", 60)
     assert main(["report", *runs]) == 0
     assert shown(capsys)[:3] == [["run", "a", "b"], ["course", "dpsgd", "dpsgd"], ["best", "0.7500", "0.8750"]]
 

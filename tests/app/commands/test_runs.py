@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.results.run_folder import RunFolder
+from p2pfl.app.runs.run_folder import RunFolder
 
 COURSE = {"course": {"name": "fedavg"}}
 ALL = {"new", "old", "paused", "busy", "keyed", "notes", "link"}

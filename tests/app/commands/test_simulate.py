@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.run_files import CHECKPOINT
+from p2pfl.app.course.run_files import CHECKPOINT
 from p2pfl.privacy.gaussian import epsilon_of
 
 EXAMPLES = Path(__file__).parents[3] / "examples"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2pfl.app.commands.tune_options import TuneOptions, plan, warnings_of
-from p2pfl.app.config import Config, from_mapping
+from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.tuning.halving import Rung
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.search import SearchPlan

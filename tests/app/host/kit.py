@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.config import Config, from_mapping
-from p2pfl.app.console import Display
+from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.options import LocalData, NodeOptions
+from p2pfl.app.terminal.console import Display
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.link.memory import MemoryNetwork

@@ -13,17 +13,17 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import Config, course_hash, from_mapping, to_mapping
-from p2pfl.app.console import Display
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import Config, course_hash, from_mapping, to_mapping
 from p2pfl.app.host import enrolment as enrolment
 from p2pfl.app.host.course_text import check_model, text_of
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
 from p2pfl.app.host.resume import Kept, begin
-from p2pfl.app.results.run_folder import unfinished
-from p2pfl.data.kind import DataKind
+from p2pfl.app.runs.run_folder import unfinished
+from p2pfl.app.terminal.console import Display
+from p2pfl.data.schema import DataKind
 from p2pfl.errors import ConfigError
 from p2pfl.journal.journal import Commit
 from p2pfl.link.memory import MemoryNetwork

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import Config, course_hash, from_mapping, to_mapping
-from p2pfl.app.console import Display
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import Config, course_hash, from_mapping, to_mapping
+from p2pfl.app.course.identity import FORMER, differences
 from p2pfl.app.host.former_defaults import as_begun
-from p2pfl.app.host.process import StationOptions
 from p2pfl.app.host.resume import begin, begun
-from p2pfl.app.identity import FORMER, differences
-from p2pfl.app.results.run_folder import RunMark
+from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.runs.run_folder import RunMark
+from p2pfl.app.terminal.console import Display
 
 
 def course(name: str, **settings: Any) -> Config[Any]:

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.app.host.inquiry import DescribeData, FetchDraft, Inquiry
 from p2pfl.app.host.registrar import CourseText
-from p2pfl.data.kind import DataKind
+from p2pfl.data.schema import DataKind
 from p2pfl.errors import ConfigError, CourseError
 
 DRAFT = CourseText("{}", "hash", "hub", "run", draft=True)

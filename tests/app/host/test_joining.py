@@ -7,10 +7,10 @@ import asyncio
 import orjson
 import pytest
 
-from p2pfl.app.config import course_hash, from_mapping, to_mapping
+from p2pfl.app.course.config import course_hash, from_mapping, to_mapping
+from p2pfl.app.course.identity import agreed_hash
 from p2pfl.app.host.joining import OwnSeat, fetch_course, take_seat
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, Seated
-from p2pfl.app.identity import agreed_hash
 from p2pfl.errors import ConfigError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.membership import Member, Membership

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from p2pfl import Reveals
-from p2pfl.app.live.sent import read_sent
+from p2pfl.app.status.sent import read_sent
 from tests.end_to_end.process import Forked, Running, free_port, node, places
 
 COURSE = """

@@ -14,8 +14,8 @@ from p2pfl.app.host.offers import stored_text
 from p2pfl.app.host.registrar import CourseServer, CourseText, FetchCourse
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner, verify_signed
-from p2pfl.data.kind import DataKind
 from p2pfl.data.scaling import Scaling
+from p2pfl.data.schema import DataKind
 from p2pfl.errors import RunReplaced
 from p2pfl.node.peer import Peer
 from tests.app.host.kit import Sites, course, patients

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.config import course_hash, load_config
+from p2pfl.app.course.config import course_hash, load_config
 from p2pfl.app.host.options import LocalData, host_command
 from p2pfl.errors import ConfigError
 

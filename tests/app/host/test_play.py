@@ -7,12 +7,12 @@ import numpy as np
 import orjson
 from safetensors.numpy import load_file
 
-from p2pfl.app.config import from_mapping, to_mapping
-from p2pfl.app.console import Display
+from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.host.play import play, report, retell
-from p2pfl.app.host.process import StationOptions
 from p2pfl.app.host.resume import begin
-from p2pfl.app.results.run_folder import RunMark
+from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.runs.run_folder import RunMark
+from p2pfl.app.terminal.console import Display
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundEnded

@@ -8,14 +8,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.app.config import from_mapping, to_mapping
-from p2pfl.app.console import Display
-from p2pfl.app.host.contact import remembered
-from p2pfl.app.host.process import StationOptions
+from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.host.resume import begin, begun, concluded, go_on, left_behind
-from p2pfl.app.results.json_lines import rows_of
-from p2pfl.app.results.run_folder import RunMark
+from p2pfl.app.host.service.contact import remembered
+from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.runs.run_folder import RunMark
+from p2pfl.app.terminal.console import Display
 from p2pfl.journal.journal import Commit
+from p2pfl.journal.json_lines import rows_of
 
 COURSE = to_mapping(from_mapping({"course": {"name": "fedavg"}}))
 MARK = RunMark("run", "course", "me", 3)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from p2pfl.app.build import prepare
+from p2pfl.app.course.build import prepare
 from p2pfl.app.host.enrolment import Enrolled
 from p2pfl.app.host.offers import stored_text
 from p2pfl.app.host.registrar import FetchCourse

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.compute_options import ComputeOptions
+from p2pfl.app.course.compute_options import ComputeOptions
 from p2pfl.app.host.options import LocalData, NodeOptions, host_command
 from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.results.run_folder import unfinished
+from p2pfl.app.runs.run_folder import unfinished
 from p2pfl.errors import ConfigError, IdentityError
 
 DIGITS = str(Path(__file__).parents[3] / "examples" / "digits.toml")

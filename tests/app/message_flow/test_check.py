@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from p2pfl import Message, Node, Peer, Request
-from p2pfl.app.catalogue import COURSES
+from p2pfl.app.course.catalogue import COURSES
 from p2pfl.app.message_flow.check import check_course, check_module, check_roles
 from p2pfl.app.message_flow.diagram import MessageArrow
 from p2pfl.errors import ConfigError

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.host.keyword_options import station_options
+from p2pfl.app.client.keyword_options import station_options
 from p2pfl.app.host.options import host_command
 from p2pfl.app.site.policy_file import POLICY, TEMPLATE, read_policy
 from p2pfl.errors import ConfigError

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from p2pfl.app.commands.simulate import SimulateOptions
-from p2pfl.app.config import Config
-from p2pfl.app.options import parse_options
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.options import parse_options
 from p2pfl.app.tuning.options import Variants, read_over
 from p2pfl.app.tuning.space import Choices, Range
 from p2pfl.errors import ConfigError

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import torch
 
-from p2pfl.app.config import Config, from_mapping, load_config
-from p2pfl.app.console import Display
+from p2pfl.app.course.config import Config, from_mapping, load_config
+from p2pfl.app.terminal.console import Display
 from p2pfl.app.tuning.halving import ladder
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record

@@ -11,12 +11,12 @@ import orjson
 import pytest
 import torch
 
-from p2pfl.app.build import prepare
-from p2pfl.app.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.commands.main import main
-from p2pfl.app.config import from_mapping, to_mapping
-from p2pfl.app.run_files import CHECKPOINT
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping, to_mapping
+from p2pfl.app.course.run_files import CHECKPOINT
+from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.run import simulate
 from p2pfl.app.tuning.worker import Task, TrialFailed, TrialPlayed, TrialWorker, play
 from p2pfl.learn.params import model_hash
 

@@ -11,10 +11,10 @@ from p2pfl.app.commands.main import loading
 from tests.benchmarks.simulation.workload import State, Work
 
 with loading():  # as the command does
-    from p2pfl.app.build import prepare
-    from p2pfl.app.compute_options import ComputeOptions, make_compute
-    from p2pfl.app.config import from_mapping
-    from p2pfl.app.simulate import simulate
+    from p2pfl.app.course.build import prepare
+    from p2pfl.app.course.compute_options import ComputeOptions, make_compute
+    from p2pfl.app.course.config import from_mapping
+    from p2pfl.app.simulation.run import simulate
 
 
 def run(work: Work, done: Callable[[], None], compute: str = "") -> State:

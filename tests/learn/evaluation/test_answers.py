@@ -13,10 +13,10 @@ import pytest
 import torch
 
 from p2pfl.app.commands.main import main
-from p2pfl.data.bookings import bookings
+from p2pfl.data.arrays.streams import Given
+from p2pfl.data.generated.bookings import bookings
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.streams import Given
 from p2pfl.data.tokens import open_tokenizer
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.answers import check_language_metrics

@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping, to_mapping
-from p2pfl.app.references import references
-from p2pfl.app.results.run_folder import RunFolder
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping, to_mapping
+from p2pfl.app.course.references import references
+from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.accelerated import Accelerated
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import EvaluateJob, FitJob
@@ -26,9 +26,9 @@ from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.models.quantized import quantize
 from p2pfl.learn.params import flatten, frozen_hash
+from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.accelerator import Accelerator
-from p2pfl.learn.training.seeded import seeded
 from p2pfl.learn.training.train import fit
 from tests.learn.kit import VOCABULARY, save_encoder, save_language_model
 from tests.learn.pretend_device import BACKEND, DEVICE

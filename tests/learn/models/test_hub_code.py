@@ -15,7 +15,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from p2pfl.data.instructions import _ChatTemplate
+from p2pfl.data.text.instructions import _ChatTemplate
 from p2pfl.errors import ConfigError, MissingPackage
 from p2pfl.learn.models import quantized
 from p2pfl.learn.models.hub_code import plain_config

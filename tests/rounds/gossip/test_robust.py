@@ -5,9 +5,9 @@ from functools import cache
 import pytest
 
 from p2pfl.aggregators.spec import GOSSIP_RULES
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 

@@ -13,21 +13,21 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import AggregationAborted, JournalError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import model_hash
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
-from p2pfl.privacy.secagg_server import Aggregator
 from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.messages import Confirm, Enlist, Mask, Reveal, Share
 from p2pfl.rounds.secure.session import AggregationLeft, Secrecy, digest
-from p2pfl.rounds.secure.settings import CONSISTENT, SecAggSpec
-from p2pfl.rounds.server.messages import Evaluate, Train
+from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 from p2pfl.sim.disk import SimulatedDisk

@@ -26,7 +26,7 @@ from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.secure.messages import Keys, Masked
 from p2pfl.rounds.secure.neighbourhood import GiveMasked, JoinSum, SummingMixer
 from p2pfl.rounds.secure.session import AggregationLeft
-from p2pfl.rounds.secure.settings import HoodSpec
+from p2pfl.rounds.secure_settings import HoodSpec
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.network import NetworkSpec

@@ -8,8 +8,8 @@ import torch
 from blake3 import blake3
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.catalogue import COURSES
-from p2pfl.app.config import from_mapping
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
 from p2pfl.link.memory import MemoryNetwork
@@ -22,7 +22,7 @@ from p2pfl.privacy.secagg import AggregationSession
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.secure.session import Secrecy, SessionInput, digest, distributed, signer_of, unhurried
-from p2pfl.rounds.secure.settings import PRIVACY, SecAggSpec
+from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 from p2pfl.sim.signer import SimulatedSigner

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from p2pfl.app.catalogue import COURSES
+from p2pfl.app.course.catalogue import COURSES
 from p2pfl.node.events import AggregationFailed, RoundEnded, RoundStarted
 from p2pfl.rounds.server.absences import MinimumLowered, RoundRepeated
 from p2pfl.sim.devices import DeviceSpec

@@ -3,8 +3,8 @@ import torch
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.errors import RemoteError
 from p2pfl.node.node import Node
+from p2pfl.rounds.messages import Finish, Train
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.messages import Finish, Train
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played

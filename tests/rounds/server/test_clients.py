@@ -12,16 +12,16 @@ from hypothesis import strategies as st
 import p2pfl.rounds.server.clients
 from p2pfl.aggregators.spec import COORDINATED_RULES
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.peer import Peer
+from p2pfl.rounds.messages import Evaluate, Finish, Finished, Rating, Score
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.client_sampling import _shuffled
-from p2pfl.rounds.server.messages import Evaluate, Finish, Finished, Rating, Score
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World

@@ -23,8 +23,8 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.rounds.algorithm import Algorithm
+from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Rating, Train
 from p2pfl.rounds.seeds import seed_of
-from p2pfl.rounds.server.messages import MODEL, Evaluate, Finish, Rating, Train
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.disk import SimulatedDisk

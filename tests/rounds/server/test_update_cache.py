@@ -11,7 +11,7 @@ import pytest
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.state import State
 from p2pfl.rounds.durable import Durable
-from p2pfl.rounds.server.messages import MODEL, Update
+from p2pfl.rounds.messages import MODEL, Update
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.wire.tensor import Tensors, TensorSpec

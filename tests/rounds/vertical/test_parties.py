@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec

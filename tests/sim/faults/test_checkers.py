@@ -17,7 +17,7 @@ from p2pfl.algorithms.gossip.pushsum import PUSHSUM, Pusher
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.algorithms.server.fedopt import FEDOPT
 from p2pfl.algorithms.server.scaffold import SCAFFOLD
-from p2pfl.app.trial import Trial, settled_memory
+from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec, UpSpec
@@ -28,19 +28,19 @@ from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.algorithm import Algorithm
+from p2pfl.rounds.assembly.summing import SecretServer
 from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.gossip.push_sum_account import MassShare, PushSumAccount
 from p2pfl.rounds.gossip.strategy import MixedModel
 from p2pfl.rounds.gossip.synchronous import Mixer
+from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.messages import Mask, Masked, Reveal, Seeds
 from p2pfl.rounds.secure.session import digest
-from p2pfl.rounds.secure.settings import CONSISTENT, SecAggSpec
+from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server import clients
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.messages import Train, Update
 from p2pfl.rounds.server.server import Server
-from p2pfl.rounds.server.summing import SecretServer
 from p2pfl.sim.faults.checkers import Evidence, Violation, check
 from p2pfl.sim.faults.history import Charged, WatchedLedger
 from p2pfl.sim.faults.invariants import checked

@@ -11,21 +11,21 @@ from typing import Annotated
 
 import tyro
 
-from p2pfl.app.console import Display, table
-from p2pfl.app.exit_codes import Exit
+from p2pfl.app.course.options import parse
 from p2pfl.app.host.doctor.advice import Advice, Here, advise, megabits, usual_course
 from p2pfl.app.host.doctor.examination import Examination, Hearsay, Place, Thoroughness
 from p2pfl.app.host.doctor.finding import Finding
 from p2pfl.app.host.doctor.reach import Knock, knock
-from p2pfl.app.host.inviting import accept, accepted_last, as_arguments
-from p2pfl.app.host.link_options import IdentityOptions, make_transport
-from p2pfl.app.host.version_info import own_software
-from p2pfl.app.options import parse
+from p2pfl.app.host.service.link_options import IdentityOptions, make_transport
+from p2pfl.app.host.service.network_access import accept, accepted_last, as_arguments
+from p2pfl.app.host.service.version_info import own_software
+from p2pfl.app.terminal.console import Display, table
+from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.crypto.identity import short_id
 from p2pfl.errors import require
 from p2pfl.link.address import parse_address
-from p2pfl.link.proxy import proxy_for
 from p2pfl.link.trust import Tofu
+from p2pfl.link.web.proxy import proxy_for
 from p2pfl.node.membership import Member
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
@@ -81,7 +81,7 @@ def doctor_command(arguments: list[str]) -> int:
 
 
 def _hash_of(file: Path, code: Sequence[str]) -> str:
-    from p2pfl.app.config import course_hash, load_config, with_topology  # noqa: PLC0415 - loads torch
+    from p2pfl.app.course.config import course_hash, load_config, with_topology  # noqa: PLC0415 - loads torch
 
     return course_hash(with_topology(load_config(file, code=code)))
 

@@ -11,7 +11,7 @@ from p2pfl.app.host.doctor.finding import Finding, Problem, trouble_of_dial, tro
 from p2pfl.app.host.doctor.reach import Knock, TcpResult
 from p2pfl.errors import ConfigError, LinkError, RemoteError
 from p2pfl.link.base import Link
-from p2pfl.link.endpoints import network_ip
+from p2pfl.link.tcp.endpoints import network_ip
 from p2pfl.node.diagnostics.probe import Bandwidth, Describe, Description, DialBack, Software, time_link
 from p2pfl.node.membership import Membership, Spread
 from p2pfl.node.node import Node

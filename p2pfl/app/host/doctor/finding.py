@@ -23,7 +23,7 @@ from p2pfl.errors import (
     UntrustedPeer,
     VersionMismatch,
 )
-from p2pfl.link.proxy import ProxyFailed
+from p2pfl.link.web.proxy import ProxyFailed
 from p2pfl.node.diagnostics.probe import Description
 
 __all__ = ["Finding", "Problem", "trouble_of_dial", "trouble_of_knocks", "trouble_of_link"]

@@ -33,10 +33,10 @@ from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Layout, as_buffer, is_finite
 from p2pfl.rounds.algorithm import RoleState, as_tensor
-from p2pfl.rounds.aside import aside
 from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.offload import aside
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.messages import MODEL
 from p2pfl.rounds.server.strategy import ClientSide, ServerSide, Strategy, Trained, rescale
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec, schema_bytes
 

@@ -16,20 +16,20 @@ import orjson
 import pytest
 from aiohttp import web
 
-from p2pfl.app.config import course_hash, load_config, with_topology
-from p2pfl.app.console import Display
+from p2pfl.app.course.config import course_hash, load_config, with_topology
 from p2pfl.app.host.doctor.doctor import DoctorOptions, check_links, doctor_command
-from p2pfl.app.host.invitation import Invitation
-from p2pfl.app.host.inviting import accept
-from p2pfl.app.host.link_options import IdentityOptions
-from p2pfl.app.host.version_info import own_software
+from p2pfl.app.host.service.invitation import Invitation
+from p2pfl.app.host.service.link_options import IdentityOptions
+from p2pfl.app.host.service.network_access import accept
+from p2pfl.app.host.service.version_info import own_software
+from p2pfl.app.terminal.console import Display
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError
 from p2pfl.link.base import LinkLimits
-from p2pfl.link.secure import Versions
-from p2pfl.link.tls import TlsSettings
+from p2pfl.link.encrypted.handshake import Versions
 from p2pfl.link.trust import AllowList, Open
-from p2pfl.link.websocket import WebSocketTransport
+from p2pfl.link.web.tls import TlsSettings
+from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.diagnostics.probe import Probed, Software
 from p2pfl.node.node import Node
 from tests.link import certificates

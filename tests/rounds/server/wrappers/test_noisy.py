@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, CourseError, PrivacySpent, RemoteProtocolError
 from p2pfl.journal.journal import Journal

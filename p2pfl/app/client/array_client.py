@@ -1,0 +1,205 @@
+"""A client on this host that trains with a function over numpy arrays. Nothing here needs torch.
+
+The client gets the course and its seat from its peers, like any host. The function itself reads the training data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl.app.course.identity import differences
+from p2pfl.app.host.joining import take_seat
+from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text
+from p2pfl.app.host.play import play, report, retell
+from p2pfl.app.host.registrar import CourseServer, CourseText, Join
+from p2pfl.app.host.resume import Kept, begin, begun, concluded, go_on
+from p2pfl.app.host.service.process import NodeProcess, SiteOptions
+from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.runs.run_folder import RunFolder, RunMark
+from p2pfl.app.runs.tracker_processes import tracked
+from p2pfl.app.site.rules import SiteFacts, columns_of
+from p2pfl.app.site.terms import Terms
+from p2pfl.app.status.facts import CourseFacts
+from p2pfl.app.terminal.exit_codes import at_last
+from p2pfl.data.specs import DataSpec
+from p2pfl.errors import ConfigError, CourseError
+from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.learn.specs import ModelSpec, TrainSpec
+from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
+from p2pfl.node.node import Node
+from p2pfl.rounds.offload import aside
+from p2pfl.rounds.server.duties import Duties
+from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
+
+__all__ = ["ArrayClient", "JoinedCourse"]
+
+
+@dataclass(frozen=True, slots=True)
+class JoinedCourse:
+    """What a client knows once it has a seat in a course."""
+
+    seat: int
+    settings: TrainSpec
+    """The training settings of this seat."""
+    course: Mapping[str, Any]
+    """The whole course, as nested tables."""
+    folder: Path
+    """The run folder."""
+
+
+class ArrayClient:
+    """One run of a client that trains with a function over numpy arrays."""
+
+    def __init__(
+        self,
+        options: SiteOptions,
+        fit: Callable[..., Any],
+        score: Callable[..., Any] | None,
+        *,
+        check: Callable[[CourseText], None] | None = None,
+        entered: Callable[[JoinedCourse], None] | None = None,
+        path: str = "",
+    ) -> None:
+        """`fit`, `score`: see ArrayTrainer. `check`: called before the client asks for a seat; raises an error if this
+        host cannot take part in the course. `entered`: called when the client has a seat. `path`: the import
+        path of `fit`, if it has one.
+
+        Raises UserError for invalid keys and trust policies.
+        """
+        self.trainer: ArrayTrainer | None = None
+        self._options = options
+        self._path = path
+        self._fit = fit
+        self._score = score
+        self._check = check
+        self._entered = entered
+        self._station = NodeProcess(options, bar=False)  # the user's functions may print
+        self._display = self._station.display
+        self._vetting = Vetting(self.node, options, self._display, self._station.board.sent)
+
+    @property
+    def node(self) -> Node:
+        """The node that plays the course."""
+        return self._station.node
+
+    async def preview(self) -> None:
+        """Print the terms of the course, without joining it. Raises PolicyError if this site would refuse it."""
+        async with self._station.up() as node:
+            course = await course_to_play(node, self._options, self._display.line, begun(self._options, node.id))
+        with readable():
+            terms = Terms(checked_tables(course))
+            self._vetting.show(terms, self._facts(course, self._options.seat), self._vetting.changes(terms, course))
+
+    async def run(self) -> RunFolder:
+        """Play the course to its end. Returns the run folder."""
+        with ExitStack() as held:
+            async with self._station.up() as node:
+                if (told := retell(self._options, node.id, self._display)) is not None:
+                    return told
+                over = await asyncio.to_thread(self._conclude)
+                course, kept = over or await self._join(node)
+                held.enter_context(kept.folder)
+                held.enter_context(tracked(kept.folder.path, self._options.track, self._display.line))
+                trainer = self.trainer = self._trainer(course, kept)
+                self._display.line(f"seat {kept.mark.seat}")
+                self._station.board.begin(CourseFacts.of_client(checked_tables(course), kept.mark.seat), kept.folder)
+                played = await play(node, kept, self._display, (CourseServer(course), trainer))
+            if trainer.params is None:
+                raise CourseError("this node stopped before the course had a result; start it again")
+            report(kept, self._display, played, trainer.layout, trainer.params)
+            if trainer.failure is not None:
+                at_last(kept.folder.end)
+                raise CourseError(f"training failed on this node in every round; the last error: {trainer.failure}")
+        return kept.folder
+
+    def _conclude(self) -> tuple[CourseText, Kept] | None:
+        """Resume a run that had finished its last round before this node was killed."""
+        before = concluded(self._options, self.node.id)
+        course = None if before is None else stored_text(before.journal)
+        if before is None or course is None:
+            return None
+        return course, go_on(self._display, before)
+
+    async def _join(self, node: Node) -> tuple[CourseText, Kept]:
+        """Ask a peer for the course, and the run's first node for a seat. A restarted client keeps its seat."""
+        options = self._options
+        course = await course_to_play(node, options, self._display.line, begun(options, node.id))
+        tables = checked_tables(course)
+        self._display.line(f"course {tables['course']['name']} {course.hash[:8]}: {_gist(tables)}")
+        self._display.row("course", hash=course.hash, run=course.run, course=tables)
+        before = begun(options, node.id, run=course.run)
+        async with self._vetting.declining(course.registrar, new=before is None):
+            with readable():
+                self._vetting.check_change(Terms(tables), course)
+                self._vetting.check(Terms(tables), self._facts(course, options.seat))
+        if not course.layout:
+            raise ConfigError(
+                f"clients of this {tables['course']['name']} course need torch, because they do more than train the "
+                "model that they receive; install torch and join with python -m p2pfl.node"
+            )
+        if self._check is not None:
+            self._check(course)
+        if before is not None:  # an earlier release may have stored another hash of the course
+            before = before._replace(mark=replace(before.mark, course=course.hash))
+            kept = await aside(ArrayLayout(course.layout).numel, go_on, self._display, before)
+        else:
+            wish = Join(course.hash, node.name, options.seat)
+            own = await take_seat(node, course.registrar, course.run, wish)
+            here = {**tables, "availability": {}}  # it may name a file of another host
+            kept = begin(options, RunMark(course.run, course.hash, node.id, own.seat, grant=own.grant), here)
+        await store_course(kept.journal, course)
+        return course, kept
+
+    def _facts(self, course: CourseText, seat: int | None, rows: int | None = None) -> SiteFacts:
+        columns = columns_of(course.columns, self._options)
+        return SiteFacts(seat=seat, own_code=True, rows=rows, columns=columns)
+
+    def _trainer(self, course: CourseText, kept: Kept) -> ArrayTrainer:
+        layout, tables = ArrayLayout(course.layout), checked_tables(course)
+        train, nodes = (
+            msgspec.convert(tables["train"], TrainSpec),
+            msgspec.convert(tables["nodes"], dict[str, NodeSpec]),
+        )
+        trains = TrainSpecs.of(train, nodes, tables["metrics"]["groups"])
+        if self._check is None:  # else it has compared them with its own
+            for name, shape in layout.shapes.items():
+                self._display.line(f"weights {name!r} {shape}")
+        for note in _scaling_notes(course, tables["data"].get("standardise")):
+            self._display.line(f"WARNING: {note}")
+        if self._entered is not None:
+            seat = kept.mark.seat
+            self._entered(JoinedCourse(seat, trains[seat], tables, kept.folder.path))
+        role = Bfloat16ArrayTrainer if tables["model"].get("wire") == "bfloat16" else ArrayTrainer
+        trainer = role(self._fit, layout, trains, seed=tables["seed"], score=self._score, journal=kept.journal)
+        settings, terms = tables["course"], Terms(tables)
+        self._vetting.check(terms, self._facts(course, kept.mark.seat))
+        trainer.check_rows = lambda rows: self._vetting.check(terms, self._facts(course, kept.mark.seat, rows or None))
+        trainer.duties = Duties.of(settings["name"], settings["rounds"], settings.get("evaluate", "none"))
+        named = bool(self._path) and self._path == trains[kept.mark.seat].function
+        trainer.secret = self._vetting.secret(kept.mark, named_by_course=named)
+        return trainer
+
+
+def _scaling_notes(course: CourseText, standardise: object) -> list[str]:
+    """A note on how the training function must scale its data, which it reads itself; empty if no scaling is needed."""
+    if standardise != "auto":  # the first host has decided against common scaling
+        return []
+    scaling = None if course.data is None else course.data.scaling
+    figures = "its report.json has them" if scaling is None else str(scaling.by_name(course.columns))
+    return [
+        "this course standardises large features, so your function must do the same: subtract the mean of each feature "
+        f"and divide by its deviation ({figures}); or set data.standardise to false on the first host"
+    ]
+
+
+def _gist(tables: Mapping[str, Any]) -> str:
+    """The settings of data, model and training that differ from their defaults."""
+    usual = msgspec.json.encode({"data": DataSpec(), "model": ModelSpec(), "train": TrainSpec()})
+    return differences(tables, msgspec.json.decode(usual))

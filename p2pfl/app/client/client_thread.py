@@ -1,0 +1,202 @@
+"""Runs a client on a thread and an event loop of its own, so that links stay alive while the user's thread trains.
+
+Requests of the course wait in a queue until the user's thread takes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import threading
+from collections.abc import Coroutine, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from p2pfl.app.client.array_client import ArrayClient, JoinedCourse
+from p2pfl.app.client.forked_children import withhold
+from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.host.service.process import SiteOptions, loop_factory
+from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.errors import RunReplaced
+from p2pfl.learn.arrays import ArrayLayout, Floats
+from p2pfl.learn.own_weights import OwnWeights
+from p2pfl.node.events import RoundEnded, RoundStarted
+
+__all__ = ["ClientFailed", "ClientThread", "Ended", "EvaluationRequest", "Item", "TrainingReply", "TrainingRequest"]
+
+log = logging.getLogger("p2pfl.app")
+
+ResultT = TypeVar("ResultT")
+Metrics = Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingReply:
+    """The answer to TrainingRequest. The weights are in its arrays."""
+
+    num_examples: int
+    metrics: dict[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingRequest:
+    """The server asks for a training that starts from these weights. Rounds count from 0."""
+
+    round: int
+    seed: int
+    weights: dict[str, Floats]
+    answer: asyncio.Future[TrainingReply]
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationRequest:
+    """The server asks for an evaluation of these weights: the number of examples, and metrics by name."""
+
+    seed: int
+    weights: dict[str, Floats]
+    answer: asyncio.Future[tuple[int, Metrics]]
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """The course is over. The run folder has the final model."""
+
+    folder: RunFolder
+
+
+@dataclass(frozen=True, slots=True)
+class ClientFailed:
+    """The client has ended with an error."""
+
+    error: Exception
+
+
+Item = JoinedCourse | TrainingRequest | EvaluationRequest | Ended | ClientFailed
+
+
+class ClientThread:
+    """A client on its own thread. All methods are called by the user's thread."""
+
+    def __init__(self, options: SiteOptions, weights: OwnWeights, *, evaluates: bool) -> None:
+        """`weights`: the user's model, which must fit the course; `evaluates`: whether it takes part in evaluations."""
+        self._options = options
+        self._weights = weights
+        self._evaluates = evaluates
+        self._client: ArrayClient | None = None
+        self._loop: asyncio.AbstractEventLoop
+        self._items: asyncio.Queue[Item]
+        self._closing: asyncio.Event
+        self._files = [options.identity or Path(".p2pfl")]
+        self._began = Future[None]()
+        self._thread = threading.Thread(target=self._serve, name="p2pfl client", daemon=True)
+
+    def start(self) -> None:
+        """Start the client. Its errors are items of the queue."""
+        withhold(self._locked)
+        self._thread.start()
+        self._began.result()
+        atexit.register(self.close)  # for programs that end without leaving the block
+
+    def next(self) -> Future[Item]:
+        """The next item, once there is one."""
+        return self._submitted(self._next())
+
+    def answer(self, item: TrainingRequest | EvaluationRequest, result: object) -> None:
+        """Answer an item. Does nothing if the server no longer waits for it."""
+
+        def set_result() -> None:
+            if not item.answer.done():
+                item.answer.set_result(result)  # type: ignore[arg-type]  # each item has its own type of answer
+
+        with suppress(RuntimeError):  # the loop has ended
+            self._loop.call_soon_threadsafe(set_result)
+
+    def leave(self) -> None:
+        """Ask the client to say goodbye and stop. Returns at once."""
+        with suppress(RuntimeError):  # it has ended already
+            self._loop.call_soon_threadsafe(self._closing.set)
+
+    def join(self) -> None:
+        """Wait until the client has stopped."""
+        self._thread.join()
+        atexit.unregister(self.close)
+
+    def close(self) -> None:
+        """Stop the client, and wait for it."""
+        self.leave()
+        self.join()
+
+    def _submitted(self, work: Coroutine[Any, Any, ResultT]) -> Future[ResultT]:
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
+    async def _next(self) -> Item:
+        while True:
+            item = await self._items.get()
+            if not (isinstance(item, (TrainingRequest, EvaluationRequest)) and item.answer.cancelled()):
+                return item  # the server waits for it
+
+    def _serve(self) -> None:
+        try:
+            with asyncio.Runner(loop_factory=loop_factory(self._options.loop)) as runner:
+                runner.run(self._main())
+        except BaseException as error:
+            if self._began.done():
+                raise
+            self._began.set_exception(error)
+
+    async def _main(self) -> None:
+        self._loop, self._items, self._closing = asyncio.get_running_loop(), asyncio.Queue(), asyncio.Event()
+        self._began.set_result(None)
+        playing = asyncio.create_task(self._play())
+        await self._closing.wait()
+        playing.cancel()
+        await asyncio.wait([playing])
+
+    async def _play(self) -> None:
+        """Play the course to its end. If the server begins another run, join that one."""
+        score = self._score if self._evaluates else None
+        while True:
+            try:
+                self._client = ArrayClient(self._options, self._fit, score, check=self._check, entered=self._enter)
+                item: Item = Ended(await self._client.run())
+            except RunReplaced as replaced:
+                log.warning("%s; this client joins the new run", replaced)
+                self._options = replace(self._options, fresh=False)  # the new run must protect no less
+                continue
+            except Exception as error:  # noqa: BLE001 - the user's thread raises it
+                item = ClientFailed(error)
+            self._items.put_nowait(item)
+            return
+
+    def _enter(self, entry: JoinedCourse) -> None:
+        self._files.append(entry.folder)
+        self._items.put_nowait(entry)
+
+    def _locked(self) -> list[Path]:
+        """The files and folders that only this process may use."""
+        return self._files
+
+    def _check(self, course: CourseText) -> None:
+        self._weights.check(ArrayLayout(course.layout).shapes, course.frozen)
+
+    async def _fit(
+        self, weights: dict[str, Floats], round: int, seed: int
+    ) -> tuple[dict[str, Floats], int, float | None]:
+        assert self._client is not None
+        node = self._client.node
+        node.emit(RoundStarted(round + 1, 1))
+        answer: asyncio.Future[TrainingReply] = asyncio.get_running_loop().create_future()
+        self._items.put_nowait(TrainingRequest(round, seed, weights, answer))
+        trained = await answer
+        node.emit(RoundEnded(round + 1, 1, trained.metrics))
+        return weights, trained.num_examples, trained.metrics.get("loss", trained.metrics.get("train_loss"))
+
+    async def _score(self, weights: dict[str, Floats]) -> tuple[int, Metrics]:
+        answer: asyncio.Future[tuple[int, Metrics]] = asyncio.get_running_loop().create_future()
+        assert self._client is not None and self._client.trainer is not None
+        self._items.put_nowait(EvaluationRequest(self._client.trainer.evaluation_seed, weights, answer))
+        return await answer

@@ -1,0 +1,307 @@
+"""`p2pfl.join`: makes the user's own training loop a client of a course."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import operator
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self, SupportsIndex, Unpack
+
+import numpy as np
+from safetensors.numpy import load_file
+
+from p2pfl.app.client.array_client import JoinedCourse
+from p2pfl.app.client.client_thread import (
+    ClientFailed,
+    ClientThread,
+    Ended,
+    EvaluationRequest,
+    Item,
+    TrainingReply,
+    TrainingRequest,
+)
+from p2pfl.app.client.keyword_options import NodeKeywords, as_keywords, station_options
+from p2pfl.errors import ConfigError, P2pflError, require
+from p2pfl.learn.own_weights import OwnArrays, OwnWeights
+from p2pfl.learn.seeded import reseed, seeded
+from p2pfl.learn.specs import TrainSpec
+
+if TYPE_CHECKING:
+    from torch import nn
+
+__all__ = ["Evaluate", "Round", "Rounds", "join"]
+
+log = logging.getLogger("p2pfl.app")
+
+Metrics = Mapping[str, float]
+Evaluate = Callable[[Any], tuple[int, Metrics]]
+
+
+def join(
+    peers: str | Sequence[str],
+    model: nn.Module | MutableMapping[str, Any],
+    *,
+    evaluate: Evaluate | None = None,
+    **options: Unpack[NodeKeywords],
+) -> Rounds:
+    """Make your own training loop a client of a course.
+
+        with p2pfl.join("hub:7700", model) as rounds:
+            for round in rounds:
+                loss = train(model)
+                round.done(len(examples), {"loss": loss})
+
+    `async with` and `async for` work too. The client runs on a thread of its own, so training may block.
+
+    `peers`: one or more addresses of nodes of the course, or an invitation, or the path of a file with one.
+    `model`: a torch module on any device, or a dict of numpy arrays. Each round begins with the course's weights in it.
+    `evaluate`: called with the model between rounds, if the course lets clients evaluate; it returns the number of
+    examples and the metrics by name.
+    `options`: those of `p2pfl client`, such as `network_key="network.key"`.
+
+    Raises ConfigError for invalid options. The block raises P2pflError if the client cannot take part or continue.
+    """
+    if isinstance(model, MutableMapping):
+        weights: OwnWeights = OwnArrays(model)
+    else:
+        from p2pfl.learn.own_module import OwnModule  # noqa: PLC0415 - a dict of arrays does not need torch
+
+        weights = OwnModule(model)
+    station = station_options(peers, options)
+    require(bool(station.peers), "peers is empty; give the address of a node of the course, such as 'hub:7700'")
+    client = ClientThread(station, weights, evaluates=evaluate is not None)
+    return Rounds(client, weights, None if evaluate is None else lambda: evaluate(model))
+
+
+class Round:
+    """One round of a course, in which this client trains."""
+
+    def __init__(self, training: TrainingRequest, entry: JoinedCourse, done: Callable[[int, Metrics], None]) -> None:
+        """`done`: called with the number of examples and the metrics."""
+        self.number = training.round + 1
+        """Counts from 1."""
+        self.rounds: int = entry.course["course"]["rounds"]
+        """The number of rounds of the course."""
+        self.seed = training.seed
+        """The seed of this round and client. The default generators of Python, numpy and torch have been seeded with
+        it. Other sites cannot compute it, unless the policy has `seeds = "course"`."""
+        self.settings = entry.settings
+        """The training settings of the course for this client, such as `lr` and `epochs`. You need not follow them."""
+        self.is_done = False
+        self._done = done
+
+    def done(self, num_examples: int, metrics: Metrics | None = None) -> None:
+        """Send the model's weights as this round's update.
+
+        `num_examples`: the number of examples that you trained on, by which the update is weighted. `metrics`: numbers
+        by name. The server's `train_loss` contains `loss`, or else `train_loss`. All metrics are in the run folder.
+
+        Raises ConfigError for impossible values, and if the model has NaN or infinite numbers. Nothing is sent then.
+        """
+        require(not self.is_done, f"round {self.number} is done already; call round.done() once in each round")
+        try:
+            count = operator.index(num_examples)
+        except TypeError:
+            count = -1
+        if count < 0:
+            raise ConfigError(f"num_examples is {num_examples!r}; it must be the number of examples in your training")
+        self._done(count, _numbers(metrics or {}))
+        self.is_done = True
+
+    def __repr__(self) -> str:
+        return f"<Round {self.number} of {self.rounds}>"
+
+
+class Rounds:
+    """The rounds in which a client trains: `with ... as rounds: for round in rounds: ...`, also with `async`.
+
+    If the block ends with an error, or before the last round, the run stays unfinished. The same program then resumes
+    it.
+    """
+
+    def __init__(self, client: ClientThread, weights: OwnWeights, evaluate: Callable[[], tuple[int, Metrics]] | None):
+        self._client = client
+        self._weights = weights
+        self._evaluate = evaluate
+        self._entry: JoinedCourse | None = None
+        self._round: Round | None = None
+        self._ended: Ended | None = None
+        self._is_open = False
+
+    @property
+    def settings(self) -> TrainSpec:
+        """The training settings of the course for this client."""
+        return self._known.settings
+
+    @property
+    def seat(self) -> int:
+        """The seat of this client."""
+        return self._known.seat
+
+    @property
+    def folder(self) -> Path:
+        """The run folder. It has metrics and logs and, after the last round, the final model."""
+        return self._known.folder if self._ended is None else self._ended.folder.path
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the course is over. The model then has the final weights."""
+        return self._ended is not None
+
+    def load_result(self) -> None:
+        """Load the final weights of the course into the model, as at the end of the last round."""
+        require(self.is_over, "the course is not over yet; use rounds.is_over to check")
+        final = load_file(self.folder / "model.safetensors")
+        self._weights.check({name: array.shape for name, array in final.items()}, None)
+        self._weights.load(final)
+
+    @property
+    def _known(self) -> JoinedCourse:
+        if self._entry is None:
+            raise ConfigError(
+                "this client has no seat in a running course; use `with p2pfl.join(...) as rounds`, and check "
+                "rounds.is_over"
+            )
+        return self._entry
+
+    def __enter__(self) -> Self:
+        self._client.start()
+        try:
+            while self._entry is None and self._ended is None:
+                self._take(self._client.next().result())
+        except BaseException:
+            self._client.close()
+            raise
+        self._is_open = True
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._client.close()
+        self._leave(kind)
+
+    def __iter__(self) -> Iterator[Round]:
+        return self if self._is_open or self._ended else self._opened()
+
+    def _opened(self) -> Iterator[Round]:
+        """The rounds of `for round in p2pfl.join(...)`. To leave the loop closes the generator, and so the client."""
+        with self:
+            yield from self
+
+    def __next__(self) -> Round:
+        self._check_done()
+        while self._ended is None:
+            if (round := self._take(self._client.next().result())) is not None:
+                return round
+        raise StopIteration
+
+    async def __aenter__(self) -> Self:
+        self._client.start()
+        try:
+            while self._entry is None and self._ended is None:
+                self._take(await asyncio.wrap_future(self._client.next()))
+        except BaseException:
+            await self._closed()
+            raise
+        self._is_open = True
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._closed()
+        self._leave(kind)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Round:
+        self._check_done()
+        while self._ended is None:
+            if (round := self._take(await asyncio.wrap_future(self._client.next()))) is not None:
+                return round
+        raise StopAsyncIteration
+
+    async def _closed(self) -> None:
+        self._client.leave()
+        await asyncio.to_thread(self._client.join)
+
+    def _check_done(self) -> None:
+        require(self._is_open, "the rounds are not open; use `with p2pfl.join(...) as rounds`")
+        if self._round is not None and not self._round.is_done:
+            raise ConfigError(
+                f"round {self._round.number} has ended without an update; call round.done(num_examples) after your "
+                "training"
+            )
+
+    def _leave(self, kind: type[BaseException] | None) -> None:
+        self._is_open = False
+        if kind not in (None, GeneratorExit):  # GeneratorExit: the program has left `for round in p2pfl.join(...)`
+            return
+        if self._ended is not None:
+            self._ended.folder.end()  # last, or a program that is killed before would begin a new run
+        else:
+            log.warning("this client leaves before the end of the course; start the program again to continue")
+
+    def _take(self, item: Item) -> Round | None:
+        """Handle an item. Returns the round if it begins one. Raises the error that has ended the client."""
+        match item:
+            case JoinedCourse():
+                self._entry = item
+                if self._evaluate is None and item.course["course"].get("evaluate") in ("clients", "both"):
+                    log.warning(
+                        "the course lets clients evaluate, but this client does not; to take part, use "
+                        "p2pfl.join(..., evaluate=function)"
+                    )
+            case TrainingRequest():
+                return self._begin(item)
+            case EvaluationRequest():
+                assert self._evaluate is not None
+                self._weights.load(item.weights)
+                with seeded(item.seed):
+                    found = self._evaluate()
+                self._client.answer(item, _rating(found))
+            case Ended():
+                self._ended = item
+                self.load_result()
+            case ClientFailed(error):
+                raise as_keywords(error) if isinstance(error, P2pflError) else error
+        return None
+
+    def _begin(self, training: TrainingRequest) -> Round:
+        def done(num_examples: int, metrics: Metrics) -> None:
+            self._weights.save(training.weights)
+            if not all(np.isfinite(array).all() for array in training.weights.values()):
+                raise ConfigError(
+                    f"the model has NaN or infinite numbers after the training of round {training.round + 1}, so it "
+                    "cannot be averaged; lower the learning rate, or clip gradients"
+                )
+            self._client.answer(training, TrainingReply(num_examples, dict(metrics)))
+
+        self._weights.load(training.weights)
+        reseed(training.seed)
+        self._round = Round(training, self._known, done)
+        return self._round
+
+
+def _numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Metrics as plain numbers, without those that are not finite. Raises ConfigError."""
+    found = {}
+    for name, value in metrics.items():
+        try:
+            found[str(name)] = float(value.item() if hasattr(value, "item") else value)
+        except (TypeError, ValueError, RuntimeError):  # torch raises the last one for a tensor with several elements
+            raise ConfigError(f"the metric {name!r} is {value!r}; it must be a number") from None
+    return {name: value for name, value in found.items() if np.isfinite(value)}
+
+
+def _rating(found: object) -> tuple[int, Metrics]:
+    """The result of the user's evaluation. Raises ConfigError."""
+    match found:
+        case (SupportsIndex() as count, Mapping() as metrics) if operator.index(count) >= 0:
+            return operator.index(count), _numbers(metrics)
+    raise ConfigError(f"evaluate returned {found!r}; it must return the number of examples and a dict of metrics")

@@ -1,0 +1,1 @@
+"""Course files: how they are read, checked, identified and built."""

@@ -1,0 +1,391 @@
+"""Builds what a course file describes: topology, data, model, and the roles of every seat."""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.aggregators.spec import RobustSpec
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import Config, TopologySpec, check_config
+from p2pfl.app.course.own_data import load_examples
+from p2pfl.app.course.seat_data import SeatData, dealt, hides_figures, of_files
+from p2pfl.attacks.adversary import Adversary
+from p2pfl.attacks.poison import check_poison
+from p2pfl.compute.inline import Inline
+from p2pfl.compute.job import Compute
+from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.described import reading_notes, summary
+from p2pfl.data.graphs.linked import crossing_notes
+from p2pfl.data.likeness import Likeness
+from p2pfl.data.tables.vertical import deal_columns, read_party
+from p2pfl.errors import ConfigError, P2pflError, pip_install, require
+from p2pfl.journal.journal import Journal
+from p2pfl.learn.arrays import ArrayLayout, Laid
+from p2pfl.learn.compression.entropy import ByteCount
+from p2pfl.learn.evaluation.answers import check_language_metrics
+from p2pfl.learn.evaluation.metrics import check_metrics
+from p2pfl.learn.import_path import failure_of
+from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.models.pretrained import check_tokenizer
+from p2pfl.learn.training.backends import Tier, gains_together, tier_of
+from p2pfl.learn.training.flops import training_flops
+from p2pfl.learn.training.per_seat import TrainSpecs
+from p2pfl.learn.training.train import fit
+from p2pfl.privacy.floors import Floors
+from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
+from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.secure_settings import absence_notes
+from p2pfl.rounds.server.client import Trainer
+from p2pfl.topology.families import build
+from p2pfl.topology.file import loads
+from p2pfl.topology.schedule import Schedule
+
+if TYPE_CHECKING:
+    from p2pfl.app.course.privacy_budgets import Budgets
+    from p2pfl.privacy.report import PrivacyReport
+
+__all__ = [
+    "Setup",
+    "attack_notes",
+    "build_topology",
+    "compression_notes",
+    "data_notes",
+    "prepare",
+    "privacy_notes",
+    "scaling_figures",
+    "topology_notes",
+    "training_notes",
+]
+
+_MANY = 10  # clients; fewer gain nothing by being trained together
+_SOME = 100  # of them, whose sizes tell of all
+_FEW_FLOPS = 3e5  # of training, by example; torch.func is three times as fast at 3e4, and gains nothing at 5e6
+_ALL_AWAKE = 1000  # clients up to which a simulation holds all of them at once, as hosts would
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """A prepared course. `shards` has the training examples by seat, without seats that have none."""
+
+    config: Config[Any]
+    course: Algorithm
+    topology: Schedule
+    dataset: Dataset
+    model: Model
+    shards: Mapping[int, Shard]
+    tests: Mapping[int, Shard] = field(default_factory=dict)
+    """The test examples by seat, if the test part is divided among the clients."""
+    parts: Mapping[int, Model] = field(default_factory=dict)
+    """The parts of the model by seat, in a course whose parties have different columns."""
+    tally: ByteCount = field(default_factory=ByteCount, compare=False)
+    """Counts the bytes that compression has saved."""
+    budgets: Budgets | None = None  # where what is learned of the seats is bounded
+    trains: TrainSpecs = field(init=False, compare=False)
+    """The training settings by seat."""
+    adversary: Adversary | None = field(init=False, compare=False)
+    """The attackers, if there are any."""
+
+    def __post_init__(self) -> None:
+        config, adversary = self.config, None
+        if config.attack.name:
+            seats = self.course.learners(self.topology.union)
+            adversary = Adversary(config.attack, config.seed, seats, self._honest)
+        object.__setattr__(self, "trains", TrainSpecs.of(config.train, config.nodes, config.metrics.groups))
+        object.__setattr__(self, "adversary", adversary)
+
+    @property
+    def sleepers(self) -> Collection[int]:
+        """Seats whose nodes a simulation creates only while they are needed."""
+        if self.config.compress.up.stateful or not self.config.privacy.plain:
+            return ()
+        asleep = self.course.sleepers(self.topology.union, self.config.course)
+        return asleep if len(asleep) > _ALL_AWAKE else ()
+
+    @property
+    def tier(self) -> Tier:
+        """The training backend of the model, and the reason why it is not a faster one."""
+        if self.parts:
+            return Tier("own", f"{self.course.name} takes its own steps")
+        return tier_of(self.model, self.config.train)
+
+    @property
+    def layout(self) -> ArrayLayout:
+        """The layout of a simulation's final model in its vector. If the model has parts, they follow each other."""
+        if not self.parts:
+            return ArrayLayout(self.model.layout.schema)
+        entries = ((seat, entry) for seat, part in self.parts.items() for entry in part.layout.schema)
+        return ArrayLayout(tuple((f"{seat}.{name}", shape, stride) for seat, (name, shape, stride) in entries))
+
+    @property
+    def plain_layout(self) -> Laid:
+        """The layout of the model, if clients only train the model that seat 0 sends; else empty.
+
+        Such a client needs no torch: see p2pfl/rounds/server/numpy_client.py. An attacker does.
+        """
+        if self.adversary is not None:
+            return ()
+        seat = next(iter(self.course.learners(self.topology.union)))
+        match self.roles(seat, Inline()):
+            case (Trainer(only_trains=True, server=0),):
+                return self.model.layout.schema
+        return ()
+
+    def report(self) -> PrivacyReport | None:
+        """The privacy budget that the seats have spent, if there is a bound."""
+        return None if self.budgets is None else self.budgets.report()
+
+    def learner(self, seat: int, compute: Compute) -> Learner:
+        """The learner of one seat. It may be an attacker."""
+        honest = self._honest(seat, compute)
+        return honest if self.adversary is None else self.adversary.enlist(honest)
+
+    def _honest(self, seat: int, compute: Compute) -> Learner:
+        shard, validation = self.shards.get(seat), None
+        config = self.config
+        holdout, by_class = config.partition.holdout, config.partition.consistent
+        if shard is not None and holdout > 0:
+            shard, validation = shard.split(holdout, config.seed, by_class=by_class)
+        test, own_test = self.dataset.test, self.tests.get(seat)
+        model = self.parts.get(seat, self.model)
+        return Learner(
+            seat, config.seed, model, self.trains[seat], compute, shard, validation, test, own_test, config.metrics
+        )
+
+    def roles(
+        self,
+        seat: int,
+        compute: Compute,
+        stop: int | None = None,
+        journal: Journal | None = None,
+        floors: Floors | None = None,
+    ) -> tuple[object, ...]:
+        """The roles of one seat. `stop`: pause before this round, from 0; `floors`: this host's minimum demands.
+
+        With a journal, the roles save their rounds there, and resume after the last committed one.
+        """
+        roles = self.course.play(self.context(seat, compute, stop, journal, floors))
+        if journal is not None and (last := journal.last()) is not None:
+            (role,) = (role for role in roles if isinstance(role, Resumes))
+            role.resume(last.state)
+        return roles
+
+    def check(self) -> None:
+        """Raise ConfigError if the settings do not suit the model, the data or the topology. This creates no role."""
+        name = self.config.course.name
+        try:
+            self.course.check(self.context(0, Inline()))
+        except P2pflError:
+            raise
+        except Exception as error:
+            if ":" not in name:
+                raise
+            raise ConfigError(f"course.name {name!r} failed: {failure_of(error)}") from error
+        if self.budgets is not None:
+            self.budgets.accounts.clear()
+
+    def context(
+        self,
+        seat: int,
+        compute: Compute,
+        stop: int | None = None,
+        journal: Journal | None = None,
+        floors: Floors | None = None,
+    ) -> SeatContext:
+        """The arguments for the roles of a seat; see `roles`."""
+        account = None
+        if self.budgets is not None:
+            account = self.budgets.account(seat, self.shards.get(seat), "" if journal is None else journal.run)
+        return SeatContext(
+            seat,
+            self.topology,
+            self.learner(seat, compute),
+            self.config.course,
+            stop,
+            journal,
+            self.config.compress,
+            self.tally,
+            floors,
+            self.config.privacy,
+            account,
+        )
+
+
+def build_topology(spec: TopologySpec, course: Algorithm) -> Schedule:
+    """The graph of a course. Raises ConfigError if the algorithm cannot run on it."""
+    topology: Schedule
+    if spec.file:
+        topology = loads(spec.text).schedule
+        sentence = f"topology.n is {spec.n}, and the file {spec.file!r} has {topology.n} seats; leave n out"
+        require(spec.n in (TopologySpec().n, topology.n), sentence)
+    else:
+        topology = build(spec.family or course.family, spec.n, **spec.parameters)
+    problem = course.needs(topology.union)
+    if problem:
+        raise ConfigError(f"topology: {course.name} cannot run on {topology!r}: {problem}")
+    sentence = f"topology.n is {topology.n}, which leaves {course.name} without a node that has examples; raise it"
+    require(len(course.learners(topology.union)) > 0, sentence)
+    return topology
+
+
+def topology_notes(config: Config[Any]) -> list[str]:
+    """Notes about the topology that matter before a long run, one line each."""
+    if not config.topology.file:
+        return []
+    return list(loads(config.topology.text).notes(config.course.rounds))
+
+
+def privacy_notes(config: Config[Any]) -> list[str]:
+    """Notes about what others can learn from this node's updates, one line each; none if updates are hidden."""
+    if not config.privacy.plain or getattr(config.course, "privacy", "plain") != "plain":
+        return [*config.privacy.notes, *absence_notes(config.course, config.privacy.mode)]
+    usual = "privacy is plain: links are encrypted, and who gets a node's updates can learn of its examples from them"
+    return str(getattr(config.course, "exposed", usual)).splitlines()
+
+
+def attack_notes(config: Config[Any]) -> list[str]:
+    """Notes about attackers, and about a robust rule without an effect, one line each."""
+    robust = getattr(config.course, "robust", RobustSpec())
+    open_to_all = "course.robust.rule is mean, which keeps no malicious update out"
+    idle = [open_to_all] if robust.plain and robust != RobustSpec() else []
+    return [str(config.attack), *idle] if config.attack.name else idle
+
+
+def compression_notes(config: Config[Any]) -> list[str]:
+    """A note if an algorithm for compressed messages has no compression."""
+    idle = getattr(config.course, "uncompressed", "")
+    return [idle] if idle and config.compress.up.plain else []
+
+
+def data_notes(setup: Setup) -> list[str]:
+    """Notes about how the examples were read and divided, one line each."""
+    dataset, config = setup.dataset, setup.config
+    scaled = bool(config.data.standardise is True or setup.parts or dataset.scaling)
+    hidden = config.data.standardise == "auto" and hides_figures(config)
+    why_not = "as the course hides what others could learn, hosts share no means of features" if hidden else ""
+    read = reading_notes(dataset.columns, dataset.notes, standardised=scaled, why_not=why_not)
+    if dataset.scaling is not None:
+        read.append(
+            "features are standardised, since some are far from 1, by one mean and deviation for all hosts; "
+            "data.standardise = false leaves them as they are"
+        )
+    return [*summary(dataset.columns), *read, *crossing_notes(dataset, config.partition)]
+
+
+def scaling_figures(setup: Setup) -> dict[str, object]:
+    """The scale of standardised features, for the report of a run. New data for the model need the same scale."""
+    scaling = setup.dataset.scaling
+    return {} if scaling is None else {"standardised": scaling.by_name(setup.dataset.features)}
+
+
+def training_notes(setup: Setup) -> list[str]:
+    """Notes about what would make a simulation faster, one line each."""
+    if setup.parts:
+        native = importlib.util.find_spec("gmpy2") is not None
+        return [] if native else [f"with gmpy2, encryption takes a fraction of the time: {pip_install('gmpy2>=2.2')}"]
+    model, train = setup.model, setup.config.train
+    if len(setup.shards) < _MANY or not gains_together(model, train):
+        return []
+    sizes = [len(setup.shards[seat]) for seat in islice(setup.shards, _SOME)]
+    unequal = 2 * max(map(sizes.count, sizes)) < len(sizes)  # only who has as many examples is trained together
+    if unequal or training_flops(model, setup.dataset, train.batch_size) > _FEW_FLOPS:
+        return []
+    return [
+        "--train.tier functional would train clients together, with results that agree with those of hosts to rounding"
+    ]
+
+
+def prepare(
+    config: Config[Any], seat: int | None = None, like: Likeness | None = None, *, blank: bool = False, data: Any = None
+) -> Setup:
+    """Load the data, and build the model and the topology. `seat`: the seat of this host; None: a simulation of all.
+
+    `like`: the columns and classes that the other hosts have, and this host needs, too. `blank`: this host has no data.
+    `data`: examples in memory, instead of those of `data.source`: everything that a function there may return (see
+    docs/data.md). With `partition.scheme = "own"`, a dict from seats to such examples.
+
+    Raises UserError if the configuration cannot work.
+    """
+    check_config(config)
+    if data is not None:
+        config = replace(config, data=replace(config.data, source="in memory"))
+    course = COURSES[config.course.name]
+    topology = build_topology(config.topology, course)
+    seats = course.learners(topology.union)
+    _check_groups(config, seats)
+    TrainSpecs.of(config.train, config.nodes, config.metrics.groups).check(seats)
+    if course.part is not None:
+        setup = _by_columns(config, course, topology, seat, data)
+        setup.check()
+        return setup
+    if blank:
+        assert like is not None, "a host without data is told what the others have"
+        found = SeatData(like.blank())
+    elif config.partition.scheme == "own":
+        found = of_files(config, seats, seat, like, data)
+    else:
+        found = dealt(config, seats, like, data)
+    check_metrics(config.metrics.own, found.dataset)
+    setup = Setup(config, course, topology, found.dataset, _model(config, found.dataset), found.shards, found.tests)
+    if config.attack.name:
+        _check_attack(setup, seats, seat)
+    if not config.privacy.plain:
+        from p2pfl.app.course.privacy_budgets import budgets_of  # noqa: PLC0415 - loads what few courses need
+
+        setup = replace(setup, budgets=budgets_of(config, topology, seats, setup.model.layout.numel))
+    setup.check()
+    return setup
+
+
+def _check_groups(config: Config[Any], seats: Sequence[int]) -> None:
+    for group, members in config.metrics.groups.items():
+        for seat in members:
+            require(seat in seats, f"metrics.groups: {group} has seat {seat}, which holds no examples; leave it out")
+
+
+def _check_attack(setup: Setup, seats: Sequence[int], seat: int | None) -> None:
+    spec = setup.config.attack
+    spec.check(seats)
+    check_poison(spec, setup.dataset)
+    unseen = next((other for other in spec.watched(seats) if other not in setup.shards), None)
+    sentence = f"attack.name is {spec.name!r}, and this host does not have the examples of seat {unseen}"
+    alone = f"{sentence}; choose an attack that goes by its own update, such as sign-flip"
+    require(unseen is None or seat not in spec.seats, alone)
+
+
+def _model(config: Config[Any], dataset: Dataset) -> Model:
+    model = build_model(config.model, dataset, config.seed)
+    sentence = "model.loss does not depend on the model's parameters; leave out detach(), item() and no_grad()"
+    require(model.graph.learns or bool(config.train.function), sentence)
+    check_tokenizer(model.module, config.data.tokenizer)
+    if dataset.vocabulary:
+        check_language_metrics(config.metrics.own, config.data, model)
+    for train in TrainSpecs.of(config.train, config.nodes, config.metrics.groups).different:
+        tier_of(model, train)  # raises if `train.tier` names one that cannot train it
+        if train.optimizer != "sgd":  # one step, or every client would find out by itself that it is misspelt
+            fit(model.initial, model, Shard(dataset, dataset.train_indices[:2]), replace(train, steps=1), seed=0)
+    return model
+
+
+def _by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat: int | None, data: Any) -> Setup:
+    """Prepare a course whose parties have different columns. With `data.group`, each party has a file of its own."""
+    assert course.part is not None, "it is a vertical course"
+    require(not config.model.start, f"model.start is set, but the parties of {course.name} have models of their own")
+    seats = [each for each in range(topology.n) if seat in (None, each)]
+    if config.data.group:
+        apart = seat is not None or "{seat}" in config.data.source
+        require(apart, "data.group is set, so every party has a file; write {seat} in data.source for its number")
+        tables = {each: read_party(config.data, each, config.seed) for each in seats}
+    else:
+        whole = load_examples(config.data, config.seed, data)
+        every = deal_columns(whole, config.partition.columns, topology.n)
+        tables = {each: every[each] for each in seats}
+    parts = {each: build_model(course.part(config.course), table, config.seed) for each, table in tables.items()}
+    first = seats[0]
+    if first == 0:  # only this party has labels
+        check_metrics(config.metrics.own, tables[first])
+    shards = {each: table.train for each, table in tables.items()}
+    return Setup(config, course, topology, tables[first], parts[first], shards, parts=parts)

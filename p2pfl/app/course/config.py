@@ -1,0 +1,389 @@
+"""Course files: TOML to frozen values, with every mistake named, and options of the command line on top."""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+import re
+import tomllib
+import typing
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any, Generic, TypeVar
+
+import msgspec
+import tyro
+
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.identity import agreed_hash
+from p2pfl.app.course.references import (
+    advice_for_programs,
+    references,
+    refuse_algorithm_of,
+    refuse_references_of,
+    run_folder_of,
+)
+from p2pfl.attacks.spec import AttackSpec
+from p2pfl.data.specs import DataSpec, Option, PartitionSpec
+from p2pfl.errors import ConfigError, require
+from p2pfl.learn.compression.settings import CompressSpec
+from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
+from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
+from p2pfl.privacy.spec import PrivacySpec
+from p2pfl.rounds.compatibility import CHECKPOINTS, Conflict, conflicts
+from p2pfl.sim.availability import AvailabilitySpec
+from p2pfl.sim.devices import DeviceSpec
+from p2pfl.sim.network import NetworkSpec
+from p2pfl.sim.profiles import PROFILES
+from p2pfl.text import decode_text
+from p2pfl.topology.file import dumps, load, toml_value
+
+__all__ = [
+    "Config",
+    "TopologySpec",
+    "check_config",
+    "course_hash",
+    "course_text",
+    "from_mapping",
+    "is_course_file",
+    "load_config",
+    "read_config",
+    "stored_course",
+    "to_mapping",
+    "with_topology",
+]
+
+SettingsT = TypeVar("SettingsT")
+
+
+@dataclass(frozen=True, slots=True)
+class TopologySpec:
+    """The table [topology] of a course file: a file, or a family with its parameters."""
+
+    file: str = ""
+    """A topology file, or the name of one that is shipped; empty: a family."""
+    text: Annotated[str, tyro.conf.Suppress] = ""
+    """The content of the topology file. p2pfl fills it in, so that it travels with the course."""
+    family: str = ""
+    """The family of graphs. Empty: that of the algorithm, such as star for fedavg."""
+    n: int = 9
+    """Number of nodes, with the server."""
+    parameters: dict[str, Option] = field(default_factory=dict)
+    """Parameters of the family, such as degree or seed."""
+
+    def __post_init__(self) -> None:
+        other = "family" if self.family else "parameters" if self.parameters else ""
+        sentence = f"topology.{other} is given, but the file {self.file!r} defines the topology; leave one of them out"
+        require(not (self.file and other), sentence)
+
+
+@dataclass(frozen=True, slots=True)
+class Config(Generic[SettingsT]):
+    """A course file. Only `[course] name` is required; everything else has a default."""
+
+    course: SettingsT
+    seed: int = 0
+    """The seed for everything random: data split, initial model, cohorts, batches, network, devices, availability."""
+    topology: TopologySpec = field(default_factory=TopologySpec)
+    data: DataSpec = field(default_factory=DataSpec)
+    partition: PartitionSpec = field(default_factory=PartitionSpec)
+    model: ModelSpec = field(default_factory=ModelSpec)
+    train: TrainSpec = field(default_factory=TrainSpec)
+    nodes: Annotated[dict[str, NodeSpec], tyro.conf.Suppress] = field(default_factory=dict)
+    """Seats with training settings of their own; see p2pfl/learn/training/per_seat.py."""
+    metrics: MetricsSpec = field(default_factory=MetricsSpec)
+    compress: CompressSpec = field(default_factory=CompressSpec)
+    privacy: PrivacySpec = field(default_factory=PrivacySpec)
+    attack: AttackSpec = field(default_factory=AttackSpec)
+    network: NetworkSpec = field(default_factory=NetworkSpec)
+    devices: DeviceSpec = field(default_factory=DeviceSpec)
+    availability: AvailabilitySpec = field(default_factory=AvailabilitySpec)
+
+    def __post_init__(self) -> None:
+        require(0 <= self.seed < 1 << 63, f"seed is {self.seed}; it must lie between 0 and {(1 << 63) - 1}")
+
+
+def is_course_file(name: str) -> bool:
+    """Whether a name is that of a course file or run folder, and not of an algorithm or module."""
+    example = name in included() and name not in COURSES
+    return example or name.endswith((".toml", ".json")) or (Path(name) / "course.json").exists()
+
+
+def included() -> Mapping[str, Path]:
+    """The course files that are included in p2pfl, by name: in the package, or beside it in a checkout."""
+    package = Path(__file__).resolve().parents[2]
+    inside = package / "examples"
+    folder = inside if inside.is_dir() else package.parent / "examples"
+    return {path.stem: path for path in sorted(folder.glob("*.toml"))}
+
+
+def load_config(
+    path: Path | str, course: str = "", profile: str = "", *, check: bool = True, code: Collection[str] = ()
+) -> Config[Any]:
+    """Read a course file: TOML, the course.json of a run, or a run's folder. `digits` is an included example.
+
+    Raises ConfigError with a line for each mistake, which names the file, the field and the fix.
+
+    `course`: the algorithm, instead of the one in the file. The file's table [course] must suit it. `profile`: a world
+    profile. It replaces everything that the file says about network, devices and availability. `check`: see
+    `from_mapping`. `code`: import paths of algorithms that a file outside the working folder may have, and of all code
+    that a run from somebody else may have.
+    """
+    path, allowed = Path(path), [*code, course] if course else code
+    with advice_for_programs():
+        config = read_config(path, course, profile, check=check, code=code)
+        if run_folder_of(path) is not None:
+            refuse_references_of(path, references(to_mapping(config), config.course), allowed)
+    return config
+
+
+def read_config(path: Path, course: str, profile: str, *, check: bool, code: Collection[str]) -> Config[Any]:
+    """As `load_config`, but only the algorithm needs permission. The caller must call `refuse_code_from_elsewhere`."""
+    named = path
+    if path.is_dir():
+        path = path / "course.json"
+    elif path.parent == Path() and not path.suffix and not path.exists():
+        named = path = included().get(path.name, path)
+    given = _read(path)
+    if course and isinstance(given.get("course"), dict):
+        given["course"]["name"] = course
+    if profile:
+        filled = PROFILES.get(profile, {})
+        given = {name: table for name, table in given.items() if name not in filled} | {"world": {"profile": profile}}
+    refuse_algorithm_of(named, given, [*code, course] if course else code)
+    try:
+        return with_topology(from_mapping(given, check=check), path.parent)
+    except ConfigError as error:
+        where = f"{path}{f' as {course}' if course else ''}"
+        raise ConfigError("\n".join(f"{where}: {line}" for line in str(error).splitlines())) from error
+
+
+def stored_course(folder: Path, code: Collection[str] = ()) -> Config[Any]:
+    """The course of a run's folder. It is complete, so no file that it names is opened. Raises ConfigError.
+
+    It was played, so its options worked together in the version that played it. It may have come from a peer. `code`:
+    import paths of algorithms that it may have.
+    """
+    given = _read(folder / "course.json")
+    refuse_algorithm_of(folder, given, code)
+    return from_mapping(given, check=False)
+
+
+def _read(path: Path) -> dict[str, Any]:
+    try:
+        content = path.read_bytes()
+        if path.suffix == ".json":
+            return msgspec.json.decode(content, type=dict[str, Any])
+        return tomllib.loads(decode_text(content))
+    except FileNotFoundError:
+        raise ConfigError(
+            f"there is no course file {path}; give the path of one, or the name of an example: {', '.join(included())}"
+        ) from None
+    except OSError as error:
+        raise ConfigError(f"the course file {path} cannot be read: {error.strerror}") from error
+    except UnicodeDecodeError as error:
+        place = content[: error.start].count(b"\n") + 1
+        raise ConfigError(f"{path} is not UTF-8 (line {place}); save it in that encoding") from error
+    except (tomllib.TOMLDecodeError, msgspec.DecodeError) as error:
+        raise ConfigError(f"{path} is not {'JSON' if path.suffix == '.json' else 'TOML'}: {error}") from error
+
+
+def with_topology(config: Config[Any], folder: Path = Path()) -> Config[Any]:
+    """Add the text of the topology file. The file is in `folder`, or included in p2pfl.
+
+    The path of an availability trace in `folder` becomes absolute.
+    """
+    topology, availability = config.topology, config.availability
+    if topology.file and not topology.text:
+        beside = folder / topology.file
+        found = load(beside if beside.is_file() else topology.file)
+        topology = dataclasses.replace(topology, text=dumps(found))
+    if availability.trace:
+        availability = dataclasses.replace(availability, trace=str((folder / availability.trace).absolute()))
+    return dataclasses.replace(config, topology=topology, availability=availability)
+
+
+def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]:
+    """Make a Config from nested tables. `[world] profile` names a profile, whose values are defaults.
+
+    Raises ConfigError with a line for each mistake: a field that is unknown, with the nearest name; a value that its
+    field cannot have; and options that conflict. Without `check`, conflicts alone raise nothing.
+
+    This imports the algorithm if `course.name` is an import path. Tables that come from elsewhere, such as from a peer,
+    must have passed `refuse_algorithm` before.
+    """
+    course = given.get("course")
+    if not isinstance(course, Mapping) or not isinstance(course.get("name"), str):
+        if not course and (meant := difflib.get_close_matches("course", given, 1)):
+            raise ConfigError(f"{meant[0]} is not known; did you mean course?")
+        raise ConfigError(f'course.name is missing; write [course] and name = "..." (one of {", ".join(COURSES)})')
+    name = course["name"]
+    if name not in COURSES:
+        raise ConfigError(f"course.name is {name!r}, which is not an algorithm{_nearest(name, COURSES)}")
+    reader = _Reader({})
+    tables = reader.tables(_with_profile(given), typing.get_type_hints(Config) | {"course": COURSES[name].settings})
+    try:
+        config = Config(**{"course": COURSES[name].settings(), **tables})
+        _check_nodes(config)
+    except ConfigError as error:
+        raise ConfigError("\n".join((*reader.mistakes.values(), str(error)))) from error
+    found = _conflicts(config) if check or reader.mistakes else []
+    found = [each for each in found if not any(map(each.is_about, reader.mistakes))]
+    said = [
+        *(f"course.{field}" for field in course if field != "name"),
+        *(table for table in given if table != "course"),
+    ]
+    if not any(each.is_about(field) for each in found for field in said):
+        found = []  # an algorithm that needs another table: `prepare` refuses it, unless that table comes later
+    if mistakes := [*reader.mistakes.values(), *dict.fromkeys(each.sentence for each in found)]:
+        raise ConfigError("\n".join(mistakes))
+    return config
+
+
+def check_config(config: Config[Any], *, checkpoints: bool = False) -> None:
+    """Raise ConfigError with a line for each conflict between options. `checkpoints`: whether the run makes some."""
+    if found := dict.fromkeys(each.sentence for each in _conflicts(config, checkpoints=checkpoints)):
+        raise ConfigError("\n".join(found))
+
+
+def _conflicts(config: Config[Any], *, checkpoints: bool = False) -> list[Conflict]:
+    """All conflicts, with each way in which a seat trains."""
+    tables = {each.name: getattr(config, each.name) for each in dataclasses.fields(config)} | {CHECKPOINTS: checkpoints}
+    trains = TrainSpecs.of(config.train, config.nodes, config.metrics.groups).different
+    algorithm = COURSES[config.course.name]
+    return [each for train in trains for each in conflicts(algorithm, {**tables, "train": train})]
+
+
+@dataclass
+class _Reader:
+    """Reads the tables of a course file, and goes on after a mistake to find the others."""
+
+    mistakes: dict[str, str]
+    """By field, or by table where no field is to blame."""
+
+    def tables(self, given: Mapping[str, Any], types: Mapping[str, Any]) -> dict[str, Any]:
+        """The tables that could be read, without the fields that have mistakes."""
+        found = {}
+        for section, value in given.items():
+            if section not in types:
+                self.mistakes[section] = f"{section} is not known{_nearest(section, [*types, 'world'])}"
+                continue
+            with suppress(ConfigError):
+                found[section] = self._table(section, types[section], value)
+        return found
+
+    def _table(self, section: str, kind: Any, value: Any) -> Any:
+        """A table without the fields that have mistakes. Raises ConfigError where no field is to blame."""
+        while True:
+            try:
+                return _section(section, kind, value)
+            except ConfigError as error:
+                sentence = str(error)
+                named = re.match(rf"{section}\.(\w+)", sentence)
+                field = named[1] if named and isinstance(value, Mapping) and named[1] in value else ""
+                blamed = f"{section}.{field}" if field else section
+                if not any(earlier in sentence for earlier in self.mistakes):  # else it may follow from that
+                    self.mistakes[blamed] = sentence
+                if not field:
+                    raise
+                value = {name: each for name, each in value.items() if name != field}
+
+
+def _check_nodes(config: Config[Any]) -> None:
+    """Raises ConfigError for what [train] would not take either, and for seats that cannot be told."""
+    for name, node in config.nodes.items():
+        try:
+            _section("train", TrainSpec, {**msgspec.to_builtins(config.train), **node.train})
+        except ConfigError as error:
+            raise ConfigError(f"nodes.{name}: {error}") from error
+    TrainSpecs.of(config.train, config.nodes, config.metrics.groups)
+
+
+def _with_profile(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Without the table [world]: the values of its profile are in the other tables, where these do not have them."""
+    tables = dict(given)
+    world = tables.pop("world", {"profile": ""})
+    if not isinstance(world, Mapping) or list(world) != ["profile"] or not isinstance(world["profile"], str):
+        raise ConfigError(f'world is {world!r}; write [world] and profile = "..." (one of {", ".join(PROFILES)})')
+    profile = world["profile"]
+    if profile and profile not in PROFILES:
+        raise ConfigError(f"world.profile is {profile!r}, which is not a profile{_nearest(profile, PROFILES)}")
+    for section, values in PROFILES.get(profile, {}).items():
+        own = tables.get(section, {})
+        tables[section] = {**values, **own} if isinstance(own, Mapping) else own
+    return tables
+
+
+def _section(name: str, kind: Any, value: Any) -> Any:
+    _tables(name, kind, value)
+    try:
+        return msgspec.convert(value, kind, strict=True)
+    except msgspec.ValidationError as error:
+        what, _, where = str(error).partition(" - at `$")
+        raise ConfigError(f"{name}{where.rstrip('`')}: {what[:1].lower()}{what[1:]}") from error
+
+
+def _tables(name: str, kind: Any, value: Any) -> None:
+    """Raises ConfigError for a name that is not known, in a table or in one of the tables in it."""
+    if typing.get_origin(kind) is dict and isinstance(value, Mapping):
+        for key, inner in value.items():
+            _tables(f"{name}.{key}", typing.get_args(kind)[1], inner)
+    if not dataclasses.is_dataclass(kind):
+        return
+    if not isinstance(value, Mapping):
+        raise ConfigError(f"{name} is {value!r}; it must be a table, [{name}]")
+    types = typing.get_type_hints(kind)
+    _known(f"{name}.", value, {field.name for field in dataclasses.fields(kind)})
+    for key, inner in value.items():
+        _tables(f"{name}.{key}", types[key], inner)
+
+
+def _known(prefix: str, given: Iterable[str], known: Iterable[str]) -> None:
+    for key in given:
+        if key not in set(known):
+            raise ConfigError(f"{prefix}{key} is not known{_nearest(key, known)}")
+
+
+def _nearest(name: str, choices: Iterable[str]) -> str:
+    close = difflib.get_close_matches(name, list(choices), 1)
+    return f"; did you mean {close[0]}?" if close else f"; known are {', '.join(sorted(choices))}"
+
+
+def to_mapping(config: Config[Any]) -> dict[str, Any]:
+    """The whole configuration as nested tables of plain values, for `from_mapping`."""
+    # `asdict` finds the defaults of classes without slots, which msgspec would leave out: a user's class may have none
+    plain: dict[str, Any] = msgspec.to_builtins(dataclasses.asdict(config))
+    return plain
+
+
+def course_text(config: Config[Any]) -> str:
+    """A course file, in TOML, with all that is not as it is by default; `load_config` gives the same configuration.
+
+    >>> print(course_text(from_mapping({"seed": 3, "course": {"name": "fedavg", "rounds": 9}})))
+    seed = 3
+    <BLANKLINE>
+    [course]
+    name = "fedavg"
+    rounds = 9
+    <BLANKLINE>
+    """
+    usual = to_mapping(Config(COURSES[config.course.name].settings()))
+    scalars, tables = [], []
+    for section, value in to_mapping(config).items():
+        if not isinstance(value, Mapping):
+            scalars += [f"{section} = {toml_value(value)}"] if value != usual[section] else []
+            continue
+        lines = [
+            f"{name if name in usual[section] else toml_value(name)} = {toml_value(each)}"
+            for name, each in value.items()
+            if name not in usual[section] or each != usual[section][name] or (section, name) == ("course", "name")
+        ]
+        tables += ["", f"[{section}]", *lines] if lines else []
+    return "\n".join([*scalars, *tables]).lstrip("\n") + "\n"
+
+
+def course_hash(config: Config[Any]) -> str:
+    """See agreed_hash."""
+    return agreed_hash(to_mapping(config))

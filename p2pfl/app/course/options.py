@@ -1,0 +1,177 @@
+"""Parses command lines into dataclasses. Every field is an option, and every mistake gives a one-sentence error."""
+
+from __future__ import annotations
+
+import io
+import re
+from argparse import ArgumentParser
+from collections.abc import Iterable
+from contextlib import redirect_stderr, redirect_stdout, suppress
+from dataclasses import replace
+from difflib import get_close_matches
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import tyro
+
+from p2pfl.errors import ConfigError
+
+__all__ = ["add_code", "last_value", "parse", "parse_course", "parse_options"]
+
+_ONLY_DOCSTRINGS = (tyro.conf.HelptextFromCommentsOff,)  # searching the comments for help texts would cost time
+
+_SHORT = {"--compute": "--compute.name", "--data": "--data.source", "--label": "--data.label"}
+
+_ONCE_SWITCHES = {
+    "--data.standardise": ("--data.no-standardise", "auto"),
+    "--course.adapt": ("--course.no-adapt", "round"),
+}
+"""Former switches that now have a third value: their old negative spelling, and that value. Old spellings still
+work."""
+
+
+def parse(options: Any, arguments: list[str], program: str, default: Any = None) -> Any:
+    """Parse arguments into the dataclass `options`. Raises ConfigError for a mistake, and SystemExit after --help."""
+    said = io.StringIO()
+    try:
+        with redirect_stderr(said):
+            return tyro.cli(options, prog=program, args=_spelt_out(arguments), default=default, config=_ONLY_DOCSTRINGS)
+    except SystemExit as end:
+        if not end.code:
+            raise
+        raise ConfigError(_sentence(said.getvalue(), program, _known(options, default))) from None
+
+
+def _known(options: Any, default: Any) -> list[str]:
+    """All options, as the help lists them."""
+    help_text = io.StringIO()
+    with redirect_stdout(help_text), suppress(SystemExit):
+        tyro.cli(options, args=["--help"], default=default, config=_ONLY_DOCSTRINGS)
+    return sorted(set(re.findall(r"--[a-z][\w.-]*", help_text.getvalue())))
+
+
+def parse_options(options: Any, arguments: list[str], program: str) -> Any:
+    """Find the course file among the arguments, and parse the others.
+
+    Raises ConfigError, and SystemExit after --help.
+    """
+    at = _place_of_course(arguments)
+    if at is None and {"-h", "--help"} & set(arguments):
+        return parse_course(options, Path("digits"), arguments, f"{program} COURSE.toml")  # the options of fedavg
+    if at is None:
+        raise ConfigError(f"the course file is missing; name one, or an example: {program} digits")
+    rest = [*arguments[:at], *arguments[at + 1 :]]
+    return parse_course(options, Path(arguments[at]), rest, f"{program} {arguments[at]}")
+
+
+def _place_of_course(arguments: list[str]) -> int | None:
+    """Find the course file: the first argument or, after options, the first .toml file that is not an option's value.
+
+    >>> _place_of_course(["course", "--json"]), _place_of_course(["--topology.file", "ring.toml", "--json", "a.toml"])
+    (0, 3)
+    """
+    if arguments and not arguments[0].startswith("-"):
+        return 0
+    named = (
+        place
+        for place, (before, each) in enumerate(pairwise(arguments), 1)
+        if each.lower().endswith(".toml") and not each.startswith("-") and before != "--topology.file"
+    )
+    return next(named, None)
+
+
+def parse_course(options: Any, file: Path, arguments: list[str], program: str, **defaults: Any) -> Any:
+    """Parse arguments into the generic dataclass `options`. Its field `config` gets its defaults from the course file.
+
+    `defaults`: those of its other fields.
+
+    Options can change the algorithm, the world profile and the topology file. Raises ConfigError for a missing file, an
+    unknown option, or code that needs --code, and SystemExit after --help.
+    """
+    from p2pfl.app.course.config import check_config, read_config, with_topology  # noqa: PLC0415 - loads torch, which `parse` does not need
+    from p2pfl.app.course.permission import refuse_code_from_elsewhere  # noqa: PLC0415 - the same
+
+    arguments = _spelt_out(arguments)
+    typed, code = last_value("--course.name", arguments), _all("--code", arguments)
+    code += [name for each in defaults.values() for name in getattr(each, "code", ())]
+    config = read_config(file, typed, last_value("--world.profile", arguments), check=False, code=code)
+    parsed = parse(options[type(config.course)], arguments, program, options(config=config, **defaults))
+    check_config(parsed.config)  # and not the file alone: an option may resolve a conflict in it
+    refuse_code_from_elsewhere(file, config, (*code, *([typed] if typed else [])), parsed.config)
+    topology = parsed.config.topology
+    if topology.file != config.topology.file:
+        topology = replace(topology, text="")
+    return replace(parsed, config=with_topology(replace(parsed.config, topology=topology)))
+
+
+def add_code(parser: ArgumentParser) -> None:
+    """Add the option --code to an argparse parser."""
+    words = "code that a run or a course file from elsewhere may run, such as my_model:Net"
+    parser.add_argument("--code", nargs="+", action="extend", default=[], help=words)
+
+
+def last_value(option: str, arguments: list[str]) -> str:
+    """The last value of an option; empty if the option is not given.
+
+    >>> last_value("--size", ["--size", "1", "--size=2", "--name", "x"])
+    '2'
+    """
+    split = [part for each in arguments for part in (each.split("=", 1) if each.startswith(f"{option}=") else [each])]
+    given = [value for name, value in pairwise(split) if name == option]
+    return given[-1] if given else ""
+
+
+def _all(option: str, arguments: list[str]) -> list[str]:
+    """All values of an option that takes several.
+
+    >>> _all("--code", ["--code", "a:b", "c:d", "--json", "--code=e:f"])
+    ['a:b', 'c:d', 'e:f']
+    """
+    found, within = [], False
+    for each in arguments:
+        if each.startswith("--"):
+            name, _, value = each.partition("=")
+            within = name == option
+            found += [value] if within and value else []
+        elif within:
+            found.append(each)
+    return found
+
+
+def _sentence(said: str, program: str, known: Iterable[str] = ()) -> str:
+    """Shorten tyro's error text to one line that says what is wrong and names the nearest option.
+
+    tyro draws a box whose blocks are separated by lines. Without UTF-8 on stdout, there is only a line below the title.
+    """
+    lines = [line.strip("│ ") for line in said.splitlines() if line[:1] not in ("╭", "╰")]
+    blocks = [block.split() for block in re.split(r"^[─-]{3,}$", "\n".join(lines), flags=re.MULTILINE)]
+    wrong = " ".join(blocks[0] if said.startswith("╭") or len(blocks) == 1 else blocks[1])
+    meant = re.findall(r"--[a-z][\w.-]*", " ".join(lines).partition("Perhaps you meant")[2])
+    given = re.search(r"--[\w.-]+", wrong)
+    nearest = get_close_matches(given[0], meant, 1, 0.0) if given else []
+    if given:  # `--lr` stands for `--train.lr`
+        nearest = [each for each in known if each.endswith(f".{given[0].removeprefix('--')}")] or nearest
+    hint = f"did you mean {' or '.join(nearest)}?" if nearest else f"see {program} --help"
+    return f"{wrong[:1].lower()}{wrong[1:].rstrip('.')}; {hint}"
+
+
+def _spelt_out(arguments: list[str]) -> list[str]:
+    """Replace short and former spellings of options: `--data FILE`, and switches that now take a value.
+
+    >>> _spelt_out(["--compute", "ray", "--compute.workers=2", "--data.no-standardise"])
+    ['--compute.name', 'ray', '--compute.workers=2', '--data.standardise=False']
+    >>> _spelt_out(["--data", "my.csv"])
+    ['--data.source', 'my.csv']
+    >>> _spelt_out(["--course.adapt", "--data.standardise", "auto"])
+    ['--course.adapt=True', '--data.standardise', 'auto']
+    """
+    short = _SHORT | {off: f"{option}=False" for option, (off, _) in _ONCE_SWITCHES.items()}
+    spelt = []
+    for each in arguments:
+        name, equals, value = each.partition("=")
+        spelt.append(f"{short.get(name, name)}{equals}{value}")
+    for at, (each, following) in enumerate(pairwise([*spelt, ""])):
+        if each in _ONCE_SWITCHES and following not in ("True", "False", _ONCE_SWITCHES[each][1]):
+            spelt[at] = f"{each}=True"
+    return spelt

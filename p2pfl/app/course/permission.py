@@ -1,0 +1,100 @@
+"""Checks that a course makes this host import, open or download only what its user has allowed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl.app.course.config import Config, course_hash, to_mapping
+from p2pfl.app.course.identity import differences
+from p2pfl.app.course.references import GUARDED, HARMLESS, Reach, references, refuse, refuse_references_of
+from p2pfl.data.sources import SOURCES
+from p2pfl.errors import ConfigError
+
+__all__ = [
+    "GUARDED",
+    "HARMLESS",
+    "Reach",
+    "code_notes",
+    "host_part",
+    "reaches",
+    "refuse_code_from_elsewhere",
+    "refuse_foreign_code",
+    "refuse_other_course",
+]
+
+
+def host_part(
+    course: Config[Any], own: Config[Any] | None, source: str, allowed: Collection[str], start: str = ""
+) -> Config[Any]:
+    """Check a course that came from a peer, and return it with this host's own data source and weights.
+
+    `own`: the course file of this host, if it has one; `source`: its data; `allowed`: the names given with --code;
+    `start`: the file with its first weights, if it has one.
+    Every course from a peer must pass this check before anything uses it, even if it was stored here earlier. Raises
+    ConfigError.
+    """
+    if own is not None:
+        refuse_other_course(own, course_hash(course))
+        return own
+    refuse_foreign_code(course, allowed)
+    if not source and course.data.source not in SOURCES:
+        raise ConfigError(
+            "data.source of the course belongs to another host; name this host's own data with --data PATH"
+        )
+    data = replace(course.data, source=source or course.data.source)
+    model = replace(course.model, start=start)
+    return replace(course, data=data, model=model, availability=replace(course.availability, trace=""))
+
+
+def refuse_other_course(own: Config[Any], theirs: str, text: str = "") -> None:
+    """Raise ConfigError if the peers' course, given by its hash, is not the one in this host's own file.
+
+    `text`: their course as JSON, to say what differs.
+    """
+    if (ours := course_hash(own)) != theirs:
+        said = ""
+        with suppress(msgspec.DecodeError):
+            tables = msgspec.json.decode(text, type=dict[str, Any])
+            said = differences(tables, msgspec.json.decode(msgspec.json.encode(to_mapping(own))))[:300]
+        raise ConfigError(
+            f"--course has the hash {ours[:8]}, but the peers' course has {theirs[:8]}; use the same file and options, "
+            f"or leave --course out to use theirs{said and f' ({said})'}"
+        )
+
+
+def refuse_foreign_code(config: Config[Any], allowed: Collection[str]) -> None:
+    """Raise ConfigError if a peer's course names code, models or files that the user of this host has not allowed.
+
+    An import path can name anything that is installed here, even `os:system`. A function in `data.source` needs no
+    permission here, because `host_part` never uses the peer's.
+    """
+    refuse("the peer's course", (reach for reach in reaches(config) if reach.field != "data.source"), allowed)
+
+
+def refuse_code_from_elsewhere(
+    file: Path, read: Config[Any], allowed: Collection[str], used: Config[Any] | None = None
+) -> None:
+    """Raise ConfigError if a course file or run folder from elsewhere names code that the user has not allowed.
+
+    `read`: the course as the file has it; `used`: the same after the options of the command line. Values that these
+    options set need no permission.
+    """
+    known = set(reaches(read))
+    refuse_references_of(file, (reach for reach in reaches(used or read) if reach in known), allowed)
+
+
+def code_notes(config: Config[Any]) -> list[str]:
+    """A note that lists the code of this host which a course runs; empty if it runs none."""
+    named = [f"{reach.value} ({reach.field})" for reach in reaches(config) if reach.is_code]
+    return [f"this course runs code of this host: {', '.join(named)}"] if named else []
+
+
+def reaches(config: Config[Any]) -> Iterator[Reach]:
+    """Find every field of a course that names code, pretrained models or files."""
+    return references(to_mapping(config), config.course)

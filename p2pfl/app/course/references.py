@@ -1,0 +1,363 @@
+"""Finds what a course refers to outside of itself: code, pretrained models and files.
+
+A course is text that may come from another host. Every text field is listed in one of the two tables below. A field
+that is in neither table needs the user's permission, too.
+
+Everything here takes a course as nested tables, because reading them as a `Config` imports the course's algorithm.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+import shlex
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+
+from p2pfl.app.course.run_files import MODEL, is_of_hosts
+from p2pfl.app.course.seal import is_sealed, seal
+from p2pfl.app.course.user_code import is_in_working_folder, may_be_in
+from p2pfl.data.specs import is_import_path
+from p2pfl.errors import ConfigError, PolicyError
+from p2pfl.learn.models.builtin import MODELS
+
+__all__ = [
+    "GUARDED",
+    "HARMLESS",
+    "UNKNOWN",
+    "NeedsPermission",
+    "Reach",
+    "advice_for_programs",
+    "origin",
+    "references",
+    "refuse",
+    "refuse_algorithm",
+    "refuse_algorithm_of",
+    "refuse_references_of",
+    "run_folder_of",
+    "seal_code",
+]
+
+
+class NeedsPermission(PolicyError):
+    """A course names something that the user has not allowed with --code."""
+
+    code: tuple[str, ...] = ()
+    """All names that the course needs."""
+
+    def __init__(self, sentence: str) -> None:
+        super().__init__(sentence, ("code",))
+
+
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """A field of a course that names something outside of the course, such as code or a file."""
+
+    field: str
+    value: str
+    what: str
+    """A description of what the value names."""
+
+    @property
+    def is_code(self) -> bool:
+        """Whether the value names code that this host would run."""
+        return self.what == _CODE
+
+
+_CODE = "code of this host"
+UNKNOWN = "of an unknown kind"
+
+
+def _code(value: str) -> str:
+    return _CODE if ":" in value else ""
+
+
+def _loader(value: str) -> str:
+    """A function that loads data; a path of Windows has a colon, too."""
+    return _CODE if is_import_path(value.replace("{seat}", "0")) else ""
+
+
+def _pretrained(value: str) -> str:
+    return value and "a pretrained model to open or download"
+
+
+def _file(value: str) -> str:
+    """The constructor of a model may open its parameters as files. A single word is harmless if no such file exists."""
+    word = re.fullmatch(r"[\w-]*", value) is not None and not (value and Path(value).exists())
+    return "" if word else "maybe a file or an address"
+
+
+def _unknown(value: str) -> str:
+    return value and UNKNOWN
+
+
+GUARDED: Mapping[str, Callable[[str], str]] = {
+    "course.name": _code,
+    "course.robust.rule": _code,
+    "course.sampler": _code,
+    "data.source": _loader,
+    "data.tokenizer": _pretrained,
+    "metrics.own": _code,
+    "model.loss": _code,
+    "model.name": _code,
+    "model.parameters": _file,
+    "model.parameters.pretrained": _pretrained,
+    "partition.scheme": _code,
+    "train.function": _code,
+    "train.optimizer_parameters": _file,
+}
+"""Fields that can name something outside of the course. Each has a function that describes what a value names, and
+returns an empty text for a harmless value."""
+
+HARMLESS = frozenset(
+    {
+        # These choose among the parts of p2pfl, or name columns, classes or parameters.
+        "attack.knowledge",
+        "attack.name",
+        "compress.down.entropy",
+        "compress.down.select",
+        "compress.down.values",
+        "compress.up.entropy",
+        "compress.up.memory",
+        "compress.up.select",
+        "compress.up.values",
+        "course.adapt",
+        "course.account",
+        "course.best_by",
+        "course.best_is",
+        "course.broadcast",
+        "course.coordinator",
+        "course.discount",
+        "course.evaluate",
+        "course.favour",
+        "course.keep",
+        "course.missing",
+        "course.order",
+        "course.over",
+        "course.pace",
+        "course.privacy",
+        "course.private",
+        "course.robust.before",
+        "course.server_optimizer",
+        "course.server_schedule",
+        "course.weights",
+        "data.categories",
+        "data.decimal",
+        "data.drop",
+        "data.group",
+        "data.label",
+        "data.labels",
+        "data.missing",
+        "data.missing_values",
+        "data.names",
+        "data.standardise",
+        "data.task",
+        "data.text",
+        "metrics.clients",
+        "metrics.groups",
+        "model.wire",
+        "partition.columns",
+        "partition.edges",
+        "partition.shift",
+        "privacy.adjacency",
+        "privacy.mechanism",
+        "privacy.mode",
+        "topology.family",
+        "topology.parameters",
+        "train.optimizer",
+        "train.precision",
+        "train.schedule",
+        "train.tier",
+        # The text of a topology file travels with the course, so a host never opens the file.
+        "topology.file",
+        "topology.text",
+        # `host_part` replaces these by this host's own values.
+        "availability.trace",
+        "model.start",
+    }
+)
+"""Fields that never make a host import, open or download anything, whatever their text is."""
+
+
+def references(tables: Mapping[str, Any], settings: object = None) -> Iterator[Reach]:
+    """Find every field of a course that names code, pretrained models or files.
+
+    `tables`: the complete course; `settings`: its table [course] as it was read, to recognise harmless texts.
+    """
+    model = tables["model"]
+    usual = _usual_weights(model["name"])
+    for path, value in _texts(tables, ()):
+        layers = usual and path == ("model", "parameters", "modules")  # of a built-in model, which opens no such file
+        if not layers and (what := _guard_of(path)(value)):
+            reach = Reach(".".join(path), value, what)
+            if what != UNKNOWN or settings is None or not _is_harmless(settings, reach):
+                yield reach
+    if usual and "pretrained" not in model["parameters"]:
+        yield Reach("model.parameters.pretrained", usual, _pretrained(usual))
+
+
+def _is_harmless(settings: Any, reach: Reach) -> bool:
+    """Whether a setting of a user's own algorithm is as this host's code has it, or one of the choices in the code."""
+    table, _, name = reach.field.partition(".")
+    kind = get_type_hints(type(settings)).get(name)
+    if table != "course" or kind is None:
+        return False
+    usual = getattr(type(settings)(), name)
+    return reach.value in (usual if isinstance(usual, tuple) else (usual,)) or Literal in (
+        get_origin(kind),
+        *map(get_origin, get_args(kind)),
+    )
+
+
+def refuse_algorithm(course: str, tables: Mapping[str, Any], allowed: Collection[str]) -> None:
+    """Raise NeedsPermission if a course from elsewhere has an algorithm in code that the user has not allowed.
+
+    Call this before the course is read, because that imports its algorithm. `course`: describes it in the error.
+    """
+    _refuse_algorithm(course, list(_code_at_once(tables)), allowed)
+
+
+def refuse_algorithm_of(file: Path, tables: Mapping[str, Any], allowed: Collection[str]) -> None:
+    """As `refuse_algorithm`, for the tables in a course file or run folder."""
+    _refuse_algorithm(origin(file), _needing_permission(file, list(_code_at_once(tables))), allowed)
+
+
+def refuse_references_of(file: Path, named: Iterable[Reach], allowed: Collection[str]) -> None:
+    """Raise NeedsPermission if one of these references of a course file or run folder needs --code, and lacks it."""
+    refuse(origin(file), _needing_permission(file, list(named)), allowed)
+
+
+def _refuse_algorithm(course: str, named: list[Reach], allowed: Collection[str]) -> None:
+    if any(reach.field == "course.name" and reach.value not in allowed for reach in named):
+        refuse(course, named, allowed)
+
+
+def _code_at_once(tables: Mapping[str, Any]) -> Iterator[Reach]:
+    """The code in the guarded fields of tables that nothing has checked yet. It may lack code for single seats."""
+    for field, guard in GUARDED.items():
+        found: Any = tables
+        for name in field.split("."):
+            found = found.get(name) if isinstance(found, Mapping) else None
+        for value in found if isinstance(found, list | tuple) else [found]:
+            if guard is _code and isinstance(value, str) and _code(value):
+                yield Reach(field, value, _CODE)
+
+
+def origin(file: Path) -> str:
+    """Describe a course file or run folder that may not be the user's own; empty if it is.
+
+    Course files below the working folder and the examples of p2pfl count as the user's own. A run folder may have been
+    sent by somebody, and the stored course of a run with other hosts may come from one of them.
+    """
+    folder = run_folder_of(file)
+    if folder is not None and is_of_hosts(folder):
+        return f"the course of {folder}, a run with other hosts,"
+    if not _is_own(file):
+        return f"{file}, which is outside the working folder,"
+    return "" if folder is None else f"the course of {folder}, a run that may come from somebody else,"
+
+
+def run_folder_of(file: Path) -> Path | None:
+    """The run folder that a path names, or that has this file; None for another course file."""
+    if file.is_dir():
+        return file
+    folder = file.parent
+    # In the working folder, course.json without the other files of a run is a course file like any other.
+    stored = folder.resolve() != Path.cwd().resolve() or any((folder / name).exists() for name in (MODEL, "log.txt"))
+    return folder if is_of_hosts(folder) or (stored and (folder / "course.json").exists()) else None
+
+
+def seal_code(folder: Path, tables: Mapping[str, Any]) -> None:
+    """Let the code of a course file that the user has started run later without --code. `tables`: the stored course."""
+    if any(reach.is_code for reach in references(tables)):
+        seal(folder, tables)
+
+
+def _needing_permission(file: Path, named: list[Reach]) -> list[Reach]:
+    """The references of a course file or run folder that need --code. What its sender can forge only adds to them."""
+    folder, code = run_folder_of(file), [reach for reach in named if reach.is_code]
+    if folder is None:
+        return [] if _is_own(file) else code
+    if code and file in (folder, folder / "course.json") and is_sealed(folder):
+        # the folder may have come back from somebody, with its seal and with other code
+        return [reach for reach in code if may_be_in(reach.value, folder)]
+    if is_of_hosts(folder):
+        return named
+    if len(code) < len(named) or not _is_own(file):  # the user's code may load a file that the course names
+        return code
+    # Older releases sealed nothing. Their runs keep the code that the user has beside the course files.
+    return [reach for reach in code if may_be_in(reach.value, folder) or not is_in_working_folder(reach.value)]
+
+
+def _is_own(file: Path) -> bool:
+    """Whether a file is a shipped example or is below the working folder, with or without following links."""
+    examples = Path(__file__).resolve().parents[3] / "examples"  # of a checkout; an installed package has none
+    real = file.resolve()
+    return Path(os.path.abspath(file)).is_relative_to(Path.cwd()) or any(  # noqa: PTH100 - `resolve` follows links
+        real.is_relative_to(folder) for folder in (Path.cwd().resolve(), examples)
+    )
+
+
+def refuse(course: str, named: Iterable[Reach], allowed: Collection[str]) -> None:
+    """Raise NeedsPermission if the user has not allowed each of these references.
+
+    `course`: describes the course in the error.
+    """
+    refused = [reach for reach in named if reach.value not in allowed]
+    if not refused:
+        return
+    first, names = refused[0], dict.fromkeys(reach.value for reach in refused)
+    if not all(name.isprintable() for name in names):  # a user cannot agree to a name that is invisible
+        raise ConfigError(f"{course} has {first.field} {first.value!r}; a name may contain printable characters only")
+    said = ", ".join(f"{reach.field} {reach.value!r} ({reach.what})" for reach in refused)
+    words = " ".join(shlex.quote(name) for name in (*allowed, *names))
+    error = NeedsPermission(f"{course} has {said}; if you trust this, allow it with --code {words}")
+    error.code = (*allowed, *names)
+    raise error
+
+
+@contextmanager
+def advice_for_programs() -> Iterator[None]:
+    """Add to NeedsPermission what a program has to write. A traceback shows this note, and a command does not."""
+    try:
+        yield
+    except NeedsPermission as error:
+        error.add_note(f"In Python, give code={[*error.code]!r} to p2pfl.load_run or p2pfl.load_config.")
+        raise
+
+
+def _texts(value: Any, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str]]:
+    match value:
+        case str():
+            yield path, value
+        case Mapping():
+            for key, inner in value.items():
+                yield from _texts(inner, (*path, key))
+        case list() | tuple():
+            for inner in value:
+                yield from _texts(inner, path)
+
+
+def _guard_of(path: tuple[str, ...]) -> Callable[[str], str]:
+    """The function of GUARDED for the field at `path`. [nodes.SEATS.train] has the fields of [train]."""
+    if path[0] == "nodes":
+        path = path[2:]
+    for end in range(len(path), 0, -1):
+        name = ".".join(path[:end])
+        if name in GUARDED:
+            return GUARDED[name]
+        if name in HARMLESS:
+            return lambda value: ""
+    return _unknown
+
+
+def _usual_weights(model: str) -> str:
+    """The pretrained weights that a built-in model loads by default."""
+    if model not in MODELS:
+        return ""
+    parameter = inspect.signature(MODELS[model]).parameters.get("pretrained")
+    return "" if parameter is None else str(parameter.default)

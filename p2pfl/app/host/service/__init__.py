@@ -1,0 +1,1 @@
+"""A node as a service process, whatever it runs: identity, links, logs, signals and restarts."""

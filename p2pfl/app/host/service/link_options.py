@@ -1,0 +1,156 @@
+"""Options for identity, trust and network that all connecting commands share, and the transport made from them."""
+
+from __future__ import annotations
+
+import fcntl
+import shlex
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfl.app.host.service.folder_identities import KeyOwner, key_files
+from p2pfl.app.host.service.invitation import Invitation, is_invitation
+from p2pfl.crypto.identity import Identity, NetworkKey
+from p2pfl.crypto.keyfile import open_to_lock, read_secret
+from p2pfl.errors import IdentityError
+from p2pfl.link.address import parse_address
+from p2pfl.link.base import LinkLimits
+from p2pfl.link.trust import HubTrust, parse_trust
+from p2pfl.link.web.tls import TlsSettings
+from p2pfl.link.web.websocket import WebSocketTransport
+from p2pfl.text import decode_text
+
+__all__ = ["IdentityOptions", "make_transport", "own_identity"]
+
+
+@dataclass(frozen=True, slots=True)
+class IdentityOptions:
+    """Choose the identity of this node, the peers that it trusts, and its network."""
+
+    identity: Path | None = None
+    """Key file of this node, created if it does not exist. By default .p2pfl/identity.key. Further nodes of this
+    folder get identity-2.key and so on, and find theirs again by --name, --seat, --data or --listen."""
+    trust: tuple[str, ...] = ()
+    """Trust policies: allow_list, tofu, network_key or open. If you give several, a peer must satisfy all. The default
+    is allow_list or network_key if you give such a list or key, else open, which is limited to this machine. tofu only
+    checks nodes that this node dials. To listen beyond this machine, it also needs --network-key, --allow or
+    --allow-file."""
+    allow: tuple[str, ...] = ()
+    """Peer ids to trust (allow_list)."""
+    allow_file: Path | None = None
+    """A file with one trusted peer id per line (allow_list). It is read again when it changes, and links to removed
+    peers are closed."""
+    known_peers: Path = Path(".p2pfl/known_peers.json")
+    """File with the pinned peers (tofu). The folder `successors` beside it records renewed keys."""
+    network_key: Path | None = None
+    """File with the network's secret key, made by `p2pfl key FILE`, or with an invitation. Then only the node that
+    invites may answer at its address."""
+    network: str = "p2pfl"
+    """Name of the network. Nodes of different networks do not connect."""
+    insecure_open: bool = False
+    """Allow the trust policy open beyond this machine. Anybody who can reach this node may then join."""
+    tls_cert: Path | None = None
+    """Certificate file, for TLS in addition to the encryption of p2pfl."""
+    tls_key: Path | None = None
+    """Private key file of the certificate."""
+    tls_ca: Path | None = None
+    """File with the certificate authorities that must have signed the certificates of other nodes."""
+    pad: bool = False
+    """Pad everything that is sent to a multiple of 4 KiB, so that its length reveals less to an observer of the
+    network."""
+
+    @property
+    def policies(self) -> tuple[str, ...]:
+        """The names of the trust policies, including those implied by other options."""
+        listed = ("allow_list",) if self.allow or self.allow_file else ()
+        if self.trust:  # an allow list applies even if --trust does not name it
+            return tuple(dict.fromkeys((*self.trust, *listed)))
+        return (*listed, *(("network_key",) if self.network_key else ())) or ("open",)
+
+    @property
+    def tls(self) -> TlsSettings | None:
+        """The TLS settings; None if no TLS file is given."""
+        if not (self.tls_cert or self.tls_ca):
+            return None
+        return TlsSettings(self.tls_cert, self.tls_key, self.tls_ca)
+
+    def for_others(self, peer_id: str) -> str:
+        """The options that others need, beside an address, to connect to this node (`peer_id`) and to each other."""
+        said = [f"--network {shlex.quote(self.network)}"] if self.network != "p2pfl" else []
+        said += [f"--network-key {shlex.quote(self.network_key.name)}"] if self.network_key else []
+        said += ["--insecure-open"] if "open" in self.policies and self.insecure_open else []
+        said += ["--tls-ca CERTIFICATE"] if self.tls_cert else []
+        if "allow_list" in self.policies:
+            said.append(" ".join(("--allow", peer_id, *self.allow)))
+            said += [f"--allow-file {shlex.quote(self.allow_file.name)}"] if self.allow_file else []
+        return "".join(f" {each}" for each in said)
+
+
+def own_identity(path: Path | None, owner: KeyOwner | None = None) -> tuple[Identity, ExitStack]:
+    """Load or create an identity, and lock its file until the returned ExitStack is closed.
+
+    The lock prevents two nodes with one identity, which would end each other's links. Without a path, this takes the
+    first file in .p2pfl that no other process has locked, or the one that suits `owner`. Raises IdentityError.
+    """
+    held = ExitStack()
+    if path is not None:
+        identity = Identity.load_or_create(path)
+        if not _holds(path, held):
+            raise IdentityError(f"--identity: {path} is in use by a running node; give this node another file")
+        return identity, held
+    for file in key_files() if owner is None else owner.candidates():
+        identity = Identity.load_or_create(file)
+        if _holds(file, held):
+            break
+    if owner is not None:
+        owner.keep(file)
+    return identity, held
+
+
+def _holds(file: Path, held: ExitStack) -> bool:
+    """Try to lock a file. Returns False if another process has locked it."""
+    handle = open_to_lock(file)
+    try:
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        handle.close()
+        return False
+    held.enter_context(handle)
+    return True
+
+
+def make_transport(
+    options: IdentityOptions, owner: KeyOwner | None = None, caps: dict[str, object] | None = None
+) -> tuple[WebSocketTransport, ExitStack]:
+    """Make the transport of this host, and an ExitStack to close at the end. Raises UserError for invalid options."""
+    invitation = _invitation(options.network_key)
+    key = invitation.key if invitation else NetworkKey.load(options.network_key) if options.network_key else None
+    trust = parse_trust(
+        options.policies,
+        allow=options.allow,
+        allow_file=options.allow_file,
+        known_peers=options.known_peers,
+        insecure_open=options.insecure_open,
+    )
+    if invitation is not None:
+        successors = options.known_peers.with_name("successors")
+        trust &= HubTrust(parse_address(invitation.address).place, invitation.hub, successors=successors)
+    if options.tls is not None:
+        options.tls.client_context()  # loads all TLS files, to report wrong ones first
+    identity, held = own_identity(options.identity, owner)  # last, so that invalid options leave no lock behind
+    transport = WebSocketTransport(
+        identity,
+        trust=trust,
+        network_key=key,
+        network_name=options.network,
+        tls=options.tls,
+        caps=caps,
+        limits=LinkLimits(padding=4096 if options.pad else 0),
+    )
+    return transport, held
+
+
+def _invitation(file: Path | None) -> Invitation | None:
+    """The invitation in a file. None if the file has a network key."""
+    text = "" if file is None else decode_text(read_secret(file, "network key"), "replace")
+    return Invitation.parse(text) if is_invitation(text) else None

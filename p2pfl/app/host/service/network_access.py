@@ -1,0 +1,144 @@
+"""Invites other machines to the network of this one, and accepts invitations of others.
+
+A hub that `p2pfl host` starts has its identity, its network key and its invitation in the folder .p2pfl. A machine that
+joins keeps the invitation there, so that it needs no other files to join again.
+"""
+
+from __future__ import annotations
+
+import shlex
+import socket
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from p2pfl.app.host.service.invitation import Invitation, is_invitation
+from p2pfl.app.host.service.link_options import IdentityOptions
+from p2pfl.crypto.identity import Identity, NetworkKey
+from p2pfl.crypto.keyfile import read_secret, write_secret
+from p2pfl.errors import IdentityError, require
+from p2pfl.link.address import Address, is_loopback, parse_address
+from p2pfl.link.tcp.interfaces import own_host
+from p2pfl.text import decode_text
+
+__all__ = [
+    "HUB_IDENTITY",
+    "HUB_KEY",
+    "HUB_PORT",
+    "accept",
+    "accepted_last",
+    "address_for_others",
+    "as_arguments",
+    "by_ip_address",
+    "directions",
+    "find_invitation",
+    "hub_key",
+    "new_invitation",
+    "offer",
+    "offered",
+]
+
+HUB_IDENTITY = Path(".p2pfl/hub.key")
+HUB_KEY = Path(".p2pfl/network.key")
+HUB_PORT = 7700
+_OFFERED = Path(".p2pfl/invitation")
+_ACCEPTED = Path(".p2pfl/invitations")  # a file for each hub
+_MOST_SHOWN = 60  # characters
+_MOST_BYTES = 1 << 20  # of a file with an invitation, such as a stored mail
+
+
+def accept(invitation: Invitation) -> dict[str, Any]:
+    """Store an invitation, and return the options of a node that joins with it, by their names in StationOptions.
+
+    Only this user can read the stored file. It replaces an earlier invitation of the same hub. Raises IdentityError.
+    """
+    file = _ACCEPTED / invitation.hub[:10]
+    write_secret(file, f"{invitation.text}\n".encode(), "invitation", replace=True)
+    return {"peers": (invitation.address,), "network_key": file, "network": invitation.network}
+
+
+def as_arguments(options: Mapping[str, Any]) -> list[str]:
+    """The options of `accept` for a command line."""
+    given = {f"--{name.replace('_', '-')}": value for name, value in options.items()}
+    return [part for name, value in given.items() for part in (name, *(value if name == "--peers" else [str(value)]))]
+
+
+def accepted_last() -> Invitation | None:
+    """The invitation that was accepted last in this folder, if there is one. Raises UserError if it is damaged."""
+    files = sorted(_ACCEPTED.glob("[!.]*"), key=lambda file: file.stat().st_mtime_ns)
+    return _stored(files[-1]) if files else None
+
+
+def find_invitation(given: str) -> Invitation:
+    """Read an invitation from a text, from the file with this path, or from standard input if it is `-`.
+
+    Raises ConfigError.
+    """
+    if given == "-":
+        return Invitation.parse(sys.stdin.read(_MOST_BYTES))
+    with suppress(OSError):  # a long text cannot be the name of a file
+        if Path(given).is_file():
+            with Path(given).open("rb") as file:
+                return Invitation.parse(decode_text(file.read(_MOST_BYTES), "replace"))
+    brief = len(given) <= _MOST_SHOWN  # a longer text may be a secret that has lost its beginning
+    sentence = f"{given!r} is neither a file nor an invitation; an invitation begins with p2pfl1"
+    require(not brief or is_invitation(given), sentence)
+    return Invitation.parse(given)
+
+
+def hub_key() -> NetworkKey:
+    """The network key of this folder's hub. It is made if it does not exist. Raises IdentityError."""
+    if not HUB_KEY.exists():
+        with suppress(IdentityError):  # another process was faster, or `load` says why there is none
+            NetworkKey.generate().save(HUB_KEY)
+    return NetworkKey.load(HUB_KEY)
+
+
+def new_invitation(address: str) -> Invitation:
+    """The invitation to a hub that `p2pfl host` will start in this folder. Raises UserError."""
+    return Invitation(address, Identity.load_or_create(HUB_IDENTITY).peer_id, hub_key())
+
+
+def offer(options: IdentityOptions, hub: str, addresses: Sequence[str]) -> Invitation:
+    """Make the invitation of a running hub, and store it for `p2pfl invite`. Raises UserError."""
+    assert options.network_key is not None, "NodeOptions requires it"
+    key = NetworkKey.load(options.network_key)
+    invitation = Invitation(address_for_others(addresses[0]), hub, key, options.network)
+    write_secret(_OFFERED, f"{invitation.text}\n".encode(), "invitation", replace=True)
+    return invitation
+
+
+def directions(invitation: Invitation, options: Sequence[str]) -> list[str]:
+    """Lines for a terminal that tell how others join. `options`: those that they need besides the invitation."""
+    lines = ["others join with the following line. Whoever has it can join, so send it in a safe way."]
+    if is_loopback(parse_address(invitation.address).host):
+        lines = ["this node listens on this machine only. Others join here with the following line."]
+    return [*lines, shlex.join(("p2pfl", "join", invitation.text, *options))]
+
+
+def by_ip_address(address: str) -> str:
+    """This node's own address, with the IP address of this machine in place of its name.
+
+    In many networks, machines cannot find each other by name. With TLS the name stays, because certificates have it.
+    """
+    if address.lower().startswith(f"ws://{socket.gethostname().lower()}:") and (host := own_host()):
+        return str(replace(parse_address(address), host=host))
+    return address
+
+
+def address_for_others(address: str) -> str:
+    """A short form of this node's own address; see `by_ip_address`."""
+    told = parse_address(by_ip_address(str(parse_address(address))))
+    return told.label if told == Address(told.host, told.port) else str(told)
+
+
+def offered() -> Invitation | None:
+    """The invitation of this folder's hub, as it was when the hub started last. None if it has not been started."""
+    return _stored(_OFFERED) if _OFFERED.exists() else None
+
+
+def _stored(file: Path) -> Invitation:
+    return Invitation.parse(decode_text(read_secret(file, "invitation"), "replace"))

@@ -1,0 +1,306 @@
+"""Runs a node as a process on this host: links, monitoring, output, signals and exit codes.
+
+Nothing here needs torch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Annotated, Any, Literal, Protocol, TypeVar
+
+import tyro
+
+from p2pfl.app.host.service.contact import remembered
+from p2pfl.app.host.service.duplicate_identity import HostNode, TwinGuard
+from p2pfl.app.host.service.folder_identities import KeyOwner
+from p2pfl.app.host.service.interruption import interrupted_by
+from p2pfl.app.host.service.isolation_timeout import patience
+from p2pfl.app.host.service.link_options import IdentityOptions, make_transport
+from p2pfl.app.host.service.logs import LogOptions, Patience, StderrLog
+from p2pfl.app.host.service.supervisor import PASSED_ON
+from p2pfl.app.host.service.version_info import own_software
+from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers
+from p2pfl.app.status.monitor import Monitor, MonitorOptions
+from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
+from p2pfl.errors import P2pflError, RunReplaced, require
+from p2pfl.link.address import Address, is_loopback, parse_address
+from p2pfl.link.tcp.peer_addresses import check_advertised
+from p2pfl.link.web.proxy import proxy_for
+from p2pfl.node.diagnostics.probe import Probed
+from p2pfl.node.events import Event, Listening, RoundAnswered, RoundEnded, RoundStarted
+from p2pfl.node.naming import peer_name, with_name
+from p2pfl.node.node import Node
+from p2pfl.node.settings import NodeSettings
+from p2pfl.privacy.policy import Policy
+
+__all__ = ["NodeProcess", "Player", "Preview", "SiteOptions", "StationOptions", "loop_factory", "run_player"]
+
+OptionsT = TypeVar("OptionsT", bound="StationOptions")
+
+_log = logging.getLogger("p2pfl.app")
+
+
+@dataclass(frozen=True, slots=True)
+class StationOptions(IdentityOptions):
+    """Options of every node on a host: addresses, identity, trust, run folder and output."""
+
+    listen: tuple[str, ...] = ()
+    """Addresses to listen on, such as :7700 (this machine only) or 0.0.0.0:7700. Without one, the node only dials
+    out."""
+    advertise: tuple[str, ...] = ()
+    """Addresses at which others can dial this node, if they differ from --listen: behind a proxy, or behind a router
+    that forwards a port."""
+    hole_punching: bool = field(default=True, kw_only=True)
+    """Try to replace relayed links by direct ones through NAT. The other end then learns this host's outside
+    address."""
+    peers: tuple[str, ...] = ()
+    """Addresses of nodes to connect to, such as hub:7700. One is enough: it tells this node about the others."""
+    name: str = ""
+    """Name of this node. A topology file can reserve a seat for a name."""
+    seat: int | None = None
+    """The seat to ask for. By default a free one."""
+    patience_seconds: float = 600.0
+    """Exit with code 75 after so long without a link to any node of the course and without the end of a round; 0:
+    never. The same command resumes the run. Before its first link, a new node waits without limit."""
+    runs: Path = Path("runs")
+    """Folder in which run folders are made."""
+    run: str = ""
+    """Name of the run folder; by default course, hash and date."""
+    fresh: bool = False
+    """Begin a new run, even if this node has an unfinished run of the course."""
+    track: tuple[TrackerName, ...] = ()
+    """Experiment trackers that get the metrics: tensorboard, mlflow, wandb. Each reads its usual environment variables,
+    such as MLFLOW_TRACKING_URI and WANDB_MODE; wandb is offline by default."""
+    json: bool = False
+    """One JSON object per line on stdout instead of text."""
+    logs: Annotated[LogOptions, tyro.conf.arg(name="")] = field(default_factory=LogOptions)
+    monitor: Annotated[MonitorOptions, tyro.conf.arg(name="")] = field(default_factory=MonitorOptions)
+    loop: Literal["uvloop", "asyncio"] = "uvloop"
+    """The event loop: uvloop is faster, asyncio is Python's own."""
+
+    def __post_init__(self) -> None:
+        sentence = f"--patience-seconds is {self.patience_seconds}; it must not be negative"
+        require(self.patience_seconds >= 0, sentence)
+        check_trackers(self.track)
+
+
+@dataclass(frozen=True, slots=True)
+class SiteOptions(StationOptions, Policy):
+    """Options of a node that has data: those of every node, and the policy of its site."""
+
+    policy: Path | None = field(default=None, kw_only=True)
+    """A file with the rules of this site; by default policy.toml, if it exists. Options replace its values.
+    `p2pfl init --policy` writes one."""
+    dry_run: bool = field(default=False, kw_only=True)
+    """Print the terms of the course and exit: what would leave this site, who could read it, and which rules of the
+    policy it breaks. The exit code is 2 if the site would refuse."""
+
+    def __post_init__(self) -> None:
+        StationOptions.__post_init__(self)
+        Policy.__post_init__(self)
+
+
+class NodeProcess:
+    """A node with its monitor and its output, which start and end together."""
+
+    def __init__(
+        self,
+        options: StationOptions,
+        *,
+        rounds: int = 0,
+        bar: bool = True,
+        unsaid: tuple[type[Event], ...] = (),
+        data: str = "",
+    ) -> None:
+        """`rounds`: the number of rounds, if it is known; `bar`: whether to show a progress bar, which takes over the
+        terminal; `unsaid`: events that appear only in --json and logs; `data`: the source of its own data.
+
+        Raises UserError for addresses, keys, trust policies and certificates that cannot work.
+        """
+        for address in (*options.listen, *options.advertise, *options.peers):
+            parse_address(address)  # the node would dial an invalid address for ever
+        for address in options.peers:
+            proxy_for(parse_address(address))  # the same for an invalid proxy
+        for address in options.advertise:
+            check_advertised(address, name="--advertise")
+        self._options = options
+        self._unsaid = (*unsaid, RoundAnswered)
+        self.display = Display(as_json=options.json, total=rounds, quiet=options.logs.log == "json", bar=bar)
+        self._twins = TwinGuard()
+        transport, held = make_transport(options, _key_owner(options, data), self._twins.caps)
+        with held:  # releases the identity if the node cannot be made
+            fresh, who = options.fresh, transport.peer_id
+            self._remembered = () if fresh else remembered(options.runs, who, options.run, options.peers)
+            self.node = HostNode(
+                transport=transport,
+                listen=[_with_host(address) for address in options.listen],
+                peers=options.peers,
+                name=options.name,
+                advertise=options.advertise,
+                # quick redials, because a whole round may wait for one link
+                settings=NodeSettings(steady_seconds=5.0, quick_redials=120, hole_punching=options.hole_punching),
+            )
+            self.node.dispatch.expecting = True  # this node learns its role from its peers
+            self.node.dispatch.private = (Exception,)
+            self.probed = Probed(self.node, own_software())
+            self.node.add(self._twins, self.probed)
+            self._monitor = Monitor(self.node, options.monitor, options.runs, proxied=_proxied(options))
+            self.board = self._monitor.board
+            transport.pages = self._monitor.pages
+            self._held = held.pop_all()
+
+    def close(self) -> None:
+        """Release the identity of a node that was never started."""
+        self._held.close()
+
+    @asynccontextmanager
+    async def up(self) -> AsyncIterator[Node]:
+        """Run the node during the block. Raises PeersLost in the block after too long without any peer."""
+        with self._held, self.display, self.node.events() as events:
+            watching = asyncio.create_task(self._watch(events))
+            try:
+                async with self._monitor, self.node as node, self._monitor.up():
+                    for address in self._remembered:
+                        node.dialler.want_address(address, heard=True)
+                    self.display.line(f"peer id {node.id}")
+                    self.display.row("node", id=node.id, addresses=node.addresses, metrics=self._monitor.where)
+                    if self._monitor.where:
+                        port = parse_address(self._monitor.where.removeprefix("http://"))
+                        self._tell_of_page(port.host, port, allowed=True)
+                    async with (
+                        patience(node, self._options.patience_seconds, resuming=bool(self._remembered)),
+                        interrupted_by(self._twins.proven, lambda: self._twins.dialled(node, self._options.peers)),
+                    ):
+                        yield node
+            finally:
+                watching.cancel()
+
+    async def _watch(self, events: Any) -> None:
+        patience = Patience()
+        async for event in events:
+            if patience.tells(event) and not isinstance(event, (RoundEnded, RoundStarted)):
+                if not isinstance(event, self._unsaid):
+                    self.display.line(with_name(event, self.node.members))
+                named = {"name": name} if (name := peer_name(event, self.node.members)) else {}
+                self.display.row("event", event=type(event).__name__, text=str(event), **named)
+            if isinstance(event, Listening) and not self._monitor.where:
+                bound, own = parse_address(self._options.listen[0]), parse_address(event.addresses[0])
+                self._tell_of_page(bound.host, own, allowed=self._monitor.open_here)
+
+    def _tell_of_page(self, bound: str, port: Address, *, allowed: bool) -> None:
+        """Print the URL of the live page on a port that is `bound` to a host. `allowed`: this machine may open it."""
+        query = "?token=TOKEN" if self._options.monitor.live_token else ""
+        if allowed or query:
+            host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bound, bound)
+            self.display.line(f"live page http{'s' * port.tls}://{Address(host, port.port).label}/live{query}")
+
+
+def _proxied(options: StationOptions) -> bool:
+    """Whether the node advertises an address that only a proxy can serve: one with TLS, or one for a local port."""
+    local = any(is_loopback(parse_address(address).host) for address in options.listen)
+    return any(local or (parse_address(address).tls and not options.tls_cert) for address in options.advertise)
+
+
+def _key_owner(options: StationOptions, data: str) -> KeyOwner:
+    seat = "" if options.seat is None else str(options.seat)
+    listen = " ".join(address for address in options.listen if not address.endswith(":0"))
+    peers = " ".join(options.peers)
+    return KeyOwner(not peers, options.name, seat, data, listen, str(options.runs), options.run, peers)
+
+
+def _with_host(address: str) -> str:
+    """Complete the short form `:7700`, which listens on this machine only."""
+    return f"127.0.0.1{address}" if address.startswith(":") else address
+
+
+class Player(Protocol):
+    """A program that plays a course on a NodeProcess."""
+
+    @property
+    def node(self) -> Node:
+        """The node that plays the course."""
+
+    async def run(self) -> RunFolder | None:
+        """Play the course to its end. Returns the run folder, if the caller shall mark it as ended."""
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """A player that only prints the terms of the course."""
+
+    node: Node
+    run: Callable[[], Coroutine[Any, Any, None]]
+
+
+def run_player(options: OptionsT, make: Callable[[OptionsT], Player], *, supervised: bool = False) -> int:
+    """Make a player, run it and handle signals, until the process can end. Returns the exit code; raises UserError.
+
+    A client whose server has begun another run starts again and joins the new run, as the same command would.
+    """
+    with StderrLog(options.logs) as log:
+        try:
+            while True:
+                player = make(options)
+                log.follow(player.node)
+                try:
+                    with asyncio.Runner(loop_factory=loop_factory(options.loop)) as runner:
+                        folder = runner.run(_with_signals(player, supervised=supervised))
+                    break
+                except RunReplaced as replaced:
+                    _log.warning("%s; this node joins the new run", replaced)
+                    options = replace(options, fresh=False)  # the new run must protect no less than this one
+            if folder is not None:
+                at_last(folder.end)
+            return Exit.DONE
+        except P2pflError as error:
+            if not log.last_words(error):
+                raise
+            return exit_of(error)
+
+
+def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
+    """The function that makes the event loop with this name."""
+    if name == "asyncio":
+        return asyncio.new_event_loop
+    import uvloop  # noqa: PLC0415 - only hosts use it, and some platforms lack it
+
+    return uvloop.new_event_loop
+
+
+async def _with_signals(player: Player, *, supervised: bool = False) -> RunFolder | None:
+    """Run a player and handle signals.
+
+    The first SIGINT or SIGTERM lets the node say goodbye, and leaves the run unfinished. The second one ends the
+    process at once with exit code 130.
+    """
+    loop = asyncio.get_running_loop()
+    work = asyncio.current_task()
+    assert work is not None
+    asked: set[str] = set()
+
+    def stop(sender: str) -> None:
+        if sender in asked:
+            os._exit(Exit.INTERRUPTED)
+        if not asked:
+            work.cancel()
+        asked.add(sender)
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, stop, "user")
+    if supervised:
+        loop.add_signal_handler(PASSED_ON, stop, "supervisor")
+    try:
+        return await player.run()
+    except asyncio.CancelledError:
+        if not asked:
+            raise
+        return None

@@ -1,0 +1,92 @@
+"""Starts a killed node again, as a fork of a process that has loaded torch already: the option --restarts."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+import threading
+from dataclasses import dataclass
+
+from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.errors import CourseError, require
+
+__all__ = ["PASSED_ON", "Death", "supervise"]
+
+PASSED_ON = signal.SIGUSR2
+"""Stands for a SIGINT or SIGTERM that the supervisor has got. Ctrl-C reaches both processes, and must count once."""
+
+_STOPS = (signal.SIGINT, signal.SIGTERM)
+
+
+@dataclass(frozen=True, slots=True)
+class Death:
+    """The end of the node's previous process."""
+
+    cause: int  # a signal
+
+    def __str__(self) -> str:
+        hint = "; if nobody did that, it may have run out of memory" if self.cause == signal.SIGKILL else ""
+        return f"the node was ended by signal {self.cause} ({signal.strsignal(self.cause)}){hint}"
+
+
+def supervise(arguments: list[str]) -> Exit | Death | None:
+    """Fork if the arguments have --restarts, and again whenever a signal kills the new process.
+
+    Returns in the node's process at once, with the death before it. Returns in the supervisor at the end, with the
+    node's exit code. Call it before the user's code is imported: threads and GPUs do not survive a fork.
+
+    Raises CourseError if the node dies too often.
+    """
+    if not (restarts := _restarts(arguments)):
+        return None
+    require(sys.platform == "linux", "--restarts works only on Linux; let a service manager restart the node")
+    watched, held = os.pipe()
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOPS)  # until there is a process to pass them to
+    death = None
+    for _ in range(restarts + 1):
+        if not (child := os.fork()):
+            os.close(held)
+            threading.Thread(target=_end_with_supervisor, args=(watched,), daemon=True).start()
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            return death
+        if (code := _wait(child)) >= 0:
+            return Exit(code) if code in set(Exit) else Exit.FAILED
+        death = Death(-code)
+    raise CourseError(f"{death}; --restarts {restarts} is used up, and the same command resumes the run")
+
+
+def _restarts(arguments: list[str]) -> int:
+    """The value of --restarts. It is 0 for a wrong one, which the parser of all options then explains."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
+    parser.add_argument("--restarts", type=int, default=0)
+    try:
+        return max(0, int(parser.parse_known_args(arguments)[0].restarts))
+    except argparse.ArgumentError:
+        return 0
+
+
+def _wait(child: int) -> int:
+    """Pass requests to stop on, until the child ends. Returns its exit code, or minus the signal of an unwanted end."""
+    asked = False
+
+    def pass_on(*_: object) -> None:
+        nonlocal asked
+        asked = True
+        os.kill(child, PASSED_ON)
+
+    handlers = {number: signal.signal(number, pass_on) for number in _STOPS}
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPS)
+    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)  # its id stays reserved as long as `pass_on` may use it
+    signal.pthread_sigmask(signal.SIG_BLOCK, _STOPS)
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    return Exit.INTERRUPTED if code < 0 and (asked or -code in _STOPS) else code
+
+
+def _end_with_supervisor(pipe: int) -> None:
+    """A node that outlived a kill of the command would keep its port and its identity."""
+    os.read(pipe, 1)
+    os._exit(Exit.FAILED)

@@ -1,0 +1,29 @@
+"""The software versions of this host, which other nodes compare with theirs."""
+
+from __future__ import annotations
+
+import platform
+from importlib.metadata import PackageNotFoundError, version
+
+from p2pfl.link.encrypted.handshake import VERSIONS
+from p2pfl.node.diagnostics.probe import Software
+
+__all__ = ["own_software"]
+
+
+def own_software() -> Software:
+    """Read the versions from the packages' metadata, without importing slow packages."""
+    return Software(
+        p2pfl=_version("p2pfl-aio"),
+        protocol=str(VERSIONS).partition(" ")[2],
+        python=platform.python_version(),
+        torch=_version("torch"),
+        platform=f"{platform.system()} {platform.release()} {platform.machine()}",  # more would need a subprocess
+    )
+
+
+def _version(distribution: str) -> str:
+    try:
+        return version(distribution)
+    except PackageNotFoundError:  # run from the source folder, without installation
+        return "unknown"

@@ -1,0 +1,1 @@
+"""Trained models, new examples for them, and their predictions."""

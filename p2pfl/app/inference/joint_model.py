@@ -1,0 +1,179 @@
+"""The model of a vertical course: each party has a part of it. The folder of a simulation has them all."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor, nn
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import Config, stored_course
+from p2pfl.app.course.run_files import MODEL, is_of_hosts
+from p2pfl.app.inference.new_rows import NewRows, read_rows
+from p2pfl.app.inference.trained_model import course_of, inputs_in, read_weights, scaled
+from p2pfl.app.runs.model_inputs import ModelInputs
+from p2pfl.data.arrays.arrays import class_name
+from p2pfl.data.likeness import Likeness
+from p2pfl.data.schema import DataKind
+from p2pfl.data.tables.features import Column
+from p2pfl.errors import ConfigError, require
+from p2pfl.learn.columns.boosted_trees import Trees
+from p2pfl.learn.model import build_model
+from p2pfl.rounds.vertical.parties import row_names
+
+__all__ = ["JointExamples", "JointModel", "is_joint", "joint_examples", "open_parts", "own_tests"]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class JointModel:
+    """The parts of a model by seat, and what each needs to know of its data."""
+
+    folder: Path
+    config: Config[Any]
+    inputs: Mapping[int, ModelInputs]
+    parts: Mapping[int, nn.Module]
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The names of the two classes. Only the party with the labels knows them."""
+        return self.inputs[0].kind.classes
+
+    def scores(self, x: Mapping[int, Tensor]) -> Tensor:
+        """(rows,) the logit of the second class. `x`: the scaled columns of each party, for the same rows."""
+        with torch.no_grad():
+            if isinstance(self.parts[0], Trees):
+                return self._trees()(torch.cat([x[seat] for seat in self.parts], 1))  # type: ignore[no-any-return]  # nn.Module returns Any
+            return torch.stack([part(x[seat])[:, 0].double() for seat, part in self.parts.items()]).sum(0)
+
+    def _trees(self) -> Trees:
+        """The trees of all parties in one. The splits of a party count in the places that the first party gives it."""
+        first = self.parts[0]
+        assert isinstance(first, Trees), "checked by the caller"
+        widths = [len(self.inputs[seat].kind.features) for seat in self.parts]
+        whole = Trees((sum(widths),), *_size(first))
+        whole.load_state_dict(first.state_dict())
+        for place, (seat, part) in enumerate(self.parts.items()):
+            if not seat:  # it has the splits without another owner
+                continue
+            assert isinstance(part, Trees), "all parties have the same kind of model"
+            theirs = first.owner == seat
+            whole.column[theirs] = part.column[theirs] + sum(widths[:place])
+            whole.threshold[theirs] = part.threshold[theirs]
+        return whole
+
+
+def _size(trees: Trees) -> tuple[int, int]:
+    count, leaves = trees.leaf.shape
+    return count, leaves.bit_length() - 1
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class JointExamples:
+    """New rows of all parties."""
+
+    x: Mapping[int, Tensor]  # by seat, scaled, for the rows in `whole`
+    cells: Mapping[str, Sequence[object]]  # of the party with the labels, or of the common table
+    whole: npt.NDArray[np.bool_]  # false for rows that a party lacks
+    notes: tuple[str, ...] = ()
+    labels: Column | None = None  # the column to predict, if it was asked for
+
+
+def is_joint(folder: Path, code: Collection[str] = ()) -> bool:
+    """Whether a run folder has the parts of several parties. Raises ConfigError if its algorithm needs permission."""
+    course = folder / "course.json"
+    return course.is_file() and COURSES[stored_course(folder, code).course.name].part is not None
+
+
+def open_parts(folder: Path, code: Collection[str] = ()) -> JointModel:
+    """Open the parts of a vertical course: all of them from a simulation, or that of one host. Raises ConfigError."""
+    config = course_of(folder, code)
+    make = COURSES[config.course.name].part
+    assert make is not None, "checked by the caller"
+    inputs = {int(seat): each for seat, each in inputs_in(folder, config).items()}
+    parts: dict[int, nn.Module] = {}
+    for seat, each in inputs.items():
+        model = build_model(make(config.course), Likeness(each.kind, str(folder)).blank(), config.seed)
+        prefix = "" if is_of_hosts(folder) else f"{seat}."
+        layout, params = model.layout, read_weights(model, folder / MODEL, prefix)
+        for tensor, view in zip(layout.tensors(model.module), layout.views(params), strict=True):
+            tensor.data = view
+        parts[seat] = model.module.eval()
+    return JointModel(folder, config, inputs, parts)
+
+
+def joint_examples(source: str, model: JointModel, *, labelled: bool = False) -> JointExamples:
+    """Read new rows: one table with the columns of all parties, or with {seat} in `source` a table for each party.
+
+    `labelled`: read the column to predict, too. Raises ConfigError for a missing column, and for repeated ids.
+    """
+    found = (_matched if "{seat}" in source else _common)(source, model, labelled)
+    x = {seat: scaled(each, model.inputs[seat].standardised) for seat, each in found.x.items()}
+    return replace(found, x=x)
+
+
+def _common(source: str, model: JointModel, labelled: bool) -> JointExamples:
+    features = [name for each in model.inputs.values() for name in each.kind.features]
+    twice = next((name for name in features if features.count(name) > 1), None)
+    require(twice is None, f"several parties have a column {twice!r}; give a table for each, with {{seat}} in the name")
+    means = {name: mean for each in model.inputs.values() for name, mean in each.means.items()}
+    inputs = ModelInputs(DataKind(tuple(features)), means=means)
+    found = read_rows(Path(source).expanduser(), model.config.data, inputs, labelled=labelled)
+    widths = [len(each.kind.features) for each in model.inputs.values()]
+    x = dict(zip(model.inputs, torch.split(found.x[torch.from_numpy(found.whole)], widths, 1), strict=True))
+    return JointExamples(x, found.cells, found.whole, found.notes, found.labels)
+
+
+def _matched(source: str, model: JointModel, labelled: bool) -> JointExamples:
+    spec = model.config.data
+    apart = "data.group of the run is empty, so rows of several tables cannot be matched"
+    require(bool(spec.group), f"{apart}; give one table with all columns")
+    paths = {seat: Path(source.replace("{seat}", str(seat))).expanduser() for seat in model.inputs}
+    tables = {
+        seat: read_rows(path, spec, model.inputs[seat], labelled=labelled and seat == 0) for seat, path in paths.items()
+    }
+    places = {seat: _by_id(paths[seat], spec.group, table) for seat, table in tables.items()}
+    common = [
+        name
+        for name in places[0]
+        if all(name in each and tables[seat].whole[each[name]] for seat, each in places.items())
+    ]
+    whole = np.zeros(len(places[0]), np.bool_)
+    whole[[places[0][name] for name in common]] = True
+    x = {seat: table.x[[places[seat][name] for name in common]] for seat, table in tables.items()}
+    notes = tuple(note for table in tables.values() for note in table.notes)
+    if not whole.all():
+        notes += (f"{len(whole) - whole.sum()} rows are not in all tables, and get no prediction",)
+    return JointExamples(x, tables[0].cells, whole, notes, tables[0].labels)
+
+
+def own_tests(setup: Setup) -> tuple[dict[int, Tensor], Tensor]:
+    """The test part of a vertical course: the scaled columns of each party, and the classes."""
+    tables = {seat: shard.dataset for seat, shard in setup.shards.items()}
+    first = tables[0]
+    rows = first.test_indices.tolist()
+    if first.groups is None:
+        return {seat: table.x[rows] for seat, table in tables.items()}, first.y[rows]
+    places = {seat: {name: row for row, name in enumerate(row_names(table))} for seat, table in tables.items()}
+    names = row_names(first)
+    common = [names[row] for row in rows if all(names[row] in each for each in places.values())]
+    x = {seat: tables[seat].x[[each[name] for name in common]] for seat, each in places.items()}
+    return x, first.y[[places[0][name] for name in common]]
+
+
+def _by_id(path: Path, group: str, table: NewRows) -> dict[str, int]:
+    """The row of each id, in the order of the rows."""
+    if group not in table.cells:
+        raise ConfigError(f"{path} has no column {group!r}, by which the rows of the parties are matched; add it")
+    found: dict[str, int] = {}
+    for row, value in enumerate(table.cells[group]):
+        name = class_name(str(value).strip())
+        require(name not in found, f"{path} has two rows with {group} {name!r}; remove one of them")
+        found[name] = row
+    return found

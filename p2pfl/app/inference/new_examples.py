@@ -1,0 +1,217 @@
+"""Reads new examples of any kind for a trained model: tables, images, arrays, texts and ratings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from p2pfl.app.course.own_data import load_examples, names_function
+from p2pfl.app.inference.new_rows import NewRows, numbers_of, read_rows
+from p2pfl.app.inference.trained_model import TrainedModel
+from p2pfl.data.arrays.arrays import with_usual_names
+from p2pfl.data.arrays.from_arrays import features_of
+from p2pfl.data.arrays.images import even_depth, is_image, read_image
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.files import read_npz
+from p2pfl.data.graphs.edges import read_edges
+from p2pfl.data.graphs.linked import propagated
+from p2pfl.data.likeness import Likeness
+from p2pfl.data.limits import SizeLimit, within_memory
+from p2pfl.data.sources import SOURCES
+from p2pfl.data.specs import is_table
+from p2pfl.data.tables.cells import read_grid
+from p2pfl.data.tables.features import Column, read_columns
+from p2pfl.data.tables.ratings import columns_by_role, find_ratings
+from p2pfl.data.tokens import token_rows
+from p2pfl.errors import ConfigError, require
+
+__all__ = ["NewExamples", "labelled_examples", "new_examples"]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class NewExamples:
+    """Examples that a model can be applied to."""
+
+    x: Tensor  # scaled as in the training
+    cells: Mapping[str, Sequence[object]]
+    """What tells the examples apart: the columns of a table, the paths of images, or numbers of rows."""
+    whole: npt.NDArray[np.bool_]  # (examples,) false for those without a prediction
+    notes: tuple[str, ...] = field(default=())
+
+
+def new_examples(source: str, trained: TrainedModel) -> NewExamples:
+    """Read examples from a file or folder. A column to predict may be there, and is not used.
+
+    Raises ConfigError for examples that the model cannot take.
+    """
+    kind, path = trained.kind, Path(source).expanduser()
+    texts = f"{trained.folder} has a model that continues texts, not one for rows of data"
+    measure = "p2pfl evaluate measures it, and p2pfl.load_run loads it in Python"
+    require(not kind.vocabulary and not (kind.codes and not trained.config.data.text and not kind.sizes),
+            f"{texts}; {measure}")  # fmt: skip
+    if not path.exists() and (source in SOURCES or names_function(source)):
+        found = _numbered(_loaded(source, trained).x)
+    else:
+        require(path.exists(), f"there is no file or folder {path}; the path is relative to {Path.cwd()}")
+        with within_memory(path):
+            found = _reader(path, trained)(path, trained)
+    fits = len(kind.shape) != 1 or tuple(found.x.shape[1:]) == kind.shape
+    require(fits, f"{path} has examples of shape {tuple(found.x.shape[1:])}, but the model needs {kind.shape}")
+    require(len(found.x) > 0, f"{path} has no rows; it needs at least one")
+    return found if kind.codes else replace(found, x=trained.prepared(found.x))
+
+
+def _reader(path: Path, trained: TrainedModel) -> Callable[[Path, TrainedModel], NewExamples]:
+    if trained.kind.sizes:
+        return _ratings
+    if is_table(path):
+        return _texts if trained.config.data.text else _table
+    if path.suffix.lower() == ".npz":
+        return _arrays
+    return _images if path.is_dir() or is_image(path) else _others
+
+
+def _table(path: Path, trained: TrainedModel) -> NewExamples:
+    shape = trained.kind.shape
+    require(bool(trained.kind.features), f"{path} is a table, but the model was trained on arrays of shape {shape}")
+    found = read_rows(path, trained.config.data, trained.inputs)
+    return NewExamples(found.x, found.cells, found.whole, found.notes)
+
+
+def _texts(path: Path, trained: TrainedModel) -> NewExamples:
+    spec = trained.config.data
+    columns = read_columns(path, replace(spec, label=spec.text, labels=(), group="", missing="refuse"))
+    texts = columns[spec.text].cells
+    if spec.missing != "fill":
+        columns[spec.text].require()
+    filled = texts.fill_null("").to_list()
+    SizeLimit.of(path).require_tokens(map(len, filled))
+    tokens = token_rows(spec.tokenizer, filled, spec.window)
+    cells = {name: column.to_list() for name, column in read_grid(path, (spec.text,), spec.names).columns.items()}
+    return NewExamples(tokens, cells, np.ones(len(tokens), np.bool_))
+
+
+def _arrays(path: Path, trained: TrainedModel) -> NewExamples:
+    members = with_usual_names(path, read_npz(path))
+    require("x" in members, f"{path} has no array 'x'; save it with numpy.savez({path.name!r}, x=...)")
+    x = features_of(path, members["x"])
+    if "edges" in members:
+        rows = torch.arange(len(x))
+        edges = torch.from_numpy(read_edges(path, members["edges"], len(x)))
+        graph = Dataset(path.stem, x, rows, (), rows, rows[:0], edges=edges)
+        x = propagated(graph, trained.config.data.hops).x
+    return _numbered(x)
+
+
+def _numbered(x: Tensor) -> NewExamples:
+    return NewExamples(x, {"row": range(len(x))}, np.ones(len(x), np.bool_))
+
+
+def _images(path: Path, trained: TrainedModel) -> NewExamples:
+    """All images in a folder, at any depth, or a single one."""
+    files = sorted(each for each in path.rglob("*") if is_image(each)) if path.is_dir() else [path]
+    if not files or len(trained.kind.shape) != 3:
+        return _others(path, trained)
+    spec = trained.config.data
+    pixels, highest = zip(*(read_image(file, spec.image_size, colour=spec.colour) for file in files), strict=True)
+    x = torch.from_numpy(even_depth(np.stack(pixels), np.array(highest))).float().div_(255)
+    names = [str(file.relative_to(path) if path.is_dir() else file.name) for file in files]
+    return NewExamples(x, {"image": names}, np.ones(len(x), np.bool_))
+
+
+def _others(path: Path, trained: TrainedModel) -> NewExamples:
+    """All examples of a data set that has labels."""
+    return _numbered(_loaded(str(path), trained).x)
+
+
+def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tuple[str, ...]]:
+    """All examples of a file or folder as the test part of a data set, and notes for the user.
+
+    Raises ConfigError for examples or classes that the model cannot take.
+    """
+    kind, path = trained.kind, Path(source).expanduser()
+    if kind.sizes:
+        x, columns = _pairs(path, trained)
+        require("rating" in columns, f"{path} has no column 'rating', which tells how good the predictions are")
+        return _tested(trained, x, _targets(columns["rating"])), ()
+    if is_table(path) and kind.features:
+        with within_memory(path):
+            found = read_rows(path, trained.config.data, trained.inputs, labelled=True)
+        rows = torch.from_numpy(found.whole)
+        return _tested(trained, trained.prepared(found.x)[rows], _labels(found, trained)[rows]), found.notes
+    dataset = _loaded(source, trained)
+    x = dataset.x if kind.codes else trained.prepared(dataset.x)
+    return replace(dataset, x=x, test_indices=torch.cat([dataset.train_indices, dataset.test_indices])), ()
+
+
+def _loaded(source: str, trained: TrainedModel) -> Dataset:
+    """A data set with the classes of the model, not scaled."""
+    own = replace(trained.config.data, source=source, subsample=1.0, min_group=1, standardise=False, labels=())
+    dataset, kind = load_examples(own, trained.config.seed), trained.kind
+    strange = [name for name in dataset.classes if kind.classes and name not in kind.classes]
+    sentence = f"{source} has the class {strange[:1]}, but the model knows {', '.join(kind.classes[:8])}"
+    require(not strange, f"{sentence}; correct the data")
+    unscaled = Likeness(replace(kind, scaling=None), str(trained.folder))
+    return propagated(unscaled.fit(dataset, source), own.hops)
+
+
+def _tested(trained: TrainedModel, x: Tensor, y: Tensor) -> Dataset:
+    kind, rows = trained.kind, torch.arange(len(x))
+    require(len(x) > 0, "the data have no row that the model can be applied to")
+    return Dataset("new data", x, y, kind.classes, rows[:0], rows, features=kind.features, sizes=kind.sizes)
+
+
+def _labels(found: NewRows, trained: TrainedModel) -> Tensor:
+    assert found.labels is not None, "they were asked for"
+    found.labels.require()
+    if trained.kind.classes:
+        return torch.from_numpy(found.labels.codes(trained.kind.classes, "the data of the run"))
+    return _targets(found.labels)
+
+
+def _targets(column: Column) -> Tensor:
+    column.require()
+    return torch.tensor(numbers_of(column), dtype=torch.float32)
+
+
+# -- ratings -----------------------------------------------------------------------------------------------------------
+def _ratings(path: Path, trained: TrainedModel) -> NewExamples:
+    x, columns = _pairs(path, trained)
+    cells = {column.name: column.raw.to_list() for column in columns.values()}
+    return NewExamples(x, cells, np.ones(len(x), np.bool_))
+
+
+def _pairs(path: Path, trained: TrainedModel) -> tuple[Tensor, dict[str, Column]]:
+    """The numbers of user and item in each row, and the columns by role."""
+    columns = columns_by_role(find_ratings(path, trained.config.data) or path, trained.config.data)
+    codes = [_codes(columns[role], names) for role, names in _raters(trained).items()]
+    return torch.from_numpy(np.stack(codes, 1)), columns
+
+
+def _raters(trained: TrainedModel) -> Mapping[str, Sequence[str]]:
+    """The names of users and items, in the order of their numbers in the model.
+
+    The run folder does not have them, because names of users are not for everybody who gets a model.
+    """
+    spec = trained.config.data
+    source = Path(spec.source).expanduser()
+    file = find_ratings(source, spec) if source.exists() else None
+    if file is None:
+        raise ConfigError(f"{spec.source} is not there, and it has the names of users and items; run this where it is")
+    columns = columns_by_role(file, spec)
+    found = {role: spec.categories.get(columns[role].name) or columns[role].seen() for role in ("user", "item")}
+    same = tuple(map(len, found.values())) == trained.kind.sizes
+    require(same, f"{spec.source} has changed since the run: it has other users or items; restore it")
+    return found
+
+
+def _codes(column: Column, names: Sequence[str]) -> npt.NDArray[Any]:
+    column.require()
+    return column.codes(names, "the data of the run")

@@ -1,0 +1,99 @@
+"""Turns the outputs of a model into predictions that people can read, and writes them beside the data."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain, count
+from typing import TextIO
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from p2pfl.app.inference.trained_model import TrainedModel
+from p2pfl.errors import ConfigError
+from p2pfl.text import cell, name_cell, printable
+
+__all__ = ["outputs_of", "predictions", "write_table"]
+
+_BATCH = 512
+_DIGITS = 6
+_NUMBER = re.compile(r"[+-]?[\d.,]+(?:[eE][+-]?\d+)?%?")
+"""Text that a spreadsheet reads as a number. A minus before it is no formula."""
+_CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
+"""What a terminal obeys. Cells of the data without it keep their tabs, line breaks and special spaces."""
+
+
+def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
+    """The outputs of a model for all examples. Raises ConfigError if they are not a tensor with a row for each."""
+    found = []
+    with trained.model.using(trained.params, training=False), torch.no_grad():
+        for batch in torch.split(x, _BATCH):
+            outputs = trained.model.module(batch if batch.is_floating_point() else batch.long())
+            if not isinstance(outputs, Tensor) or outputs.shape[:1] != batch.shape[:1]:
+                raise ConfigError(
+                    f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example; "
+                    "apply it in Python, with p2pfl.load_run"
+                )
+            found.append(outputs)
+    return torch.cat(found)
+
+
+def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, list[object]]:
+    """Columns with the predicted class and the probability of each class; without classes, with the numbers.
+
+    A single output is the logit of the second of two classes.
+    """
+    outputs = outputs.double()
+    if not classes:
+        columns = outputs.reshape(len(outputs), -1).T.tolist()
+        names = ["predicted"] if len(columns) == 1 else [f"predicted {place}" for place in range(len(columns))]
+        return {name: [float(f"{value:.7g}") for value in each] for name, each in zip(names, columns, strict=True)}
+    if outputs.numel() == len(outputs) and len(classes) <= 2:
+        second = outputs.reshape(-1).sigmoid()
+        chances = torch.stack([1 - second, second], 1)[:, -len(classes) :]
+    elif outputs.shape[1:] != (len(classes),):
+        shape = tuple(outputs.shape[1:])
+        raise ConfigError(f"the model has outputs of shape {shape} for {len(classes)} classes; use p2pfl.load_run")
+    elif bool((outputs >= 0).all()) and torch.allclose(outputs.sum(1), torch.ones(len(outputs)).double(), atol=1e-5):
+        chances = outputs  # the model ends with a softmax of its own
+    else:
+        chances = outputs.softmax(1)
+    found: dict[str, list[object]] = {"predicted": [classes[place] for place in chances.argmax(1).tolist()]}
+    for name, column in zip(classes, chances.T.tolist(), strict=True):
+        found[f"probability {name}"] = [round(value, _DIGITS) for value in column]
+    return found
+
+
+def write_table(
+    file: TextIO,
+    cells: Mapping[str, Sequence[object]],
+    found: Mapping[str, Sequence[object]],
+    whole: npt.NDArray[np.bool_],
+) -> None:
+    """Write a CSV file with the columns in `cells`, and beside them the predictions of all rows in `whole`.
+
+    Text stays text in a spreadsheet and in a terminal, because names of classes and columns may come from a peer.
+    """
+    names: list[object] = []
+    for name in (_cell(each, name_cell) for each in (*cells, *found)):
+        others = (f"{name} {number}" for number in count(2))
+        names.append(next(each for each in chain([name], others) if each not in names))
+    writer = csv.writer(file, lineterminator="\n")
+    writer.writerow(names)
+    rows = zip(*(column if isinstance(column, Sequence) else list(column) for column in cells.values()), strict=True)
+    predicted = ([_cell(value, name_cell) for value in row] for row in zip(*found.values(), strict=True))
+    nothing = ("",) * len(found)
+    for row, is_whole in zip(rows, whole.tolist(), strict=True):
+        writer.writerow((*map(_data_cell, row), *(next(predicted) if is_whole else nothing)))
+
+
+def _data_cell(value: object) -> object:
+    return _cell(printable(value) if isinstance(value, str) and _CONTROL.search(value) else value, cell)
+
+
+def _cell(value: object, as_text: Callable[[object], object]) -> object:
+    return value if isinstance(value, str) and _NUMBER.fullmatch(value) else as_text(value)

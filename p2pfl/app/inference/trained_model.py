@@ -1,0 +1,239 @@
+"""Opens the model of a run folder: its weights, and what it needs to know of its data.
+
+The weights are read from safetensors, never unpickled. Code that the course names needs the same permission as for a
+simulation of the course.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor, nn
+
+from p2pfl.app.course.build import Setup, build_topology, prepare
+from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.config import Config, stored_course
+from p2pfl.app.course.permission import refuse_code_from_elsewhere
+from p2pfl.app.course.references import advice_for_programs
+from p2pfl.app.course.run_files import MODEL, SEATS
+from p2pfl.app.course.seat_data import hides_figures
+from p2pfl.app.runs.agreement import Agreement
+from p2pfl.app.runs.model_inputs import INPUTS, WHOLE, ModelInputs, read_inputs
+from p2pfl.app.runs.run_folder import RunMark, read_mark
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.likeness import Likeness, kind_of
+from p2pfl.data.scaling import Scaling
+from p2pfl.data.schema import DataKind
+from p2pfl.errors import ConfigError, UserError, require
+from p2pfl.journal.disk import Folder
+from p2pfl.journal.journal import Journal
+from p2pfl.learn.model import Model, build_model
+
+__all__ = ["TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part"]
+
+_MEND = "use the file of this run, and the code that the model had then"
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class TrainedModel:
+    """The final model of a run."""
+
+    folder: Path
+    config: Config[Any]
+    inputs: ModelInputs
+    model: Model
+    params: Tensor
+    """The trained weights, as one vector."""
+
+    @property
+    def kind(self) -> DataKind:
+        """The columns and classes of the data that the model was trained on."""
+        return self.inputs.kind
+
+    def prepared(self, x: Tensor) -> Tensor:
+        """Scale examples as those that the model was trained on."""
+        return scaled(scaled(x, self.kind.scaling), self.inputs.standardised)
+
+
+def inputs_of(setup: Setup) -> dict[str, ModelInputs]:
+    """What a run folder stores about the data of its model; see `read_inputs`."""
+    if setup.parts:
+        return {str(seat): _inputs(setup.config, setup.shards[seat].dataset) for seat in setup.parts}
+    return {WHOLE: _inputs(setup.config, setup.dataset)}
+
+
+def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> ModelInputs:
+    """`whole`: with the figures that the course hides."""
+    fills = config.data.missing == "fill"
+    hidden = hides_figures(config) and (dataset.standardised is not None or fills) and not whole
+    if hidden:
+        return ModelInputs(kind_of(dataset), hidden=True)
+    return ModelInputs(kind_of(dataset), dataset.standardised, _means(dataset) if fills else {})
+
+
+def _means(dataset: Dataset) -> dict[str, float]:
+    """The mean of each column of numbers, as it was before scaling."""
+    means = dataset.x.double().mean(0).tolist() if dataset.features else []
+    for scaling in filter(None, (dataset.scaling, dataset.standardised)):
+        means = [mean * by + at for mean, at, by in zip(means, scaling.means, scaling.divisors, strict=True)]
+    numbers = {column.name for column in dataset.columns if column.kind == "number"}
+    return {name: mean for name, mean in zip(dataset.features, means, strict=True) if name in numbers}
+
+
+def open_run(folder: Path, code: Collection[str] = (), seat: int | None = None) -> TrainedModel:
+    """Open the final model of a run folder. `code`: names in its course that may be imported, opened or downloaded.
+
+    `seat`: open the model of this node of a simulation, which may be its own.
+
+    Raises ConfigError if there is no model, if it does not fit its course, or if the course needs permission.
+    """
+    config = course_of(folder, code)
+    vertical = COURSES[config.course.name].part is not None
+    require(not vertical, f"{folder} has a model whose parts belong to several parties; use p2pfl predict")
+    inputs = inputs_in(folder, config)[WHOLE]
+    unscaled = config.data.standardise is True and inputs.standardised is None
+    sentence = f"{folder} is of a node without data, and data.standardise is true, so each node has a scale of its own"
+    require(not unscaled, f"{sentence}; use the run folder of a client")
+    model = build_model(config.model, Likeness(inputs.kind, str(folder)).blank(), config.seed)
+    return TrainedModel(folder, config, inputs, model, read_weights(model, *weights_of(folder, config, seat)))
+
+
+def course_of(folder: Path, code: Collection[str]) -> Config[Any]:
+    """The course of a run folder that has a final model. Raises ConfigError."""
+    require((folder / "course.json").is_file(), f"{folder} is no run folder; name one, such as runs/NAME")
+    unfinished = f"{folder} has no {MODEL}, because the run has not ended; resume it, or name another run"
+    require((folder / MODEL).is_file(), unfinished)
+    config = stored_course(folder, code)
+    refuse_code_from_elsewhere(folder, config, code)
+    return replace(config, model=replace(config.model, start=""))  # the run has trained these weights further
+
+
+def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Path, str]:
+    """The file with the weights of a seat, or else of the final model, and the prefix of their names there.
+
+    Raises ConfigError if the seat has no model here, and if the final model is a server's that is trained in part.
+    """
+    mark, algorithm = read_mark(folder), COURSES[config.course.name]
+    topology = build_topology(config.topology, algorithm)
+    alone = f"--seat is {seat}, but {folder} has only the model of seat {mark.seat if mark else 0}; leave --seat out"
+    require(mark is None or seat in (None, mark.seat), alone)
+    held = _seats_with_models(folder / SEATS)
+    if seat is not None and mark is None:
+        require(0 <= seat < topology.n, f"--seat is {seat}; the run has the seats 0 to {topology.n - 1}")
+        if seat in held:
+            return folder / SEATS, f"{seat}."
+    leads = (seat or 0 if mark is None else mark.seat) not in algorithm.learners(topology.union)
+    if leads and trains_in_part(config):
+        mend = f"choose a client's with --seat {held[0]}" if held else "use the run folder of a client"
+        raise ConfigError(f"with {algorithm.name}, the model of the server is trained only in part; {mend}")
+    return folder / MODEL, ""
+
+
+def trains_in_part(config: Config[Any]) -> bool:
+    """Whether a part of the model stays at each client, so that the model of the server lacks it."""
+    traits = COURSES[config.course.name].traits
+    private = bool(getattr(config.course, "private", ()))
+    return traits is not None and traits.server and (private or not traits.whole)
+
+
+def _seats_with_models(path: Path) -> list[int]:
+    if not path.is_file():
+        return []
+    try:
+        with safe_open(path, "pt") as file:
+            return sorted({int(name.partition(".")[0]) for name in file.keys()})  # noqa: SIM118 - `file` cannot be iterated
+    except (SafetensorError, OSError, ValueError) as error:
+        raise ConfigError(f"{path} cannot be read ({error}); copy it again") from error
+
+
+def read_weights(model: Model, path: Path, prefix: str = "") -> Tensor:
+    """The weights in a file as the vector of a model. `prefix`: comes before the names of the parameters there.
+
+    Raises ConfigError if the file is damaged or belongs to another model.
+    """
+    flat, layout = model.initial.clone(), model.layout
+    try:
+        with safe_open(path, "pt") as file:
+            there = {name.removeprefix(prefix) for name in file.keys() if name.startswith(prefix)}  # noqa: SIM118 - `file` cannot be iterated
+            odd = sorted(there ^ {entry.name for entry in layout.entries})
+            require(not odd, f"{path} and the model of the course differ in {', '.join(odd[:3])}; {_MEND}")
+            for entry, view in zip(layout.entries, layout.views(flat), strict=True):
+                found = file.get_tensor(prefix + entry.name)
+                shape = tuple(found.shape)
+                differs = f"{path}: {entry.name} has shape {shape}, but the model needs {entry.shape}"
+                require(shape in (entry.shape, entry.shape or (1,)), f"{differs}; {_MEND}")
+                view.copy_(found.reshape(entry.shape))  # older releases wrote a single number as an array of one
+    except (SafetensorError, OSError) as error:
+        raise ConfigError(f"{path} cannot be read ({error}); copy it again") from error
+    return flat
+
+
+def inputs_in(folder: Path, config: Config[Any]) -> Mapping[str, ModelInputs]:
+    """What the run's model needs to know of its data.
+
+    If the folder does not tell, the data of the course are read again. Raises ConfigError if they are gone.
+    """
+    stored = read_inputs(folder)
+    if stored and not any(part.hidden for part in stored.values()):
+        return stored
+    why = "leaves out figures of its data, because the course hides them" if stored else f"has no {INPUTS}"
+    try:
+        setup = prepared_again(folder, config)
+    except UserError as error:
+        again = f"so the data of the course have to be read again: {error}"
+        raise ConfigError(f"{folder} {why}, {again}; run this command where they are") from error
+    if setup.parts:
+        return inputs_of(setup)
+    return {WHOLE: _inputs(config, setup.dataset, whole=True)}
+
+
+def prepared_again(folder: Path, config: Config[Any]) -> Setup:
+    """Read the data of a run again, and prepare its course as it was played, on this host or in a simulation."""
+    mark = read_mark(folder)
+    if mark is None:
+        return prepare(config)
+    return prepare(config, mark.seat, _agreed(folder, mark))
+
+
+def _agreed(folder: Path, mark: RunMark) -> Likeness | None:
+    agreement = Agreement.of(Journal(Folder(folder), mark.run))
+    return None if agreement is None or not agreement.kind.shape else Likeness(agreement.kind, "the first host")
+
+
+def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:
+    """Scale examples. Images have one mean and one divisor for each channel."""
+    if scaling is None:
+        return x
+    shape = (-1, 1, 1) if x.dim() == 4 else x.shape[1:]
+    means, divisors = (torch.tensor(figures).reshape(shape) for figures in (scaling.means, scaling.divisors))
+    return (x - means) / divisors
+
+
+def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = None) -> nn.Module:
+    """The trained model of a run folder, as a torch module in evaluation mode.
+
+    If the run has standardised its features, the module does the same with its inputs. `code`: names in a course from
+    elsewhere that may be imported, such as "./my_model.py:Net"; `seat`: load the model of this node of a simulation,
+    for algorithms that give each a model of its own. Raises ConfigError.
+
+        model = p2pfl.load_run("runs/mine")
+        model(x).argmax(1)
+    """
+    with advice_for_programs():
+        found = open_run(Path(folder), code, seat)
+    module, layout = found.model.module, found.model.layout
+    for tensor, view in zip(layout.tensors(module), layout.views(found.params), strict=True):
+        tensor.data = view
+    for scaling in filter(None, (found.kind.scaling, found.inputs.standardised)):
+        module.register_forward_pre_hook(partial(_scale_first, scaling))
+    return module.eval()
+
+
+def _scale_first(scaling: Scaling, module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    return scaled(inputs[0], scaling), *inputs[1:]

@@ -1,1 +1,0 @@
-"""Run folders with the results of runs, and reports that compare them."""

@@ -1,0 +1,1 @@
+"""Run folders, which hold the results of runs."""

@@ -1,0 +1,36 @@
+"""Stores the hosts' agreement about their data, so that a restarted host knows it.
+
+Nothing here needs torch.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal, Self
+
+import msgspec
+
+from p2pfl.data.schema import DataKind
+from p2pfl.journal.journal import Journal
+
+__all__ = ["Agreement"]
+
+_KEPT = "agreement"
+
+
+@dataclass(frozen=True, slots=True)
+class Agreement:
+    """The description of all hosts' data, and the value of `data.standardise` that the first host has chosen."""
+
+    kind: DataKind
+    standardise: bool | Literal["auto"]
+
+    @classmethod
+    def of(cls, journal: Journal) -> Self | None:
+        """Read the agreement; None for a run that an older p2pfl began, and where every host has columns of its own."""
+        kept = journal.kept(_KEPT)
+        return None if kept is None else msgspec.json.decode(str(kept[_KEPT]), type=cls)
+
+    async def keep(self, journal: Journal) -> None:
+        """Store the agreement in the journal of the run."""
+        await journal.keep(_KEPT, {_KEPT: msgspec.json.encode(self).decode()})

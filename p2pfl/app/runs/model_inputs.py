@@ -1,0 +1,48 @@
+"""The inputs of a trained model, stored beside it as data.json, so that the model can be applied to new data.
+
+Nothing here needs torch.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from p2pfl.data.scaling import Scaling
+from p2pfl.data.schema import DataKind
+from p2pfl.errors import ConfigError
+
+__all__ = ["INPUTS", "WHOLE", "ModelInputs", "read_inputs"]
+
+INPUTS = "data.json"
+WHOLE = "whole"
+"""The key of a model that no party shares. The parts of other models have the numbers of their seats as keys."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelInputs:
+    """The columns, classes and scale of the examples that a model was trained on."""
+
+    kind: DataKind
+    standardised: Scaling | None = None
+    """The scaling of `data.standardise = true`. None: not scaled so, or hidden; see `hidden`."""
+    means: dict[str, float] = field(default_factory=dict)
+    """With `data.missing = "fill"`, the number that replaces an empty cell of each column."""
+    hidden: bool = False
+    """Whether figures of the data are left out, because the course hides them."""
+
+
+def read_inputs(folder: Path) -> dict[str, ModelInputs]:
+    """Read data.json of a run folder: the inputs of the whole model, or of each part by seat.
+
+    Empty if there is none, as in folders of older releases. Raises ConfigError if the file is damaged.
+    """
+    path = folder / INPUTS
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, ModelInputs])
+    except FileNotFoundError:
+        return {}
+    except (OSError, msgspec.MsgspecError) as error:
+        raise ConfigError(f"{path} cannot be read ({error}); copy it again, or delete it to read the data") from error

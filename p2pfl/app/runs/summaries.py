@@ -1,0 +1,180 @@
+"""Reads the results of runs from their folders, and summarises them for a comparison. Needs no torch."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from p2pfl.errors import ConfigError, require
+from p2pfl.journal.json_lines import object_of, rows_of
+from p2pfl.learn.evaluation.fairness import spread_names, spreads
+from p2pfl.rounds.client_metrics import CLIENT
+from p2pfl.rounds.stopping import USUAL, Goal
+
+__all__ = ["Result", "Summary", "check_metric", "common_metric", "read_all", "run_names", "summarise"]
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The results of one run.
+
+    Each row is a round with `round`, `participants` and `metrics`, in a simulation also `virtual_seconds` and `bytes`.
+    """
+
+    path: Path
+    name: str
+    course: str
+    rows: Sequence[Mapping[str, Any]]
+    figures: Mapping[str, Any]  # from report.json; empty if the run has not ended
+    run: str = ""  # the run's name, equal on all hosts; empty for a simulation
+    torn: int = 0  # lines of metrics.jsonl that cannot be read
+    config: Mapping[str, Any] = field(default_factory=dict)  # from course.json
+
+    @classmethod
+    def read(cls, path: Path, name: str = "", *, may_be_empty: bool = False) -> Result:
+        """Read a run folder. `name`: by default that of the folder.
+
+        Raises ConfigError if this is no run folder, or if the run has no round yet and may not be empty.
+        """
+        lines = path / "metrics.jsonl"
+        try:
+            content = lines.read_bytes()
+        except OSError as error:
+            raise ConfigError(f"{path} is no run folder: {_why(path, error)}") from error
+        rows = [row for row in rows_of(content) if _is_whole(row)]
+        if not rows and not may_be_empty:
+            raise ConfigError(f"{path} has no round yet; wait until its first round has ended")
+        config = object_of(path / "course.json")
+        course = config.get("course")
+        kind = str(course.get("name", "")) if isinstance(course, dict) else ""
+        run = str(object_of(path / "run.json").get("run", ""))
+        torn = sum(bool(line.strip()) for line in content.splitlines()) - len(rows)
+        return cls(path, name or path.name, kind, rows, object_of(path / "report.json"), run, torn, config)
+
+    @property
+    def metrics(self) -> list[str]:
+        """The names of all metrics in any round, without their spread over clients."""
+        names = dict.fromkeys(name for row in self.rows for name in row["metrics"])
+        spread = spread_names(names)
+        return [name for name in names if name not in spread]
+
+    @property
+    def sent_bytes(self) -> int | None:
+        """The bytes that all nodes of a simulation sent, or this one on its host."""
+        sent: int | None = self.figures.get("bytes", self.figures.get("bytes_sent", self.rows[-1].get("bytes")))
+        return sent
+
+    def client_scores(self, metric: str) -> dict[int, float]:
+        """The last value of a metric at each client, by seat. Empty unless `metrics.clients` has `each`."""
+        try:
+            rows = rows_of((self.path / "clients.jsonl").read_bytes())
+        except OSError:
+            return {}
+        return {row["seat"]: row[metric] for row in rows if "seat" in row and isinstance(row.get(metric), int | float)}
+
+    def points(self, y: str, x: Callable[[Mapping[str, Any]], float | None]) -> list[tuple[float, float]]:
+        """The points of a chart: the metric `y` against `x`, for the rounds that have both."""
+        pairs = [(x(row), row["metrics"][y]) for row in self.rows if y in row["metrics"]]
+        return [(at, float(value)) for at, value in pairs if at is not None]
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """The summary of one run. Unknown values are None."""
+
+    run: str
+    course: str
+    metric: str
+    best: float | None
+    best_round: int | None
+    last: float | None
+    reached_round: int | None  # the first round that reached the target
+    reached_bytes: int | None  # bytes sent up to that round
+    reached_virtual_seconds: float | None
+    rounds: int
+    updates: int
+    bytes: int | None  # sent by all nodes of a simulation, or by this one on its host
+    virtual_seconds: float | None
+    seconds: float | None
+    train_flops: float | None
+    ended: bool
+    spread: Mapping[str, float]  # of the metric over nodes or clients, in the last round that has it
+
+
+def read_all(paths: Sequence[Path]) -> list[Result]:
+    """Read several runs. Raises ConfigError."""
+    return [Result.read(path, name) for path, name in zip(paths, run_names(paths), strict=True)]
+
+
+def run_names(paths: Sequence[Path]) -> list[str]:
+    """Name each run by its path without the part that all share."""
+    whole = [path.resolve() for path in paths]
+    shared = os.path.commonpath([path.parent for path in whole])
+    return [str(path.relative_to(shared)) for path in whole]
+
+
+def check_metric(name: str, results: Iterable[Result]) -> None:
+    """Raise ConfigError unless one of the runs has this metric."""
+    known = sorted({name for result in results for row in result.rows for name in row["metrics"]})
+    require(name in known, f"--metric is {name!r}, which these runs do not have; choose one of {known}")
+
+
+def common_metric(results: Iterable[Result]) -> str:
+    """The default metric for a comparison: accuracy or loss, whichever more runs have."""
+    counts = [sum(name in result.metrics for result in results) for name in USUAL]
+    return USUAL[counts.index(max(counts))]
+
+
+def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:
+    """Summarise a run by the metric of `goal`.
+
+    The run has reached its target when the metric reaches `goal.target` or, without one, when it is at most `tolerance`
+    worse than the run's best value.
+    """
+    name = goal.by
+    measured = [row for row in result.rows if name in row["metrics"]]
+    sign = -1.0 if goal.falls(name) else 1.0
+    merits = [sign * row["metrics"][name] for row in measured]
+    best = max(range(len(merits)), key=merits.__getitem__, default=None)
+    enough = sign * goal.target if goal.target else max(merits, default=math.inf) - tolerance
+    reached = next((row for row, merit in zip(measured, merits, strict=True) if merit >= enough), {})
+    figures, last = result.figures, result.rows[-1]
+    found = (spreads(row["metrics"]) for row in result.rows)
+    spread = [each for one in found if (each := one.get(name) or one.get(f"{CLIENT}{name}"))]
+    return Summary(
+        run=result.name,
+        course=result.course,
+        metric=name,
+        best=None if best is None else measured[best]["metrics"][name],
+        best_round=None if best is None else measured[best]["round"],
+        last=measured[-1]["metrics"][name] if measured else None,
+        reached_round=reached.get("round"),
+        reached_bytes=reached.get("bytes"),
+        reached_virtual_seconds=reached.get("virtual_seconds"),
+        rounds=last["round"],
+        updates=sum(row["participants"] for row in result.rows),
+        bytes=result.sent_bytes,
+        virtual_seconds=figures.get("virtual_seconds", last.get("virtual_seconds")),
+        seconds=figures.get("seconds"),
+        train_flops=figures.get("train_flops"),
+        ended=bool(figures),
+        spread=spread[-1] if spread else {},
+    )
+
+
+def _is_whole(row: Mapping[str, Any]) -> bool:
+    metrics = row.get("metrics")
+    numbers = isinstance(metrics, dict) and all(isinstance(value, int | float) for value in metrics.values())
+    return numbers and isinstance(row.get("participants"), int)
+
+
+def _why(path: Path, error: OSError) -> str:
+    if not path.exists():
+        return "it does not exist; give a folder made by p2pfl simulate or a node, such as runs/NAME"
+    if any(path.glob("*/metrics.jsonl")):
+        return f"it contains run folders; name these, as in p2pfl report {path}/*"
+    return f"metrics.jsonl cannot be read ({error.strerror}); give a folder made by p2pfl simulate or a node"

@@ -1,0 +1,291 @@
+"""Sends the rounds of a run to an experiment tracker: `python -m p2pfl.app.runs.tracker_export TRACKER FOLDER`.
+
+tracker_processes.py starts this program beside a run. It reads the files of the run folder as they grow, so a slow or
+broken tracker never disturbs the run. It ends when its standard input does, which has ENDED if the run has ended, and
+nothing if it can be resumed. What it prints is for the user.
+
+All trackers get the same names: `train/loss`, `eval/accuracy`, `client/accuracy` for what clients have measured, and
+`round/bytes` for figures of a round. The step is the round.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from importlib import import_module
+from itertools import islice
+from pathlib import Path
+from typing import Any, Protocol
+
+import orjson
+
+from p2pfl.journal.json_lines import object_of, rows_of
+from p2pfl.journal.owned import close_to_others, write_owned
+from p2pfl.learn.specs import metric_name
+from p2pfl.text import one_line
+
+__all__ = ["ENDED", "follow", "params_of", "points_of"]
+
+ENDED = "ended"
+
+_LOOK_SECONDS, _RETRY_SECONDS = 1.0, 30.0
+_MOST_SECONDS = 600.0  # after the end of the run; what a tracker has not taken by then is lost
+_MOST_METRICS, _MOST_PARAMS = 1000, 100  # in a request to MLflow
+_QUIET = {
+    "MLFLOW_DISABLE_TELEMETRY": "true",
+    "MLFLOW_EXPERIMENT_NAME": "p2pfl",
+    "WANDB_CONSOLE": "off",
+    "WANDB_ERROR_REPORTING": "false",
+    "WANDB_MODE": "offline",
+    "WANDB_PROJECT": "p2pfl",
+    "WANDB_SILENT": "true",
+}
+"""The environment of a tracker, where the user has set nothing else. Nothing leaves this host by default."""
+
+Point = tuple[int, dict[str, float]]
+"""A round, and its figures by name."""
+
+
+class Tracker(Protocol):
+    """One run in a tracker."""
+
+    id: str
+    """The tracker's own name of the run. A resumed run gives it to the constructor, as `known`."""
+    where: str
+    """What the user does to look at the run."""
+
+    def log(self, points: Sequence[Point]) -> None:
+        """Add rounds."""
+
+    def end(self, figures: Mapping[str, Any]) -> None:
+        """Close the run. `figures`: the contents of report.json; empty if the run can be resumed."""
+
+
+class _TensorBoard:
+    """Event files in the run folder, so that each run has the name of its folder."""
+
+    def __init__(self, folder: Path, course: Mapping[str, Any], known: str) -> None:
+        self.id = folder.name
+        self.where = f"tensorboard --logdir {folder.parent}"
+        self._proto = import_module("tensorboard.compat.proto.summary_pb2")
+        self._event = import_module("tensorboard.compat.proto.event_pb2").Event
+        writer = import_module("tensorboard.summary.writer.event_file_writer")
+        self._writer = writer.EventFileWriter(str(folder))
+        close_to_others(folder)
+        if not known:
+            hparams = import_module("tensorboard.plugins.hparams.summary_v2")
+            self._add(hparams.hparams_pb(params_of(course), trial_id=folder.name), 0)
+
+    def _add(self, summary: Any, step: int) -> None:
+        self._writer.add_event(self._event(wall_time=time.time(), step=step, summary=summary))
+
+    def log(self, points: Sequence[Point]) -> None:
+        for round, figures in points:
+            values = [self._proto.Summary.Value(tag=name, simple_value=value) for name, value in figures.items()]
+            self._add(self._proto.Summary(value=values), round)
+        self._writer.flush()
+
+    def end(self, figures: Mapping[str, Any]) -> None:
+        if figures:
+            text = import_module("tensorboard.plugins.text.summary_v2")
+            self._add(text.text_pb("model_hash", str(figures["model_hash"])), 0)
+        self._writer.close()
+
+
+class _MLflow:
+    def __init__(self, folder: Path, course: Mapping[str, Any], known: str) -> None:
+        mlflow = self._mlflow = import_module("mlflow")
+        run = mlflow.active_run() or mlflow.start_run(run_id=known or None, run_name=None if known else folder.name)
+        self.id = run.info.run_id
+        self.where = f"run {folder.name} in {mlflow.get_tracking_uri()}; mlflow ui shows it"
+        if not known:
+            settings = ((_for_mlflow(name), value) for name, value in params_of(course).items())
+            while some := dict(islice(settings, _MOST_PARAMS)):
+                mlflow.log_params(some)
+            mlflow.set_tags({"mlflow.source.name": "p2pfl", **_host_of(folder)})
+
+    def log(self, points: Sequence[Point]) -> None:
+        client, metric, now = self._mlflow.MlflowClient(), self._mlflow.entities.Metric, int(1000 * time.time())
+        every = (
+            metric(_for_mlflow(name), value, now, round) for round, figures in points for name, value in figures.items()
+        )
+        while some := list(islice(every, _MOST_METRICS)):
+            client.log_batch(self.id, metrics=some)
+
+    def end(self, figures: Mapping[str, Any]) -> None:
+        if figures:
+            self._mlflow.set_tag("model_hash", figures["model_hash"])
+        self._mlflow.end_run("FINISHED" if figures else "KILLED")
+
+
+def _for_mlflow(name: str) -> str:
+    """A name without the characters that MLflow refuses, such as the @ before the name of a group."""
+    group, slash, rest = name.partition("/")
+    return re.sub(r"[^\w.\- :]", "-", group) + slash + re.sub(r"[^\w.\- :]", "-", rest)
+
+
+class _WandB:
+    def __init__(self, folder: Path, course: Mapping[str, Any], known: str) -> None:
+        wandb, host = import_module("wandb"), _host_of(folder)
+        self._run = wandb.init(
+            id=known or None,
+            name=os.environ.get("WANDB_NAME", folder.name),
+            group=os.environ.get("WANDB_RUN_GROUP", host.get("run")),  # the nodes of a run on hosts
+            config={**course, **host},
+            resume="allow" if known else None,
+        )
+        self.id = self._run.id
+        offline = f"wandb sync {Path(self._run.dir).parent} uploads the run"
+        self.where = offline if self._run.offline else self._run.url
+
+    def log(self, points: Sequence[Point]) -> None:
+        for round, figures in points:
+            self._run.log(figures, step=round)
+
+    def end(self, figures: Mapping[str, Any]) -> None:
+        if figures:
+            self._run.summary["model_hash"] = figures["model_hash"]
+            self._run.tags = (*(self._run.tags or ()), figures["model_hash"])
+        self._run.finish(exit_code=0 if figures else 1)
+
+
+_KINDS: Mapping[str, Callable[[Path, Mapping[str, Any], str], Tracker]] = {
+    "mlflow": _MLflow,
+    "tensorboard": _TensorBoard,
+    "wandb": _WandB,
+}
+
+
+def _host_of(folder: Path) -> dict[str, str]:
+    """The name of the run and the seat of this node, if the run is one of hosts."""
+    mark = object_of(folder / "run.json")
+    return {name: str(mark[name]) for name in ("run", "seat") if name in mark}
+
+
+def params_of(course: Mapping[str, Any]) -> dict[str, bool | float | str]:
+    """The settings of a course by their full names.
+
+    >>> params_of({"seed": 1, "train": {"lr": 0.1}, "metrics": {"own": ["f1"], "groups": {}}})
+    {'seed': 1, 'train.lr': 0.1, 'metrics.own': '["f1"]'}
+    """
+    return dict(_params(course, ""))
+
+
+def _params(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, bool | float | str]]:
+    for name, value in table.items():
+        if isinstance(value, Mapping):
+            yield from _params(value, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}", value if isinstance(value, bool | int | float | str) else _json(value)
+
+
+def _json(value: Any) -> str:
+    return orjson.dumps(value).decode()
+
+
+def points_of(rows: Iterable[Mapping[str, Any]], own: Iterable[str] = ()) -> list[Point]:
+    """The rounds of metrics.jsonl, with the names that trackers get. `own`: the metrics that the course names.
+
+    >>> row = {"round": 2, "participants": 3, "metrics": {"train_loss": 0.5, "client_f1": 1.0, "f1_min": 0.0}}
+    >>> points_of([row], ["f1"])
+    [(2, {'round/participants': 3.0, 'train/loss': 0.5, 'client/f1': 1.0, 'eval/f1_min': 0.0})]
+    """
+    evaluated = ("accuracy", "loss", "rmse", *map(metric_name, own))
+    found = []
+    for row in rows:
+        figures = {f"round/{name}": value for name, value in row.items() if name not in ("round", "metrics")}
+        figures |= {_name(name, evaluated): value for name, value in row["metrics"].items()}
+        numbers = {name: float(value) for name, value in figures.items() if isinstance(value, int | float)}
+        found.append((row["round"], numbers))
+    return found
+
+
+def _name(metric: str, evaluated: Iterable[str]) -> str:
+    group, _, rest = metric.partition("_")
+    if group in ("client", "train", "unseen") and rest:
+        return f"{group}/{rest}"
+    of_evaluation = any(metric == name or metric.startswith((f"{name}_", f"{name}@")) for name in evaluated)
+    return f"{'eval' if of_evaluation else 'round'}/{metric}"
+
+
+class _Following:
+    """Reads a run folder, and sends each round once, also after a restart."""
+
+    def __init__(self, name: str, folder: Path) -> None:
+        self._kind = _KINDS[name]
+        self._folder = folder
+        self._course = object_of(folder / "course.json")
+        self._memory = folder / f"tracker-{name}.json"
+        self._known = {"id": "", "round": 0, **object_of(self._memory)}
+        self._lines = (folder / "metrics.jsonl").open("rb")
+        self._waiting: list[Point] = []
+        self.tracker: Tracker | None = None
+
+    def send(self) -> Tracker:
+        """Send the rounds that have ended since. Raises whatever the tracker does, and then sends them next time."""
+        if self.tracker is None:
+            self.tracker = self._kind(self._folder, self._course, self._known["id"])
+            self._remember()
+        content = self._lines.read()
+        torn = len(content) - (content.rfind(b"\n") + 1)
+        self._lines.seek(-torn, os.SEEK_CUR)
+        new = (row for row in rows_of(content[: len(content) - torn]) if row["round"] > self._known["round"])
+        self._waiting += points_of(new, self._course["metrics"]["own"])
+        if self._waiting:
+            self.tracker.log(self._waiting)
+            self._known["round"] = self._waiting[-1][0]
+            self._waiting.clear()
+            self._remember()
+        return self.tracker
+
+    def _remember(self) -> None:
+        assert self.tracker is not None, "the run is known"
+        self._known["id"] = self.tracker.id
+        write_owned(self._memory, orjson.dumps(self._known))
+
+    def end(self, *, ended: bool) -> None:
+        """Send the last rounds, and close the run. `ended`: it cannot be resumed."""
+        self.send().end(object_of(self._folder / "report.json") if ended else {})
+
+
+def follow(name: str, folder: Path) -> Iterator[tuple[str, str]]:
+    """Follow a run until standard input ends. Yields sentences for the user, each with "note" or "warning"."""
+    following, ended, told, failing = _Following(name, folder), False, False, False
+    while not ended:
+        try:
+            where = following.send().where
+            if not told:
+                yield "note", f"{name}: {where}"
+            told, failing = True, False
+        except Exception as error:  # noqa: BLE001 - a tracker may raise anything
+            if not failing:
+                yield "warning", f"{name} does not take the metrics, and is tried again until the run ends: {error}"
+            failing = True
+        ended = bool(select.select([sys.stdin], [], [], _RETRY_SECONDS if failing else _LOOK_SECONDS)[0])
+    overdue = threading.Timer(_MOST_SECONDS, os._exit, (1,))
+    overdue.daemon = True
+    overdue.start()
+    try:
+        following.end(ended=sys.stdin.read() == ENDED)
+    except Exception as error:  # noqa: BLE001 - see above
+        yield "warning", f"{name} lacks the last rounds of {folder}: {error}"
+
+
+def _main(name: str, folder: str) -> None:
+    os.nice(10)  # training comes first
+    told = os.fdopen(os.dup(1), "w", encoding="utf-8", buffering=1)
+    os.dup2(2, 1)  # what libraries print is not for the user
+    for variable, value in _QUIET.items():
+        if variable != "MLFLOW_EXPERIMENT_NAME" or "MLFLOW_EXPERIMENT_ID" not in os.environ:
+            os.environ.setdefault(variable, value)
+    for kind, sentence in follow(name, Path(folder)):
+        told.write(f"{kind} {one_line(sentence)}\n")
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

@@ -1,0 +1,1 @@
+"""Simulations of a course: checkpoints, reports, profiles and trials under faults."""

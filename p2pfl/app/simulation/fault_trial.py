@@ -1,0 +1,307 @@
+"""Runs a small, fast course under a schedule of faults, and reports the invariants that it violates."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property
+from random import Random
+from typing import Any
+
+from torch import nn
+
+from p2pfl.algorithms.gossip.pushsum import Pusher
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.privacy_budgets import Budgets, budgets_of
+from p2pfl.compute.inline import Inline
+from p2pfl.compute.job import Compute
+from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.partition import partition
+from p2pfl.data.sources import load_dataset
+from p2pfl.data.specs import DataSpec, PartitionSpec
+from p2pfl.errors import ConfigError, require
+from p2pfl.journal.journal import Journal
+from p2pfl.learn.compression.settings import CompressSpec
+from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
+from p2pfl.node.settings import NodeSettings
+from p2pfl.privacy.account import Account
+from p2pfl.privacy.encoding import MOST_BITS
+from p2pfl.privacy.spec import PrivacySpec
+from p2pfl.rounds.algorithm import Algorithm, HoldsModel, Resumes, SeatContext
+from p2pfl.rounds.compatibility import check_options
+from p2pfl.rounds.gossip.own_pace import OwnPace
+from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.secure_settings import SecAggSpec
+from p2pfl.rounds.server.asynchronous import AsyncSettings
+from p2pfl.rounds.server.server import Server
+from p2pfl.rounds.server.strategy import Strategy
+from p2pfl.rounds.server.wrappers.partial import PartialSettings
+from p2pfl.sim.devices import DeviceSpec
+from p2pfl.sim.disk import SimulatedDisk
+from p2pfl.sim.faults.checkers import Evidence, Violation, check
+from p2pfl.sim.faults.history import History, WatchedDisk, WatchedLedger
+from p2pfl.sim.faults.nemesis import FAULTS, Fault, Ground, haunt
+from p2pfl.sim.faults.tracer import Tracer
+from p2pfl.sim.loop import run_virtual
+from p2pfl.sim.network import NetworkSpec
+from p2pfl.sim.process import wall_clocks
+from p2pfl.sim.world import World
+from p2pfl.topology.families import AnySchedule
+from p2pfl.topology.mixing import keeps_mean
+
+__all__ = ["Trial", "settled_memory"]
+
+_ROUNDS = 3
+_EXAMPLES = 4  # of each client
+_PATIENCE_SECONDS = 300.0  # after the last fault; a course that can still end does so within this time
+_FAULTY = 3.0  # the period with faults, as a multiple of the course's duration without faults
+_LINGER_SECONDS = 1.0  # after the end, for tasks that are still finishing
+_RUN = "trial"
+_LAST = ("3.*",)  # the last layer of Layered
+
+
+@cache
+def _digits() -> Dataset:
+    return load_dataset(DataSpec(subsample=0.05), 0)
+
+
+@contextmanager
+def settled_memory() -> Iterator[None]:
+    """Limit garbage collection during the block to objects made inside it.
+
+    Each trial ends with a collection, which would otherwise visit the 200,000 objects of torch.
+    """
+    gc.collect()
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+
+
+class Layered(nn.Sequential):
+    """A model for partial sharing. A client can keep the first layer, the last, or the normalisation between them."""
+
+    def __init__(self, outputs: int) -> None:
+        super().__init__(nn.Flatten(), nn.Linear(64, 16), nn.LayerNorm(16), nn.Linear(16, outputs))
+
+
+@dataclass(frozen=True, eq=False)
+class Trial:
+    """A course on a topology with a tiny model, tiny shards and a few rounds.
+
+    Training marks each update; see Tracer.
+    """
+
+    course: Algorithm
+    settings: Any  # an instance of `course.settings`
+    topology: AnySchedule
+    invariants: tuple[str, ...]
+    dataset: Dataset = field(default_factory=_digits)
+    metrics: MetricsSpec = field(default_factory=MetricsSpec)
+    privacy: PrivacySpec = field(default_factory=PrivacySpec)
+    compress: CompressSpec = field(default_factory=CompressSpec)
+
+    def __post_init__(self) -> None:
+        """Raises ConfigError if the course cannot run on the topology, or does not support the compression."""
+        problem = self.course.needs(self.topology.union)
+        require(problem is None, f"topology: {self.course.name} cannot run on {self.topology!r}: {problem}")
+        check_options(self.course, {"course": self.settings, "compress": self.compress, "privacy": self.privacy})
+        if (rounds := getattr(self.settings, "rounds", 0)) > _ROUNDS:
+            object.__setattr__(self, "settings", replace(self.settings, rounds=min(rounds, _ROUNDS)))
+        if getattr(self.settings, "private", ()):
+            object.__setattr__(
+                self, "settings", replace(self.settings, private=_LAST)
+            )  # the layers of Layered have other names
+        if _conceals(self.settings) and self.privacy.plain:
+            weighed = {"most_examples": _EXAMPLES} if isinstance(self.settings.secagg, SecAggSpec) else {}
+            finest = replace(self.settings.secagg, bits=MOST_BITS, clip=1.0, **weighed)
+            object.__setattr__(
+                self, "settings", replace(self.settings, secagg=finest)
+            )  # rounding would change the marks of the Tracer
+
+    @property
+    def n(self) -> int:
+        """Number of seats."""
+        return self.topology.n
+
+    @property
+    def numel(self) -> int:
+        """Number of the model's parameters."""
+        return self._model.layout.numel
+
+    @property
+    def bears(self) -> tuple[str, ...]:
+        """The kinds of faults that the course must survive.
+
+        Elections and secure aggregation rely on what a node has written down, so their nodes do not survive "rot".
+        """
+        forgetful = self._elects or _conceals(self.settings)
+        return tuple(kind for kind in FAULTS if not forgetful or kind != "rot")
+
+    @property
+    def _elects(self) -> bool:
+        return getattr(self.settings, "coordinator", "fixed") == "elect"
+
+    @cached_property
+    def ground(self) -> Ground:
+        """The seats, the links and the period in which faults can happen."""
+        union = self.topology.union
+        links = tuple((seat, other) for seat in range(self.n) for other in union.neighbors(seat))
+        tears = not self._elects  # a node with a torn vote does not restart
+        return Ground(self.n, links, _FAULTY * self._plain.entries[-1].seconds, tears)
+
+    @cached_property
+    def leading(self) -> tuple[int, ...]:
+        """The seat of the server: seat 0, if it has no examples."""
+        return () if 0 in self._shards else (0,)
+
+    @cached_property
+    def _model(self) -> Model:
+        partial = isinstance(self.settings, PartialSettings) or bool(getattr(self.settings, "private", ()))
+        return build_model(ModelSpec(f"{__name__}:Layered" if partial else "logistic"), self.dataset, 0)
+
+    @cached_property
+    def _shards(self) -> dict[int, Shard]:
+        seats = self.course.learners(self.topology.union)
+        spec = PartitionSpec("bootstrap", examples_per_client=_EXAMPLES)
+        return dict(zip(seats, partition(self.dataset, spec, len(seats), 0), strict=True))
+
+    @cached_property
+    def _plain(self) -> History:
+        """The history of a run without faults.
+
+        Raises ConfigError if the course rejects the small model or its clients.
+        """
+        played = self.play(0, ())
+        if isinstance(played.failure, ConfigError):
+            raise _refused(played.failure)
+        return played
+
+    def violations(self, seed: int, faults: Sequence[Fault]) -> tuple[list[Violation], History]:
+        """Run the course with these faults, and return the violated invariants.
+
+        `seed`: for network, devices and disks.
+        """
+        history = self.play(seed, faults)
+        equal = getattr(self.settings, "edge_rounds", 1) == 1  # a client that misses an edge's round weighs less
+        equal &= not isinstance(self.settings, AsyncSettings)  # so does a late client
+        equal &= self.compress.plain  # compression rounds the shares
+        evidence = Evidence(
+            history, self._model.initial, self.leading, equal, self._plain,
+            central=self.privacy.mode == "cdp", rule=self._rule, clients=self._clients, keeps_mean=self._keeps_mean,
+        )  # fmt: skip
+        return check(evidence, self.invariants), history
+
+    def play(self, seed: int, faults: Sequence[Fault]) -> History:
+        """Run the course once. Equal arguments give equal histories."""
+        history = History(self.n, self.numel, None if self._rule is None else self._rule.up)
+        with wall_clocks():
+            run_virtual(self.haunted(self.world(seed, history), history, faults))
+        return history
+
+    def world(self, seed: int, history: History) -> World:
+        """Make the world of one run. It records everything in `history` except the faults."""
+        disks = {seat: SimulatedDisk(Random(f"{seed}/disk/{seat}")) for seat in range(self.n)}
+        accounts = {} if self._budgets is None else dict(self._accounts(self._budgets, history))
+
+        def roles(seat: int, device: Compute) -> tuple[object, ...]:
+            journal = Journal(WatchedDisk(disks[seat], seat, history), _RUN)
+            return self._roles(seat, Tracer(device, seat, self.n), journal, accounts.get(seat))
+
+        network = NetworkSpec(latency_ms=30.0, latency_spread=0.5, jitter=0.5)
+        devices = DeviceSpec(examples_per_second=8.0, spread=0.5, coordinator_examples_per_second=100.0)
+        world = World(
+            self.n, roles, Inline(), network, devices, seed,
+            coordinators=self.leading, settings=NodeSettings(), mortal=True, disks=disks,
+        )  # fmt: skip
+        world.memory.watch = history.packet
+        return world
+
+    @cached_property
+    def _rule(self) -> Strategy | None:
+        """The strategy of a single server that sees the updates in plain; None if there is no such server."""
+        if not self.leading or not self.privacy.plain or _conceals(self.settings):
+            return None
+        try:
+            roles = self._roles(self.leading[0], Inline(), Journal(SimulatedDisk(Random(0)), _RUN), None)
+        except ConfigError as error:
+            raise _refused(error) from error
+        return next((role.rule for role in roles if isinstance(role, Server)), None)
+
+    @property
+    def _clients(self) -> int:
+        """The number of clients that a server trains with."""
+        clients, rules = len(self._shards), getattr(self.settings, "rules", None)
+        return clients - (0 if rules is None else rules.unseen_of(clients))
+
+    @cached_property
+    def _keeps_mean(self) -> bool:
+        return all(keeps_mean(self.topology.at(round)) for round in range(_ROUNDS))
+
+    @cached_property
+    def _budgets(self) -> Budgets | None:
+        seats = self.course.learners(self.topology.union)
+        return budgets_of(Config(self.settings, privacy=self.privacy), self.topology, seats, self.numel)
+
+    def _accounts(self, budgets: Budgets, history: History) -> Iterator[tuple[int, Account]]:
+        """The privacy account of every seat. It survives restarts of the seat's process."""
+        for seat, plan in budgets.plans.items():
+            yield seat, Account(WatchedLedger(seat, history), plan, _RUN, owner=seat in self._shards)
+
+    def _roles(self, seat: int, compute: Compute, journal: Journal, account: Account | None) -> tuple[object, ...]:
+        """Make the roles of a seat as a host does. They resume from the last round in the journal."""
+        shard, test = self._shards.get(seat), self.dataset.test
+        learner = Learner(seat, 0, self._model, TrainSpec(), compute, shard, None, test, metrics=self.metrics)
+        place = SeatContext(
+            seat, self.topology, learner, self.settings, None, journal, self.compress,
+            privacy=self.privacy, account=account,
+        )  # fmt: skip
+        roles = self.course.play(place)
+        if (commit := journal.last()) is not None:
+            for role in roles:
+                if isinstance(role, Resumes):
+                    role.resume(commit.state)
+        return roles
+
+    async def haunted(self, world: World, history: History, faults: Sequence[Fault]) -> None:
+        """Run a world with these faults, and record how it ends. Needs a VirtualLoop."""
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(history.unhandled)
+        course = loop.create_task(world.run(history.event))
+        nemesis = loop.create_task(haunt(world, faults, history.fault))
+        well = max((fault.until for fault in faults), default=0.0)
+        await asyncio.wait([course], timeout=well + _PATIENCE_SECONDS)
+        if not course.done():
+            history.waits = world.waits() or ["an unknown event"]
+        for task in (nemesis, course):
+            task.cancel()
+        await asyncio.wait([nemesis, course])
+        history.failure = None if course.cancelled() else course.exception()
+        if not nemesis.cancelled() and (error := nemesis.exception()) is not None:
+            raise error
+        for number, seat in world.seats.items():
+            for role in seat.roles:
+                if isinstance(role, Pusher):
+                    history.purses[number] = role.purse
+                if isinstance(role, OwnPace):
+                    history.repeats += role.repeats
+                if isinstance(role, HoldsModel) and seat.through:
+                    history.models[number] = role.params
+        await asyncio.sleep(_LINGER_SECONDS)
+        gc.collect()  # asyncio reports an unread exception when its task is freed
+        left = asyncio.all_tasks() - {asyncio.current_task()}
+        history.leftovers += sorted(f"the task {task.get_name()} still runs" for task in left)
+
+
+def _refused(error: ConfigError) -> ConfigError:
+    return ConfigError(f"with the small model of this test, {error}")
+
+
+def _conceals(settings: Any) -> bool:
+    """Whether the course uses secure aggregation."""
+    return bool(getattr(settings, "privacy", "plain") != "plain")

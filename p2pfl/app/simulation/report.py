@@ -1,0 +1,40 @@
+"""The contents of a simulation's report.json."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+
+from p2pfl.app.course.build import Setup, scaling_figures
+from p2pfl.app.course.config import course_hash
+from p2pfl.app.simulation.run import Outcome
+from p2pfl.app.simulation.savings import savings
+from p2pfl.learn.params import model_hash
+from p2pfl.sim.report import seconds_to_accuracy
+
+__all__ = ["figures_of"]
+
+
+def figures_of(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, object]:
+    """Collect the figures of a whole run. `seconds`: its duration in real time."""
+    target = getattr(setup.config.course, "target_accuracy", 0.0)
+    return {
+        "course": course_hash(setup.config),
+        "tier": str(setup.tier),
+        "model_hash": model_hash(outcome.params),
+        "rounds": len(outcome.rounds),
+        "ended": outcome.reason,
+        "metrics": outcome.rounds[-1].metrics if outcome.rounds else {},
+        "seconds_to_accuracy": seconds_to_accuracy(outcome.rounds, target),
+        "bytes": outcome.bytes,
+        "down_bytes": outcome.down_bytes,
+        "up_bytes": outcome.up_bytes,
+        "train_flops": outcome.train_flops,
+        **savings(setup, sum(done.participants for done in outcome.rounds)),
+        "packets": outcome.packets,
+        "virtual_seconds": outcome.virtual_seconds,
+        "seconds": seconds,
+        "trace": outcome.trace,
+        **({} if outcome.balance is None else outcome.balance.figures()),
+        **scaling_figures(setup),
+        **({} if (privacy := setup.report()) is None else {"privacy": asdict(privacy)}),
+    }

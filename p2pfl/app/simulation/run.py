@@ -1,0 +1,261 @@
+"""Simulates a prepared course in one process, on virtual time."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.notebook import plot_rounds, rounds_table
+from p2pfl.compute.attempts import Attempts
+from p2pfl.compute.cohort import CohortCompute
+from p2pfl.compute.job import Compute
+from p2pfl.compute.meter import FlopMeter
+from p2pfl.node.events import Event
+from p2pfl.rounds.algorithm import HoldsModel, Resumes
+from p2pfl.sim.faults.invariants import checked
+from p2pfl.sim.loop import run_virtual
+from p2pfl.sim.report import Recorder, Round
+from p2pfl.sim.world import Observer, Seat, World
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+    from p2pfl.sim.balance import Balance
+
+__all__ = ["Outcome", "simulate"]
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The result of a simulation.
+
+    `params` is the server's model. Without a server, it is the mean over all honest nodes. In a vertical course, it is
+    all parts of the model, one after the other.
+    """
+
+    params: Tensor
+    rounds: list[Round]
+    reason: str
+    packets: int
+    bytes: int
+    trace: str
+    virtual_seconds: float
+    down_bytes: int = 0  # the part of `bytes` that the server sent
+    up_bytes: int = 0  # the part that the server received
+    train_flops: float | None = None  # of training on all nodes; None: unknown
+    balance: Balance | None = None  # the check that averaging kept the mean, where it must
+    hopeless: Mapping[int, str] = field(default_factory=dict)  # seats that failed in every round, with the last error
+    own: Mapping[int, Tensor] = field(default_factory=dict)  # the models of seats that end with another than `params`
+    end: Checkpoint = field(default_factory=Checkpoint)
+    """The nodes after the last round. With a higher `course.rounds`, `simulate(setup, start=end)` continues from it."""
+
+    def plot(self, metric: str = "", axes: Axes | None = None, **style: Any) -> Axes:
+        """Draw a metric by round; by default accuracy, or else the loss. It needs matplotlib.
+
+        Give the result to another plot as `axes`, with a `label` for each, to compare runs in one picture. `style`: any
+        arguments of matplotlib's `plot`.
+        """
+        return plot_rounds(self.rounds, metric, axes, **style)
+
+    def __repr__(self) -> str:
+        last = self.rounds[-1].metrics if self.rounds else {}
+        return f"<Outcome of {len(self.rounds)} rounds: {', '.join(f'{name} {last[name]:.4f}' for name in last)}>"
+
+    def _repr_html_(self) -> str:
+        """The table that a notebook shows."""
+        return rounds_table(self.rounds)
+
+    def __await__(self) -> Generator[None, None, Outcome]:
+        """Return this result, so that programs can await it with or without a running event loop."""
+        yield from ()
+        return self
+
+
+def simulate(  # noqa: PLR0913 - a public function, which has grown by options
+    setup: Setup,
+    compute: Compute | None = None,
+    ended: Callable[[Round], None] = lambda done: None,
+    told: Observer = lambda seconds, seat, event: None,
+    start: Checkpoint | None = None,
+    saved: Callable[[Checkpoint], None] = lambda checkpoint: None,
+    until: int = 0,
+    learned: Callable[[int, Tensor], None] | None = None,
+    made: Callable[[Seat], None] | None = None,
+) -> Outcome:
+    """Simulate a prepared course. `ended` is called after each round, `told` for every other event.
+
+    - `compute`: runs the training; by default on the event loop's own thread.
+    - `start`: the checkpoint to continue from.
+    - `saved`: is called with each new checkpoint; `start.standing.every` sets their distance in rounds.
+    - `until`: stop at the checkpoint after this round, as if the process were interrupted there; 0: play to the end.
+    - `learned`: is called after each round, counted from 1, with the model that the nodes have then.
+    - `made`: is called for each new node, before it starts.
+
+    Raises Stalled, which names what the nodes wait for, and any error that a role raises.
+    """
+    reached = start or Checkpoint()
+    balance = _balance(setup, told, reached.standing)
+    stretch = _Stretch(setup, compute or CohortCompute(), ended, told, balance, learned, made)
+    rounds: list[Round] = []
+    while True:
+        recorder, vectors, reached = stretch.play(reached)
+        rounds += recorder.rounds
+        if recorder.reason or reached.standing.round >= setup.config.course.rounds:
+            break
+        saved(reached)
+        if 0 < until <= reached.standing.round:
+            break
+    standing, params = reached.standing, stretch.model([*vectors.values()])
+    own = {} if setup.parts else {seat: each for seat, each in vectors.items() if not torch.equal(each, params)}
+    return Outcome(
+        params,
+        rounds,
+        recorder.reason,
+        standing.packets,
+        standing.bytes,
+        standing.trace,
+        standing.seconds,
+        standing.down_bytes,
+        standing.up_bytes,
+        standing.flops,
+        stretch.balance,
+        stretch.attempts.hopeless,
+        own,
+        reached,
+    )
+
+
+def _balance(setup: Setup, told: Observer, before: RunTotals) -> Balance | None:
+    """The check that averaging keeps the mean of all models, or None if the course need not keep it."""
+    config, settings = setup.config, setup.config.course
+    holds = checked(setup.course.name, settings, config.privacy, config.compress)
+    if getattr(settings, "privacy", "plain") != "plain" or not {"I12 in sum", "I12 of weights"}.intersection(holds):
+        return None
+    if setup.adversary is not None:  # an attacker changes the mean
+        return None
+    if config.model.wire != "float32" and not (setup.course.traits and setup.course.traits.rounds):
+        return None  # without common rounds, senders do not keep their rounding errors
+    from p2pfl.sim.balance import Balance  # noqa: PLC0415 - loads courses of gossip
+
+    balance = Balance(setup.topology, setup.model.layout.numel, told)
+    if getattr(settings, "pace", "") == "free":
+        balance.excuse = "with course.pace = free nodes add less than they have learned"
+    elif before.missing:
+        balance.excuse = (
+            "updates were missing before the checkpoint"  # D² and other algorithms carry the gap into later rounds
+        )
+    return balance
+
+
+@dataclass(frozen=True, slots=True)
+class _Stretch:
+    """Plays the rounds of one simulated world: the whole course, or the part between two checkpoints."""
+
+    setup: Setup
+    compute: Compute
+    ended: Callable[[Round], None]
+    told: Observer
+    balance: Balance | None
+    learned: Callable[[int, Tensor], None] | None
+    made: Callable[[Seat], None] | None
+    attempts: Attempts = field(default_factory=Attempts)
+
+    @property
+    def coordinated(self) -> bool:
+        """Whether the course has a server, in seat 0."""
+        return len(self.setup.shards) < self.setup.topology.n or bool(self.setup.parts)
+
+    def model(self, held: list[Tensor]) -> Tensor:
+        """Combine the models of the nodes into the model of the result."""
+        if self.setup.parts:
+            return torch.cat(held)
+        return held[0] if self.coordinated else torch.stack(held).mean(0)
+
+    def play(self, start: Checkpoint) -> tuple[Recorder, dict[int, Tensor], Checkpoint]:
+        """Play on from `start`. Returns the record of the rounds, the final models by seat, and the new checkpoint."""
+        setup, before, balance = self.setup, start.standing, self.balance
+        meter = FlopMeter(before.flops)
+        world = self._world(start, meter)
+        expected = 1 if self.coordinated or setup.course.rotates else setup.topology.n
+        attackers, metrics = setup.config.attack.seats, setup.config.metrics
+
+        def ended(done: Round) -> None:
+            self.ended(done)
+            if self.learned is not None:
+                self.learned(done.round, self.model([*self._held(world).values()]))
+
+        recorder = Recorder(world.wire, expected, ended, self.told, before.bytes, metrics, attackers)
+        clock = [before.seconds]
+
+        def observe(seconds: float, seat: int, event: Event) -> None:
+            clock[0] = seconds
+            recorder(seconds, seat, event)
+            if balance is not None:
+                balance.see(seconds, event)
+
+        run_virtual(world.run(observe), before.seconds)
+        played = {number: seat.roles for number, seat in world.seats.items()}
+        if balance is not None:
+            balance.end(before.round + len(recorder.rounds))
+        led = world.seats[0].node.statistics() if self.coordinated else None
+        standing = replace(
+            before,
+            down_bytes=before.down_bytes + (led.bytes_sent if led else 0),
+            up_bytes=before.up_bytes + (led.bytes_received if led else 0),
+            round=before.round + len(recorder.rounds),
+            seconds=clock[0],
+            packets=before.packets + world.wire.packets,
+            bytes=before.bytes + world.wire.bytes,
+            missing=before.missing + recorder.missing,
+            flops=meter.flops,
+            trace=_chained(before.trace, world.wire.trace),
+        )
+        states = {seat: [role.state() for role in roles if isinstance(role, Resumes)] for seat, roles in played.items()}
+        stored = {seat: found for seat, found in states.items() if found}
+        return recorder, self._held(world), Checkpoint(standing, stored)
+
+    def _held(self, world: World) -> dict[int, Tensor]:
+        """The models that the honest nodes have now, by seat."""
+        honest = (seat for seat in world.seats if seat not in self.setup.config.attack.seats)
+        roles = ((seat, role) for seat in honest for role in world.seats[seat].roles)
+        return {seat: role.params for seat, role in roles if isinstance(role, HoldsModel)}
+
+    def _world(self, start: Checkpoint, meter: FlopMeter) -> World:
+        """Make the world with all nodes, whose roles continue from `start`."""
+        setup, config, before = self.setup, self.setup.config, start.standing
+        stop = before.round + before.every if before.every else None
+
+        def roles(seat: int, compute: Compute) -> tuple[object, ...]:
+            played = setup.roles(seat, self.attempts.on(seat, meter.on(compute)), stop)
+            if seat in start.roles:
+                resuming = (role for role in played if isinstance(role, Resumes))
+                for role, state in zip(resuming, start.roles[seat], strict=True):
+                    role.resume(state)
+            if self.balance is not None:
+                self.balance.begin(seat, played)
+            return played
+
+        return World(
+            setup.topology.n,
+            roles,
+            self.compute if self.balance is None else self.balance.on(self.compute),
+            config.network,
+            config.devices,
+            config.seed,
+            setup.sleepers,
+            config.availability,
+            sorted(set(range(setup.topology.n)).difference(setup.shards)),
+            made=self.made,
+        )
+
+
+def _chained(before: str, trace: str) -> str:
+    """Combine the digest of earlier worlds with that of the newest."""
+    return hashlib.blake2b(f"{before}/{trace}".encode(), digest_size=16).hexdigest() if before else trace

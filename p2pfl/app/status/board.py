@@ -1,0 +1,250 @@
+"""Collects the status of one node, and keeps it in the run folder. Nothing here needs torch."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from prometheus_client import ProcessCollector
+
+from p2pfl.app.course.run_files import STATUS
+from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.site.readers import PrivacyAnswer, who_can_read
+from p2pfl.app.status.budget import budget_answer, budget_status, spent_epsilon
+from p2pfl.app.status.facts import CourseFacts
+from p2pfl.app.status.peers import MemberTable
+from p2pfl.app.status.rounds import RoundTracker, SeatHistory
+from p2pfl.app.status.sent import SentRecord
+from p2pfl.app.status.sentences import add_sentences
+from p2pfl.app.status.status import BudgetStatus, MachineStatus, MemberStatus, NodeStatus, PrivacyStatus, RunState
+from p2pfl.app.status.troubles import TroubleList
+from p2pfl.errors import JournalError
+from p2pfl.link.ram import ram_bytes
+from p2pfl.node.events import Event, PeerLost, PeerNamed
+from p2pfl.node.naming import with_name
+from p2pfl.node.node import Node
+from p2pfl.wire.packet import Body, Incoming
+
+__all__ = ["SAVE_SECONDS", "StatusBoard", "saved_status"]
+
+SAVE_SECONDS = 2.0
+"""How often a running node writes status.json."""
+_PAUSE_SECONDS = 1.0  # a longer time between two rounds counts as waiting
+
+
+def saved_status(folder: Path) -> NodeStatus | None:
+    """The last status that a node wrote to a run folder; None if it is missing or damaged."""
+    try:
+        return msgspec.json.decode((folder / STATUS).read_bytes(), type=NodeStatus)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+class StatusBoard:
+    """Watches the events and messages of a node. Call its methods on the node's event loop."""
+
+    def __init__(self, node: Node, *, simulated: bool = False) -> None:
+        self.tracker = RoundTracker(node)
+        self.folder: RunFolder | None = None
+        self.command = ""
+        """What others type to join."""
+        self._simulated = simulated
+        self._table = MemberTable(self.tracker)
+        self._troubles = TroubleList(self.tracker, self._table)
+        self.sent = SentRecord(simulated=simulated)
+        self._budget: tuple[object, BudgetStatus | None] = (None, None)  # with the state that it was computed for
+        self._last: NodeStatus | None = None  # once the run has ended
+        self._saving = threading.Lock()
+        self._process = ProcessCollector(registry=None)
+        self.watch(node)
+
+    def watch(self, node: Node) -> None:
+        """Follow this node. A simulation makes a new one after each checkpoint."""
+        self.tracker.node, node.dispatch.tap = node, self
+        self._table.changes.clear()
+        node.observe(self)
+        if self.folder is not None:
+            node.add(self._troubles.disks)
+
+    def begin(self, facts: CourseFacts, folder: RunFolder) -> None:
+        """Begin or resume a run."""
+        tracker = self.tracker
+        tracker.facts, self.folder = facts, folder
+        tracker.node.add(self._troubles.disks)
+        self.sent.open(folder)
+        if (before := saved_status(folder.path)) is not None:
+            tracker.last_ended = before.last_round_ended
+            tracker.curve.metric, tracker.curve.points = before.metric if before.curve else "", before.curve
+            tracker.round = before.round if facts.above is not None else 0
+            for member in before.members:
+                tracker.histories[member.seat] = SeatHistory(member.took_part, member.missed, member.weight)
+        for row in folder.earlier:
+            tracker.round = row["round"]
+            tracker.curve.add(row["round"], row.get("metrics", {}))
+
+    def end(self, state: RunState, reason: str = "") -> None:
+        """Make and save the last status. Only the first call counts."""
+        if self._last is None:
+            self.sent.flush()
+            self._last = self._status(state, reason or self.tracker.reason)
+            self.save(self._last)
+
+    async def keep_saved(self) -> None:
+        """Save the status again and again, until this is cancelled."""
+        while True:
+            if self.folder is not None:
+                await asyncio.to_thread(self.save, self.status())
+            await asyncio.sleep(SAVE_SECONDS)
+
+    def save(self, status: NodeStatus) -> None:
+        """Write status.json, on any thread. On a full disk the older one stays, and readers see its age."""
+        with self._saving, suppress(JournalError):
+            if self.folder is not None:
+                self.folder.status(msgspec.json.encode(self._last or status))
+
+    # -- as an observer and a MessageTap ---------------------------------------------------------------------------
+
+    def push(self, event: Event) -> None:
+        """Called by the node."""
+        self.tracker.push(event)
+        self._table.push(event)
+        self._troubles.push(event)
+        if isinstance(event, PeerLost) and not (self._simulated or self.tracker.reason):
+            self.tracker.say(with_name(event, self.tracker.node.members))
+
+    def finish(self) -> None:
+        """Called by the node after its last event."""
+        self.sent.flush()
+
+    def sending(self, peer: str, body: Body) -> None:
+        """Called by the node."""
+        tracker, facts = self.tracker, self.tracker.facts
+        seat = tracker.node.members.seat_of(peer)
+
+        def name() -> str:
+            return tracker.node.peer(peer).name if seat is None else tracker.name(seat)
+
+        self.sent.add(tracker.round, body, name, lambda: spent_epsilon(facts.account))
+        if seat is not None:
+            tracker.sending(seat, body)
+
+    def received(self, peer: str, content: Incoming) -> None:
+        """Called by the node."""
+        members = self.tracker.node.members
+        if (seat := members.seat_of(peer)) is not None:
+            self.tracker.received(seat, content)
+        elif content.tag == "Roster" and members.get(peer) is None:
+            asyncio.get_running_loop().call_soon(self._introduce, peer)
+
+    def _introduce(self, peer: str) -> None:
+        member = self.tracker.node.members.get(peer)
+        if member is not None and member.name:
+            self.tracker.node.emit(PeerNamed(peer, member.name))
+
+    # -- the status ------------------------------------------------------------------------------------------------
+
+    def status(self) -> NodeStatus:
+        """The status now."""
+        if self._last is None and self.tracker.reason:
+            return self._status("finished", self.tracker.reason)
+        return self._last or self._status(None, "")
+
+    def _status(self, ended: RunState | None, reason: str) -> NodeStatus:
+        tracker, facts, status = self.tracker, self.tracker.facts, self._values()
+        done = ended == "finished" or (tracker.round == facts.rounds and not tracker.open and facts.above is None)
+        absent = set() if done else set(tracker.absent())
+        gone = [member for member in filter(None, (status.coordinator, *status.members)) if member.seat in absent]
+        for member in filter(None, (status.coordinator, *status.members)) if done else ():
+            member.state = "idle" if member.state == "missing" else member.state  # they leave at the end
+        status.state = ended or self._state(status, gone)
+        status.ends = status.time if ended else tracker.expected_end() if status.state == "running" else None
+        status.troubles = [] if ended else self._troubles.rows(status, gone)
+        if status.state == "starting":
+            status.command = self.command
+            reason = next((f"it waits for {what}" for what, _ in tracker.node.waits()), "")
+        add_sentences(status, facts, gone, reason)
+        return status
+
+    def _values(self) -> NodeStatus:
+        tracker, facts, node = self.tracker, self.tracker.facts, self.tracker.node
+        counted = facts.rules is not None and facts.in_step and tracker.asked
+        return NodeStatus(
+            time=time.time(),
+            utc_offset_seconds=time.localtime().tm_gmtoff,
+            run="" if self.folder is None else self.folder.path.name,
+            name=node.name if node.seat is None else tracker.name(node.seat),
+            id=node.id,
+            seat=node.seat,
+            view=facts.view,
+            simulated=self._simulated,
+            round=tracker.round,
+            rounds=facts.rounds or None,
+            round_started=tracker.started,
+            last_round_ended=tracker.last_ended,
+            here=len(tracker.arrived),
+            expected=len(tracker.asked | tracker.arrived) if tracker.asked else len(facts.below),
+            needed=min(facts.rules.enough(len(facts.below)), len(tracker.asked)) if facts.rules and counted else None,
+            coordinator=self._table.coordinator(),
+            members=self._table.members(),
+            metric=tracker.curve.metric or "accuracy",
+            curve=[*tracker.curve.points],
+            privacy=self._privacy(),
+            machine=self._machine(),
+            latest=tracker.latest[0],
+            latest_time=tracker.latest[1],
+        )
+
+    def _state(self, status: NodeStatus, gone: Sequence[MemberStatus]) -> RunState:
+        tracker = self.tracker
+        if tracker.started is None:
+            return "starting"
+        if status.coordinator in gone:
+            return "waiting"
+        if not gone:
+            return "running"
+        at_work = any(member.state in ("training", "sending") for member in status.members)
+        if status.view == "gossip":
+            waits = (
+                tracker.facts.in_step and not at_work and any(" of round " in what for what, _ in tracker.node.waits())
+            )
+        elif tracker.open:
+            waits = not at_work and status.here < (status.needed or 0)
+        else:
+            waits = status.view == "server" and status.time - (tracker.last_ended or 0) > _PAUSE_SECONDS
+        return "waiting" if waits else "running"
+
+    def _privacy(self) -> PrivacyStatus:
+        facts, round, sent = self.tracker.facts, self.tracker.round, self.sent
+        if facts.account is not None and (key := (round, len(facts.account.ledger.charges))) != self._budget[0]:
+            self._budget = key, budget_status(facts.account, round, facts.rounds)
+        left = sent.answer(only_models=facts.only_models)
+        if self._simulated:
+            left = PrivacyAnswer("Nothing: this is a simulation", f"From seat 0: {left.answer.lower()}. {left.detail}")
+        return PrivacyStatus(
+            left=left,
+            readers=who_can_read(facts.tables, facts.view),
+            spent=budget_answer(facts, self._budget[1]),
+            budget=self._budget[1],
+            sent=[*sent.latest],
+            sent_count=sent.count,
+            sent_since=sent.since,
+        )
+
+    def _machine(self) -> MachineStatus:
+        counts, free = self.tracker.node.statistics(), None
+        with suppress(OSError):
+            free = shutil.disk_usage(Path() if self.folder is None else self.folder.path).free
+        process = {each.name: int(each.samples[0].value) for each in self._process.collect()}
+        return MachineStatus(
+            sent_bytes=counts.bytes_sent,
+            received_bytes=counts.bytes_received,
+            disk_free_bytes=free,
+            memory_bytes=process.get("process_resident_memory_bytes"),
+            memory_total_bytes=ram_bytes(),
+        )

@@ -1,0 +1,243 @@
+"""Compares runs for a page: one sentence, curves, the result of each client, and a table. Needs no torch."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from msgspec import Struct
+
+from p2pfl.app.runs.summaries import Result, check_metric, common_metric
+from p2pfl.app.status.svg_charts import COLOURS, dash_pattern
+from p2pfl.app.terminal.words import counted, short
+from p2pfl.rounds.client_metrics import CLIENT
+from p2pfl.rounds.stopping import Goal
+
+__all__ = ["RunComparison", "comparison_of"]
+
+_MOST_POINTS = 400
+_DEFAULT_NAME = re.compile(r"-(?P<hash>[0-9a-f]{6})-\d{8}-(?P<time>\d{6}(-\d+)?)$")
+
+
+class ComparedPoint(Struct, frozen=True):
+    """The metric after a round, with the time and the traffic up to then if they are known."""
+
+    round: int
+    value: float
+    seconds: float | None
+    megabytes: float | None
+
+
+class ComparedRun(Struct, frozen=True, kw_only=True):
+    """The curve of one run."""
+
+    name: str
+    folder: str  # its name in the list of runs
+    points: list[ComparedPoint]
+    reached: ComparedPoint | None  # the first point at the target
+    best: float | None
+    colour: int = 0
+    dashes: str = ""
+
+
+class ComparedClient(Struct, frozen=True):
+    """The last value of one client in each run."""
+
+    name: str
+    values: list[float]
+    gains: bool  # the first run serves it better than all others
+
+
+class ComparedColumn(Struct, frozen=True):
+    """A column of the table, with a cell for each run."""
+
+    title: str
+    cells: list[str]
+    best: list[int]  # the rows with the best value; none if all are equal
+
+
+class RunComparison(Struct, frozen=True, kw_only=True):
+    """All that a page shows about several runs. The leading run is first, and so is the worst served client."""
+
+    title: str
+    about: str
+    sentence: str
+    detail: str
+    metric: str
+    time_unit: str
+    runs: list[ComparedRun]
+    clients: list[ComparedClient]
+    columns: list[ComparedColumn]
+
+
+def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
+    """Compare two or more runs. Without a target, it takes a round value that all reach. Raises ConfigError."""
+    goal = replace(goal, by=goal.by or common_metric(results))
+    check_metric(goal.by, results)
+    sign = -1 if goal.falls(goal.by) else 1
+    virtual = {"virtual_seconds" in result.rows[0] for result in results}
+    alike = len(virtual) == 1  # a simulation counts virtual time and the bytes of all nodes, a host its own
+    curves = [_points(result, goal.by, costs=alike) for result in results]
+    target = goal.target or _common_target(curves, sign)
+    ranked = sorted(zip(results, curves, strict=True), key=lambda pair: _rank(pair[1], target, sign))
+    names = _short_names([result.name for result in results])
+    runs = [_run(names[each.name], each.name, points, target, sign, n) for n, (each, points) in enumerate(ranked)]
+    results = [result for result, _ in ranked]
+    scores = [result.client_scores(goal.by.removeprefix(CLIENT)) for result in results]
+    clients = _clients(scores, sign) if _agree(results, "data", "partition", "seed") else []
+    worst = [sign * min(sign * value for value in each.values()) if each else None for each in scores]
+    columns = [
+        *_columns_to_target(runs, target),
+        _column(f"best {goal.by}", [run.best for run in runs], ".3f", sign),
+        _column("worst client", worst, ".3f", sign),
+        _column("MB in all", [_megabytes(result.sent_bytes) if alike else None for result in results], ",.2f", -1),
+    ]
+    return RunComparison(
+        title=f"{len(runs)} {'finished ' * all(result.figures for result in results)}runs",
+        about=_about(results),
+        sentence=_sentence(runs, target, goal.by),
+        detail=_detail(runs, clients, goal.by, sign),
+        metric=goal.by,
+        time_unit="virtual seconds" if True in virtual else "seconds since round 1",
+        runs=runs,
+        clients=clients,
+        columns=[column for column in columns if column is not None],
+    )
+
+
+def _short_names(folders: Sequence[str]) -> dict[str, str]:
+    """Leave hash, date and time out of the default names of runs, as far as they still differ."""
+    for kept in ("", r"-\g<hash>", r"-\g<time>"):
+        names = {folder: _DEFAULT_NAME.sub(kept, folder) for folder in folders}
+        if len(set(names.values())) == len(names):
+            return names
+    return {folder: folder for folder in folders}
+
+
+def _megabytes(count: float | None) -> float | None:
+    return None if count is None else count / 1e6
+
+
+def _points(result: Result, metric: str, *, costs: bool) -> list[ComparedPoint]:
+    began = result.rows[0].get("time")
+
+    def cost(row: Mapping[str, Any]) -> tuple[float | None, float | None]:
+        real = row["time"] - began if began and "time" in row else None
+        return (row.get("virtual_seconds", real), _megabytes(row.get("bytes"))) if costs else (None, None)
+
+    rows = (row for row in result.rows if metric in row["metrics"])
+    return [ComparedPoint(row["round"], row["metrics"][metric], *cost(row)) for row in rows]
+
+
+def _common_target(curves: Sequence[Sequence[ComparedPoint]], sign: int) -> float:
+    """The best value that every run reaches, made round: 0.9 for 0.93, and 0.15 for a loss of 0.128."""
+    merit = min(max(sign * point.value for point in points) for points in curves if points)
+    if not merit:
+        return 0.0
+    step = 10.0 ** math.floor(math.log10(abs(merit))) / 2
+    rounded = float(f"{math.floor(merit / step + 1e-9) * step:.3g}")
+    return sign * min(merit, rounded)
+
+
+def _rank(points: Sequence[ComparedPoint], target: float, sign: int) -> tuple[float, float]:
+    reached = next((point.round for point in points if sign * point.value >= sign * target), math.inf)
+    return reached, min((-sign * point.value for point in points), default=math.inf)
+
+
+def _run(name: str, folder: str, points: list[ComparedPoint], target: float, sign: int, place: int) -> ComparedRun:
+    round, loss = _rank(points, target, sign)
+    return ComparedRun(
+        name=name,
+        folder=folder,
+        points=points[: -1 : 1 + len(points) // _MOST_POINTS] + points[-1:],
+        reached=next((point for point in points if point.round == round), None),
+        best=-sign * loss if points else None,
+        colour=place % COLOURS,
+        dashes=dash_pattern(place),
+    )
+
+
+def _agree(results: Sequence[Result], *keys: str) -> bool:
+    """Whether the courses have the same settings under these keys. A release may have added some."""
+
+    def same(one: object, other: object) -> bool:
+        if isinstance(one, dict) and isinstance(other, dict):
+            return all(one[name] == other[name] for name in one.keys() & other.keys())
+        return one is not None and one == other
+
+    return all(same(results[0].config.get(key), result.config.get(key)) for result in results for key in keys)
+
+
+def _about(results: Sequence[Result]) -> str:
+    if not all(result.config for result in results):
+        return ""
+    sources = dict.fromkeys(str(result.config.get("data", {}).get("source")).rpartition("/")[2] for result in results)
+    sizes = {result.config.get("topology", {}).get("n") for result in results}
+    nodes = f", {counted(n, 'node')}" if len(sizes) == 1 and (n := sizes.pop()) else ""
+    data = "the same data and seed" if _agree(results, "seed") else "the same data, different seeds"
+    return f"{' and '.join(sources)}{nodes}, {data if _agree(results, 'data', 'partition') else 'different data'}"
+
+
+def _clients(scores: Sequence[Mapping[int, float]], sign: int) -> list[ComparedClient]:
+    if any(each.keys() != scores[0].keys() for each in scores):  # then equal seats have different data
+        return []
+    rows = {seat: [each[seat] for each in scores] for seat in scores[0]}
+    return [
+        ComparedClient(f"client {seat}", values, all(sign * values[0] > sign * value for value in values[1:]))
+        for seat, values in sorted(rows.items(), key=lambda row: min(sign * value for value in row[1]))
+    ]
+
+
+def _sentence(runs: Sequence[ComparedRun], target: float, metric: str) -> str:
+    first, second = runs[:2]
+    name, other = short(first.name), short(second.name)
+    goal = f"{target:g}" if metric.endswith("accuracy") else f"{metric} {target:g}"
+    if second.best is None:
+        return f"Only {name} has measured {metric}"
+    if first.reached is None:
+        return f"No run gets to {goal}"
+    if second.reached is None:
+        return f"Only {name} gets to {goal}, in round {first.reached.round}"
+    lead = second.reached.round - first.reached.round
+    ours, theirs = first.reached.megabytes, second.reached.megabytes
+    more = round(100 * (ours / theirs - 1)) if ours and theirs else 0
+    traffic = f"sends {abs(more):,}\N{NO-BREAK SPACE}% {'more' if more > 0 else 'less'} for it"
+    if not lead:
+        return f"{name} and {other} get to {goal} in round {first.reached.round}" + f"; {name} {traffic}" * bool(more)
+    than = f" than {other}" * (len(runs) > 2)
+    return f"{name} gets to {goal} in {counted(lead, 'fewer round')}{than}" + f", and {traffic}" * bool(more)
+
+
+def _detail(runs: Sequence[ComparedRun], clients: Sequence[ComparedClient], metric: str, sign: int) -> str:
+    if not clients:
+        last = sorted((-sign * run.points[-1].value, short(run.name)) for run in runs if run.points)
+        return f"The last {metric} is {', '.join(f'{-sign * loss:.3f} with {name}' for loss, name in last[:3])}."
+    ours, theirs = (f"{sign * min(sign * client.values[n] for client in clients):.2f}" for n in (0, 1))
+    served = f"{sum(client.gains for client in clients):,} of {counted(len(clients), 'client')}"
+    weakest = f"{ours}, {'as' if ours == theirs else f'and {theirs}'} with {short(runs[1].name)}"
+    return f"{short(runs[0].name)} serves {served} {'best' if len(runs) > 2 else 'better'}. Its weakest has {weakest}."
+
+
+def _columns_to_target(runs: Sequence[ComparedRun], target: float) -> list[ComparedColumn | None]:
+    columns = []
+    for unit, field, form in (("rounds", "round", ",d"), ("MB", "megabytes", ",.2f"), ("seconds", "seconds", ",.1f")):
+        column = _column(f"{unit} to {target:g}", [getattr(run.reached, field, None) for run in runs], form, -1)
+        for place, run in enumerate(runs):
+            if column is not None and run.points and run.reached is None:
+                column.cells[place] = "not reached"
+        columns.append(column)
+    return columns
+
+
+def _column(title: str, values: Sequence[float | None], form: str, sign: int) -> ComparedColumn | None:
+    """A column, unless no value is known. Values that look the same are equally good."""
+    known = [value for value in values if value is not None]
+    if not known:
+        return None
+    cells = ["not known" if value is None else format(value, form) for value in values]
+    best = format(max(known, key=lambda value: sign * value), form)
+    differ = len({format(value, form) for value in known}) > 1
+    return ComparedColumn(title, cells, [place for place, cell in enumerate(cells) if differ and cell == best])

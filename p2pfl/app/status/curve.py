@@ -1,0 +1,42 @@
+"""The curve of a run: its most telling metric by round, in bounded memory."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from p2pfl.app.status.status import CurvePoint
+
+__all__ = ["MetricCurve"]
+
+_PREFERRED = ("accuracy", "client_accuracy", "loss", "client_loss", "train_loss")
+_MOST_POINTS = 400
+
+
+class MetricCurve:
+    """Collects the metrics of rounds. A long run keeps evenly spaced points, and the latest."""
+
+    def __init__(self) -> None:
+        self.metric = ""
+        self.points: list[CurvePoint] = []
+        self._gap = 1  # the fewest rounds between two points
+
+    def add(self, round: int, metrics: Mapping[str, object]) -> None:
+        """Add a round. The curve begins anew if it has a more telling metric than the rounds before."""
+        found = {name: value for name, value in metrics.items() if isinstance(value, float) and math.isfinite(value)}
+        best = next((name for name in _PREFERRED if name in found or name == self.metric), "")
+        if best not in found:
+            return
+        if best != self.metric:
+            self.metric, self.points, self._gap = best, [], 1
+        points = self.points
+        while points and points[-1].round >= round:
+            points.pop()
+        if len(points) > 1 and points[-1].round - points[-2].round < self._gap:
+            points.pop()
+        spread = f"client_{best.removeprefix('client_')}"
+        low, high = found.get(f"{spread}_bottom10"), found.get(f"{spread}_top10")
+        points.append(CurvePoint(round, found[best], *((high, low) if best.endswith("loss") else (low, high))))
+        if len(points) > _MOST_POINTS:
+            self.points = points[::2]
+            self._gap = max(2, (round - points[0].round) // (len(self.points) - 1))

@@ -1,0 +1,93 @@
+"""Writes a comparison of runs as one self-contained HTML file, with a table and charts, in the live page's look."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from html import escape
+from typing import Any
+
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.status.comparison import comparison_of
+from p2pfl.app.status.page import common_style
+from p2pfl.app.status.svg_charts import ChartLine, chart, key
+from p2pfl.learn.evaluation.fairness import spreads
+from p2pfl.rounds.stopping import Goal
+
+__all__ = ["page"]
+
+_X: Mapping[str, Callable[[Mapping[str, Any]], float | None]] = {
+    "round": lambda row: row["round"],
+    "virtual seconds": lambda row: row.get("virtual_seconds"),
+    "MB sent": lambda row: row["bytes"] / 1e6 if "bytes" in row else None,
+}
+
+_STYLE = """
+.charts { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(330px, 100%), 1fr)); gap: 28px;
+  margin-top: 36px; }
+.charts svg { width: 100%; max-width: 440px; }
+"""
+
+
+def page(
+    title: str, columns: Sequence[str], rows: Sequence[Sequence[str]], results: Sequence[Result], goal: Goal
+) -> str:
+    """Make the whole file. `rows`: one table row per result. The charts of the metric of `goal` come first."""
+    body = "\n".join(f"<figure><h2>{escape(name)}</h2>{drawn}</figure>" for name, drawn in _charts(results, goal.by))
+    about, sentence, detail = map(escape, _headline(results, goal))
+    return f"""<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>{escape(title)}</title>
+<style>{common_style()}{_STYLE}</style>
+<header><strong>{escape(title)}</strong><p>{about}</p></header>
+<main>
+<h1>{sentence}</h1>
+<p class="detail">{detail}</p>
+<div class="wide" tabindex="0">{_table(columns, rows)}</div>
+<div class="charts">
+{body}
+</div>
+</main>
+<footer><p>The symbol before the name of a run shows its line in all charts.</p>
+<p>p2pfl. This file loads nothing from elsewhere.</p></footer>
+</html>
+"""
+
+
+def _table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    head = "".join(f'<th scope="col">{escape(column)}</th>' for column in columns)
+    lines = [f"<table>\n<thead><tr>{head}</tr></thead>\n<tbody>"]
+    for place, (name, *cells) in enumerate(rows):
+        told = "".join(f"<td>{escape(cell)}</td>" for cell in cells)
+        lines.append(f'<tr><th scope="row">{key(place)} {escape(name)}</th>{told}</tr>')
+    return "\n".join([*lines, "</tbody></table>"])
+
+
+def _headline(results: Sequence[Result], goal: Goal) -> tuple[str, str, str]:
+    """What the runs are, the sentence about them, and the line below it."""
+    if len(results) > 1:
+        compared = comparison_of(results, goal)
+        return compared.about, compared.sentence, compared.detail
+    round, value = results[0].points(goal.by, _X["round"])[-1]
+    return results[0].course, f"{results[0].name} has {goal.by} {value:.3f} after round {round}", ""
+
+
+def _charts(results: Sequence[Result], by: str) -> list[tuple[str, str]]:
+    """Draw all charts with their titles: first the metric `by` over rounds, time and bytes, then others by round."""
+    names = dict.fromkeys([by, *(name for result in results for name in result.metrics)])
+    wanted = [(by, x) for x in _X] + [(name, "round") for name in names if name != by]
+    spread = dict.fromkeys(
+        f"{name}_std"
+        for result in results
+        for row in result.rows
+        for name, found in spreads(row["metrics"]).items()
+        if "std" in found
+    )
+    wanted += [(name, "round") for name in spread]
+    made = []
+    for name, x in wanted:
+        lines = [ChartLine(result.name, result.points(name, _X[x]), place) for place, result in enumerate(results)]
+        if any(line.points for line in lines):
+            made.append((f"{name} by {x}", chart(name, x, lines)))
+    return made

@@ -1,0 +1,164 @@
+"""The HTTP pages /healthz, /metrics and /live of a node, for operators."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from http import HTTPStatus
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+import orjson
+
+from p2pfl.app.status.board import StatusBoard
+from p2pfl.app.status.progress import CourseProgress
+from p2pfl.app.status.prometheus import CONTENT_TYPE, NodeMetrics
+from p2pfl.app.status.routes import live_routes
+from p2pfl.app.status.sent import read_sent
+from p2pfl.app.status.status import SentItem
+from p2pfl.app.status.stored_runs import folder_named, runs_answer, runs_in
+from p2pfl.app.status.token_file import own_token
+from p2pfl.errors import ConfigError, require
+from p2pfl.link.address import Address, parse_address
+from p2pfl.link.web.pages import Page, PagePort, Pages, is_loopback
+from p2pfl.node.diagnostics.loop_lag import LoopLag
+from p2pfl.node.node import Node
+
+__all__ = ["STUCK_SECONDS", "Monitor", "MonitorOptions"]
+
+STUCK_SECONDS = (
+    5.0  # with such a delay the event loop has lost its links: peers close a link that is silent for so long
+)
+_LATELY_SECONDS = 15.0  # for so long after such a delay, the node is reported as stuck
+
+
+@dataclass(frozen=True, slots=True)
+class MonitorOptions:
+    """Choose which machines can read /healthz, /metrics and the live page."""
+
+    metrics_open: bool = False
+    """Serve /healthz and /metrics on the node's own port to other machines as well, not only to this one."""
+    metrics_off: bool = False
+    """Do not serve them on the node's own port at all. This is needed behind a proxy on this machine that forwards
+    requests without the usual headers, because these look like requests of this machine. The live page then needs
+    --live-token."""
+    metrics_listen: str = ""
+    """Serve the pages on a port of their own, for a node that only dials out. :9400 is for this machine only.
+    0.0.0.0:9400 opens /healthz and /metrics to all machines that can reach it."""
+    live_token: Path | None = None
+    """A file with a token; it is created if it does not exist. The live page and p2pfl status ADDRESS then need the
+    token, and work from any machine. Without it, they work only for this user on this machine."""
+
+    def __post_init__(self) -> None:
+        both = self.metrics_open and self.metrics_off
+        require(not both, "--metrics-open and --metrics-off exclude each other; leave one of them out")
+
+
+class Monitor:
+    """Watches a node and makes its pages: `async with monitor, node, monitor.up(): ...`.
+
+    Give `pages` to the node's transport to serve them on the node's own port.
+    """
+
+    def __init__(
+        self, node: Node, options: MonitorOptions, runs: Path = Path("runs"), *, proxied: bool = False
+    ) -> None:
+        """Starts to observe `node`. Raises UserError for an invalid address or token.
+
+        `runs`: has the run folders. `proxied`: whether a proxy on this machine may forward requests to the node's port.
+        """
+        self.progress = CourseProgress()
+        node.observe(self.progress)
+        self._lag = LoopLag()
+        self.board = StatusBoard(node)
+        self._ended = asyncio.Event()
+        token, stored, sent = own_token(options.live_token), partial(runs_answer, runs), partial(self._sent, runs)
+        self._routes = partial(live_routes, self.board.status, stored, sent, token, local=not token, ended=self._ended)
+        self.metrics = NodeMetrics(node, self._lag, self.progress, self.board)
+        makers = {"/healthz": self._health, "/metrics": lambda: Page(self.metrics.exposition(), CONTENT_TYPE)}
+        self.open_here = not (token or proxied or options.metrics_off)
+        """Whether the node's user gets the live page on the node's own port without a token."""
+        routes = self._routes(local=self.open_here)
+        self.pages = Pages({} if options.metrics_off else makers, public=options.metrics_open, routes=routes)
+        """The pages for the node's own port."""
+        self.port: PagePort | None = None  # the separate port of the pages, while it is open
+        self._listen = _parsed(options.metrics_listen)
+        self._makers = makers
+        self._node = node
+        self._status, self._reason = "starting", ""
+        self._kept = ExitStack()
+
+    async def __aenter__(self) -> Self:
+        """Raises ListenFailed."""
+        if self._listen is not None:
+            pages = Pages(self._makers, public=not is_loopback(self._listen.host), routes=self._routes())
+            self.port = await PagePort.open(self._listen, pages)
+        self._kept.enter_context(self._lag)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._kept.close()
+        if self.port is not None:
+            self.port.close()
+
+    @asynccontextmanager
+    async def up(self) -> AsyncIterator[None]:
+        """Report the node as healthy during the block, and afterwards as stopping, or as failed with the error."""
+        self._status = "ok"
+        saving = asyncio.create_task(self.board.keep_saved())
+        try:
+            yield
+            self.board.end("finished")
+        except Exception as error:
+            self._status, self._reason = "failed", str(error)
+            raise
+        finally:
+            saving.cancel()
+            self.board.end("stopped", self._reason or "this node was stopped; the same command continues the run")
+            self._ended.set()
+            if self._status == "ok":
+                self._status = "stopping"
+
+    @property
+    def where(self) -> str:
+        """The URL of the separate port of the pages; empty if there is none."""
+        return "" if self.port is None else self.port.address
+
+    def _sent(self, runs: Path, run: str, skip: int) -> list[SentItem]:
+        if run:
+            return read_sent(folder_named(runs_in(runs), run), skip)
+        return [] if self.board.folder is None else read_sent(self.board.folder.path, skip)
+
+    def _health(self) -> Page:
+        node, lag, now = self._node, self._lag.longest(_LATELY_SECONDS), asyncio.get_running_loop().time()
+        status = "stuck" if self._status == "ok" and lag > STUCK_SECONDS else self._status
+        said = {
+            "status": status,
+            "reason": self._reason,
+            "node": node.id,
+            "name": node.name,
+            "seat": node.seat,
+            "round": self.progress.round,
+            "peers": len(node.peers),
+            "event_loop_lag_seconds": round(lag, 3),
+            "waiting": [{"for": what, "seconds": round(now - since, 1)} for what, since in node.waits()],
+        }
+        well = HTTPStatus.OK if status == "ok" else HTTPStatus.SERVICE_UNAVAILABLE
+        return Page(orjson.dumps(said) + b"\n", "application/json", well)
+
+    def __repr__(self) -> str:
+        return f"<Monitor of {self._node.name}: {self._status}{f', {self.port}' if self.port else ''}>"
+
+
+def _parsed(address: str) -> Address | None:
+    if not address:
+        return None
+    if "/" in address:
+        raise ConfigError(f"--metrics-listen is {address!r}; write HOST:PORT, or :PORT for this machine only")
+    return parse_address(address)

@@ -1,0 +1,133 @@
+"""Describes the other nodes of a course as one node sees them: their links, and where their updates are."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from itertools import islice
+
+from p2pfl.app.status.rounds import MOST_MEMBERS, RoundTracker, SeatHistory
+from p2pfl.app.status.status import MemberState, MemberStatus
+from p2pfl.link.encrypted.sealed import SealedLink
+from p2pfl.node.events import Event, PeerJoined, PeerLost, PeerUnreached
+
+__all__ = ["LinkChange", "MemberTable"]
+
+
+@dataclass(slots=True)
+class LinkChange:
+    """The last time that the link to a peer began or ended."""
+
+    time: float
+    loss: str = ""  # why it ended, or why the last attempt to dial failed; empty while there is a link
+    again: bool = False  # whether it began after a loss
+
+
+class MemberTable:
+    """Makes the members of a status."""
+
+    def __init__(self, tracker: RoundTracker) -> None:
+        self.changes: dict[str, LinkChange] = {}  # by peer id
+        self._tracker = tracker
+
+    def push(self, event: Event) -> None:
+        """Follow an event of the node."""
+        match event:
+            case PeerJoined(peer):
+                self.changes[peer] = LinkChange(time.time(), again=self.changes.pop(peer, None) is not None)
+            case PeerLost(peer, reason):
+                self.changes[peer] = LinkChange(time.time(), reason)
+            case PeerUnreached(address, reason):
+                for peer, change in self.changes.items():
+                    member = self._tracker.node.members.get(peer) if change.loss else None
+                    if member is not None and address in member.addresses:
+                        change.loss = reason
+        if len(self.changes) > 2 * MOST_MEMBERS:
+            del self.changes[next(iter(self.changes))]
+
+    def coordinator(self) -> MemberStatus | None:
+        """The node that gets this node's updates."""
+        above = self._tracker.facts.above
+        if above is None:
+            return None
+        member = self._member(above)
+        member.state = "missing" if member.link == "none" else "idle"
+        return member
+
+    def members(self) -> list[MemberStatus]:
+        """All nodes but the one in the middle."""
+        tracker, facts = self._tracker, self._tracker.facts
+        if facts.view == "none":
+            return [self._member(peer.seat) for peer in tracker.node.peers if peer.seat is not None]
+        if facts.view == "client":
+            seats = {*range(min(facts.seats, MOST_MEMBERS)), facts.seat} - {facts.above}
+            return [self._own() if seat == facts.seat else self._member(seat) for seat in sorted(seats)]
+        absent, weights = set(tracker.absent()), facts.mixing_weights()
+        near = facts.below if len(facts.below) <= MOST_MEMBERS else [*islice(tracker.asked | absent, MOST_MEMBERS)]
+        found = {seat: self._member(seat) for seat in near}
+        for seat, member in found.items():
+            member.state = self._state(seat, absent=seat in absent)
+            member.weight = weights.get(seat, member.weight)
+            if member.state == "training":
+                self._add_progress(member, seat, outgoing=False)
+        if facts.topology is not None and len(facts.partners) + 1 < facts.seats:
+            self._add_distant(found, facts.topology.union.senders)
+        return [found[seat] for seat in sorted(found)]
+
+    def _add_distant(self, found: dict[int, MemberStatus], senders: Callable[[int], Iterable[int]]) -> None:
+        """Add the nodes whose updates arrive through others, each on a shortest way."""
+        circle, own = list(found.values()), self._tracker.facts.seat
+        while circle:
+            turns = deque((nearer, iter(senders(nearer.seat))) for nearer in circle)
+            circle = []
+            while turns and len(found) < MOST_MEMBERS:  # taking turns makes the branches about equally large
+                nearer, seats = turns.popleft()
+                if (seat := next((each for each in seats if each not in found and each != own), None)) is not None:
+                    member = found[seat] = self._member(seat)
+                    member.parent, member.distance = nearer.seat, nearer.distance + 1
+                    circle.append(member)
+                    turns.append((nearer, seats))
+
+    def _state(self, seat: int, *, absent: bool) -> MemberState:
+        tracker = self._tracker
+        if seat in tracker.arrived and (tracker.open or not absent):
+            return "here"
+        if absent or seat in tracker.failed:
+            return "missing"
+        return "training" if tracker.open and seat in tracker.asked else "idle"
+
+    def _own(self) -> MemberStatus:
+        tracker = self._tracker
+        member = self._member(tracker.facts.seat)
+        member.own, member.state = True, "training" if tracker.open else "idle"
+        answered = not tracker.open and member.took_part and member.took_part[-1][1] == tracker.round
+        if answered and tracker.facts.above is not None:
+            member.state = "here"
+            self._add_progress(member, tracker.facts.above, outgoing=True)
+        return member
+
+    def _add_progress(self, member: MemberStatus, seat: int, *, outgoing: bool) -> None:
+        peer = self._tracker.node.at(seat)
+        link = None if peer is None else peer.connection().link
+        if isinstance(link, SealedLink) and (share := link.progress(outgoing=outgoing)) is not None:
+            member.state, member.progress = "sending", round(share, 3)
+
+    def _member(self, seat: int) -> MemberStatus:
+        tracker, node = self._tracker, self._tracker.node
+        past = tracker.histories.get(seat) or SeatHistory()
+        member = MemberStatus(
+            seat=seat, name=tracker.name(seat), weight=past.weight, took_part=[*past.took_part], missed=[*past.missed]
+        )
+        if (record := node.members.at(seat) or node.members.last_at(seat)) is not None:
+            member.id = record.id
+        if (change := self.changes.get(member.id)) is not None:
+            member.since = change.time
+        if (peer := node.at(seat)) is not None:
+            member.link = "direct"
+            if relay := peer.connection().link.relay:
+                carrier = node.peer(relay)
+                member.link, member.carrier_seat = "relayed", carrier.seat
+                member.carrier = carrier.name if carrier.seat is None else tracker.name(carrier.seat)
+        return member

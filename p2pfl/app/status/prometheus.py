@@ -1,0 +1,230 @@
+"""Prometheus metrics of a node: its current state, and counts of its events.
+
+Names follow https://prometheus.io/docs/practices/naming/. Texts that a peer chooses never become labels. Every label
+has a limited number of values during the life of a process, because a database stores each of them for months.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from importlib.metadata import version
+from typing import get_args
+
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    InfoMetricFamily,
+    Metric,
+    SummaryMetricFamily,
+)
+
+from p2pfl.app.status.board import StatusBoard
+from p2pfl.app.status.progress import CourseProgress
+from p2pfl.node.diagnostics.loop_lag import LoopLag
+from p2pfl.node.events import Cause, Event, PeerLost, PeerMisbehaved, PeerRefused, PeerUnreached, UpdateMissing
+from p2pfl.node.node import Node
+from p2pfl.text import plain
+
+__all__ = ["CONTENT_TYPE", "NodeMetrics"]
+
+CONTENT_TYPE = CONTENT_TYPE_LATEST
+MOST_PEERS = 100  # peers with metrics of their own; the others count in the totals only
+MOST_WORDS = 30  # names of one kind that roles choose: metrics of a round, reasons to wait
+_ORDINARY_WAITS = ("the end of the course", "neighbours that have not finished", "nodes that have rounds to play")
+"""Healthy nodes wait for these for hours."""
+
+_HAPPENED: Mapping[type[Event], tuple[str, str]] = {
+    PeerLost: ("p2pfl_peers_lost", "Peers whose last link ended."),
+    PeerRefused: ("p2pfl_links_refused", "Incoming links that were refused."),
+    PeerUnreached: ("p2pfl_dials_failed", "Failed attempts to dial an address."),
+}
+
+
+class NodeMetrics:
+    """The metrics of one node. They have their own registry, separate from other nodes and the embedding program.
+
+    `exposition()` returns the page. Use `registry` to add metrics, or to serve them in another way.
+    """
+
+    def __init__(self, node: Node, lag: LoopLag, progress: CourseProgress, board: StatusBoard | None = None) -> None:
+        """Starts to observe `node`. `lag`: of the event loop on which it runs; `board`: adds its status."""
+        self.registry = CollectorRegistry()
+        self._node = node
+        self._lag = lag
+        self._board = board
+        self._progress = progress
+        self._version = version("p2pfl-aio")
+        self._names: dict[str, str] = {}  # the first name of each peer, so that it cannot make ever new series
+        self._happened: Counter[type[Event]] = Counter()
+        self._missing: Counter[Cause] = Counter(dict.fromkeys(get_args(Cause), 0))
+        self._suspects: set[str] = set()  # ids of peers that may be in quarantine
+        self._peers: dict[str, None] = {}
+        self._figures: dict[str, None] = {}
+        self._waits: dict[str, None] = {}
+        ProcessCollector(registry=self.registry)
+        self.registry.register(self)
+        node.observe(self)
+
+    def exposition(self) -> bytes:
+        """All metrics in Prometheus' text format. Call it, like all methods here, on the node's event loop."""
+        return generate_latest(self.registry)
+
+    # -- as an observer --------------------------------------------------------------------------------------------
+
+    def push(self, event: Event) -> None:
+        """Called by the node."""
+        self._happened[type(event)] += 1 + (event.more if isinstance(event, PeerRefused) else 0)
+        if isinstance(event, UpdateMissing):
+            self._missing[event.cause] += 1
+        elif isinstance(event, PeerMisbehaved):
+            self._suspects.add(event.peer)
+
+    def finish(self) -> None:
+        """Called by the node after its last event."""
+
+    # -- as a collector --------------------------------------------------------------------------------------------
+
+    def collect(self) -> Iterator[Metric]:
+        """Called by the registry for every scrape."""
+        yield from self._of_node()
+        yield from self._of_peers()
+        yield from self._of_course()
+        if self._board is not None:
+            yield from _of_status(self._board)
+        waiting = GaugeMetricFamily(
+            "p2pfl_waiting_seconds", "Time since the node began to wait for something.", labels=["what"]
+        )
+        for what, seconds in self._longest_waits().items():
+            waiting.add_metric([what], seconds)
+        yield waiting
+
+    def _of_node(self) -> Iterator[Metric]:
+        node, counts = self._node, self._node.statistics()
+        about = {"peer_id": node.id, "name": node.name, "version": self._version}
+        yield InfoMetricFamily("p2pfl_node", "Id, name and version of this node.", about)
+        if node.seat is not None:
+            yield _gauge("p2pfl_seat", "The node's place in the topology.", node.seat)
+        yield _gauge("p2pfl_peers", "Peers with a link to this node.", counts.peers)
+        yield _gauge(
+            "p2pfl_peers_quarantined", "Peers that are blocked for breaking the protocol.", self._quarantined()
+        )
+        yield _counter("p2pfl_sent_messages", "Messages sent to peers.", counts.messages_sent)
+        yield _counter("p2pfl_received_messages", "Messages received from peers.", counts.messages_received)
+        yield _counter("p2pfl_sent_bytes", "Bytes sent to peers, as on the wire.", counts.bytes_sent)
+        yield _counter("p2pfl_received_bytes", "Bytes received from peers, as on the wire.", counts.bytes_received)
+        yield _counter(
+            "p2pfl_handler_failures", "Handlers of this node that raised an exception.", counts.handler_failures
+        )
+        yield _counter("p2pfl_violations", "Messages from peers that broke the protocol.", counts.violations)
+        for kind, (name, documentation) in _HAPPENED.items():
+            yield _counter(name, documentation, self._happened[kind])
+        yield _gauge(
+            "p2pfl_event_loop_lag_seconds",
+            f"The longest delay of a timer in the last {self._lag.window_seconds:g} s.",
+            self._lag.longest(),
+        )
+
+    def _of_peers(self) -> Iterator[Metric]:
+        seat = GaugeMetricFamily("p2pfl_peer_seat", "A linked peer's place in the topology.", labels=["peer"])
+        sent = CounterMetricFamily("p2pfl_peer_sent_bytes", "Bytes sent to a peer.", labels=["peer"])
+        received = CounterMetricFamily("p2pfl_peer_received_bytes", "Bytes received from a peer.", labels=["peer"])
+        rtt = GaugeMetricFamily("p2pfl_peer_rtt_seconds", "Round trip of the last ping.", labels=["peer"])
+        named = GaugeMetricFamily("p2pfl_peer_info", "A linked peer's name.", labels=["peer", "name"])
+        for peer in self._node.peers:
+            if peer.seat is None or not _admitted(self._peers, peer.id, MOST_PEERS):
+                continue
+            counts = peer.statistics()
+            seat.add_metric([peer.id], peer.seat)
+            named.add_metric([peer.id, self._names.setdefault(peer.id, plain(peer.name))], 1)
+            sent.add_metric([peer.id], counts.bytes_sent)
+            received.add_metric([peer.id], counts.bytes_received)
+            if counts.rtt_seconds is not None:
+                rtt.add_metric([peer.id], counts.rtt_seconds)
+        yield from (seat, named, sent, received, rtt)
+
+    def _of_course(self) -> Iterator[Metric]:
+        progress = self._progress
+        yield _gauge("p2pfl_round", "The round that began last; 0 before the first.", progress.round)
+        yield _gauge("p2pfl_round_participants", "Clients that took part in that round.", progress.participants)
+        yield SummaryMetricFamily(
+            "p2pfl_round_duration_seconds", "Duration of the rounds.", progress.rounds_ended, progress.seconds
+        )
+        figures = GaugeMetricFamily("p2pfl_round_figure", "A figure of the last round, by name.", labels=["figure"])
+        for name, value in progress.figures.items():
+            if _admitted(self._figures, name, MOST_WORDS):
+                figures.add_metric([plain(name)], value)
+        yield figures
+        missing = CounterMetricFamily(
+            "p2pfl_updates_missing", "Updates that were missing in a round.", labels=["cause"]
+        )
+        for name, count in self._missing.items():
+            missing.add_metric([name], count)
+        yield missing
+
+    def _quarantined(self) -> int:
+        outside = {peer_id for peer_id in self._suspects if self._node.peer(peer_id).quarantine_seconds}
+        self._suspects = outside  # a peer is added again at its next violation
+        return len(outside)
+
+    def _longest_waits(self) -> dict[str, float]:
+        now = asyncio.get_running_loop().time()
+        longest: dict[str, float] = {}
+        for what, since in self._node.waits():
+            if what in _ORDINARY_WAITS:
+                continue
+            words = re.sub(r"\d+", "N", plain(what).partition(" from ")[0])
+            words = words if _admitted(self._waits, words, MOST_WORDS) else "something else"
+            longest[words] = max(longest.get(words, 0.0), now - since)
+        return longest
+
+    def __repr__(self) -> str:
+        return f"<NodeMetrics of {self._node.name}>"
+
+
+def _of_status(board: StatusBoard) -> Iterator[Metric]:
+    """The metrics from the node's status. One whose value is not known has no sample."""
+    status, tracker = board.status(), board.tracker
+    members, budget = [*filter(None, (status.coordinator, *status.members))], status.privacy.budget
+    playing = status.state in ("running", "waiting")
+    gone = [member for member in members if member.state == "missing" and member.link == "none"]
+    leads = status.view == "gossip" and tracker.open and not tracker.facts.rotates
+    due = playing and (leads or status.view == "server")  # others do not hear when a round ends without them
+    for name, documentation, value in (
+        ("rounds", "The number of rounds of the course.", status.rounds),
+        ("round_start_timestamp_seconds", "When the latest round began.", status.round_started),
+        ("round_end_timestamp_seconds", "When a round ended last.", status.last_round_ended),
+        (
+            "round_running_seconds",
+            "Time since the current round began; 0 at a node that does not lead rounds.",
+            status.time - status.round_started if due and status.round_started else 0,
+        ),
+        ("members_missing", "Nodes to which this node needs a link and has none.", len(gone)),
+        ("members_relayed", "Nodes whose link another node carries.", sum(each.link == "relayed" for each in members)),
+        ("disk_free_bytes", "Free space for the run folder.", status.machine.disk_free_bytes),
+        ("privacy_epsilon", "The privacy budget that is spent.", None if budget is None else budget.spent),
+    ):
+        yield GaugeMetricFamily(f"p2pfl_{name}", documentation, value)
+    lost = GaugeMetricFamily("p2pfl_member_lost_timestamp_seconds", "When a missing node was lost.", labels=["seat"])
+    for member in gone:
+        if member.since is not None and member.seat <= MOST_PEERS:
+            lost.add_metric([str(member.seat)], member.since)
+    yield lost
+
+
+def _admitted(known: dict[str, None], label: str, most: int) -> bool:
+    """Whether a label may have this value: it is known already, or there is room for another one."""
+    if label not in known and len(known) < most:
+        known[label] = None
+    return label in known
+
+
+def _gauge(name: str, documentation: str, value: float) -> Metric:
+    return GaugeMetricFamily(name, documentation, value)
+
+
+def _counter(name: str, documentation: str, value: float) -> Metric:
+    return CounterMetricFamily(name, documentation, value)

@@ -1,0 +1,202 @@
+"""Follows the rounds of a node through its events and messages, whatever the algorithm."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict, deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from p2pfl.app.status.curve import MetricCurve
+from p2pfl.app.status.facts import CourseFacts
+from p2pfl.app.terminal.words import short
+from p2pfl.node.events import CourseEnded, Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted, UpdateMissing
+from p2pfl.node.node import Node
+from p2pfl.rounds.election.messages import LeaderElected
+from p2pfl.wire.packet import Body, Incoming
+
+__all__ = ["MOST_MEMBERS", "RoundTracker", "SeatHistory"]
+
+MOST_MEMBERS = 2000
+"""The most members in a status. Later seats have no history."""
+_MOST_RANGES = 50
+_ROUNDS_AHEAD = 64
+_ASKS = ("Train", "Enlist", "Weigh", "Grow")  # tags, because most of these types need torch
+_UPDATES = ("Update", "Masked", "Weighed", "Tallied")
+
+
+@dataclass(slots=True)
+class SeatHistory:
+    """The past rounds of one seat; see MemberStatus."""
+
+    took_part: list[tuple[int, int]] = field(default_factory=list)
+    missed: list[tuple[int, int]] = field(default_factory=list)
+    weight: float | None = None
+
+    def note(self, round: int, *, came: bool) -> None:
+        """Add a finished round."""
+        ranges = self.took_part if came else self.missed
+        if not ranges or ranges[-1][1] < round - 1:
+            ranges.append((round, round))
+            del ranges[:-_MOST_RANGES]
+        elif ranges[-1][1] < round:
+            ranges[-1] = (ranges[-1][0], round)
+
+
+class RoundTracker:
+    """The current round of a node, and the rounds so far. Rounds count from 1."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.facts = CourseFacts()
+        self.round = 0
+        self.open = False  # whether that round is going on
+        self.started: float | None = None
+        self.last_ended: float | None = None
+        self.reason = ""  # why the course has ended
+        self.asked: set[int] = set()
+        self.arrived: set[int] = set()
+        self.failed: set[int] = set()
+        self.through: set[int] = set()  # neighbours that have played all rounds
+        self.histories: defaultdict[int, SeatHistory] = defaultdict(SeatHistory)
+        self.curve = MetricCurve()
+        self.latest: tuple[str, float | None] = ("", None)
+        self._at_work: set[int] = set()  # asked seats that have not answered since
+        self._early: defaultdict[int, set[int]] = defaultdict(set)  # by round: neighbours that are ahead
+        self._named: defaultdict[str, set[int]] = defaultdict(set)  # the asked seats, as UpdateMissing names them
+        self._starts: deque[tuple[int, float]] = deque(maxlen=10)
+
+    def name(self, seat: int) -> str:
+        """The name of the node in a seat."""
+        member = self.node.members.at(seat) or self.node.members.last_at(seat)
+        return member.name if member is not None and member.name else f"seat {seat}"
+
+    def absent(self) -> list[int]:
+        """The seats to which this node needs a link and has none."""
+        node = self.node
+        needed = (seat for seat in self.facts.partners if not node.members.on_call(seat) and seat not in self.through)
+        return [seat for seat in needed if node.at(seat) is None]
+
+    def expected_end(self) -> float | None:
+        """When the last round ends, at the pace of the latest ones."""
+        if not self._starts or self._starts[0][0] >= self.round:
+            return None
+        (first, began), (last, latest) = self._starts[0], self._starts[-1]
+        each = (latest - began) / max(1, last - first)
+        return max(time.time(), latest + each) + each * max(0, self.facts.rounds - last)
+
+    def say(self, text: str) -> None:
+        """Note the last thing that happened."""
+        self.latest = (text, time.time())
+
+    def push(self, event: Event) -> None:
+        """Follow an event of the node."""
+        leads = self.facts.view in ("server", "gossip")
+        match event:
+            case RoundStarted(round) if leads:
+                self._begin(round)
+            case RoundEnded(round, _, metrics):
+                self.curve.add(round, metrics)
+                if leads:
+                    self.round = round
+                    self._close()
+            case UpdateMissing(_, name, _, cause) if len(seats := self._named.get(name, set())) == 1:
+                if cause == "unusable":
+                    self.arrived -= seats
+                self.failed |= seats - self.arrived
+            case LeaderElected(_, seat):
+                self.facts.follow(seat)
+            case CourseEnded(rounds, reason):
+                self.round, self.reason = rounds, reason
+                self.say("the run ended")
+
+    def sending(self, seat: int, body: Body) -> None:
+        """Follow a message to a seat."""
+        if body.tag in _ASKS:
+            self._ask(seat)
+            if self.facts.in_step:  # an edge server asks several times in a round
+                self.arrived.discard(seat)
+        elif seat != self.facts.above:
+            return
+        elif body.tag in _UPDATES and self.open:
+            self.curve.add(self.round, {"train_loss": body.content.fields.get("loss")})
+            self.histories[self.facts.seat].note(self.round, came=True)
+            self._close()
+            self.say(f"this node sends its update of round {self.round}")
+            self.node.emit(RoundAnswered(self.round))
+        elif body.tag == "Score":
+            metrics = body.content.fields.get("rating", {}).get("metrics", {})
+            self.curve.add(self.round, {f"client_{name}": value for name, value in metrics.items()})
+
+    def received(self, seat: int, content: Incoming) -> None:
+        """Follow a message from a seat."""
+        facts, said = self.facts, content.fields.get("round")
+        round = said + 1 if isinstance(said, int) and 0 <= said < facts.rounds else None
+        if facts.view == "client" and facts.above is None and content.tag in _ASKS:
+            facts.follow(seat)  # an elected coordinator asks before this node reports the election
+        if seat == facts.above:
+            self._obey(content, round)
+        elif facts.view != "gossip":
+            if content.tag in _UPDATES and seat in self.asked:
+                self._arrive(seat, content.fields)
+        elif content.tag == "Standing" and said == facts.rounds:
+            self.through.add(seat)
+        elif content.buffers and "/" not in content.tag and content.tag != "Pulled" and seat in facts.below:
+            if not facts.in_step or round in (None, self.round):
+                self._arrive(seat, {})
+            elif round is not None and self.round < round <= self.round + _ROUNDS_AHEAD:
+                self._early[round].add(seat)
+
+    def _obey(self, content: Incoming, round: int | None) -> None:
+        """Follow a message of the server above."""
+        if content.tag == "Finish" and isinstance(rounds := content.fields.get("rounds"), int):
+            self.round, self.open = max(self.round, min(rounds, self.facts.rounds)), False
+            self.reason = "the coordinator has sent the final model"
+            self.say("the run ended")
+        elif round is None:
+            return
+        elif content.tag in _ASKS and not (self.open and round == self.round):
+            if self.open:
+                self.histories[self.facts.seat].note(self.round, came=False)
+            self._begin(round)
+            self.node.emit(RoundAsked(round, self.facts.rounds))
+        elif content.tag == "Evaluate" and not self.open:
+            self.round = max(self.round, round)
+
+    def _begin(self, round: int) -> None:
+        facts = self.facts
+        at_work = set() if facts.in_step else self._at_work - self.failed
+        self.round, self.open, self.started = round, True, time.time()
+        self._starts.append((round, self.started))
+        self.asked, self.arrived, self.failed = set(), self._early.pop(round, set()), set()
+        self._early = defaultdict(set, {later: seats for later, seats in self._early.items() if later > round})
+        self._named.clear()
+        self._at_work.clear()
+        if facts.view == "gossip" and facts.in_step and facts.topology is not None:
+            at_work = set(facts.topology.at(round - 1).senders(facts.seat))
+        for seat in at_work:
+            self._ask(seat)
+        self.say(f"round {round} began")
+
+    def _ask(self, seat: int) -> None:
+        self.asked.add(seat)
+        self._at_work.add(seat)
+        self.failed.discard(seat)
+        peer = self.node.at(seat)
+        self._named[f"seat {seat}" if peer is None or self.facts.view == "gossip" else peer.name].add(seat)
+
+    def _arrive(self, seat: int, fields: Mapping[str, Any]) -> None:
+        self.arrived.add(seat)
+        self._at_work.discard(seat)
+        rules, examples = self.facts.rules, fields.get("num_examples")
+        if rules is not None and rules.by_examples and isinstance(examples, int) and seat <= MOST_MEMBERS:
+            self.histories[seat].weight = min(examples, rules.most_examples)
+        self.say(f"{short(self.name(seat))} sent its {self.facts.noun} of round {self.round}")
+
+    def _close(self) -> None:
+        self.open, self.last_ended = False, time.time()
+        awaited = self.asked if self.facts.in_step else self.failed
+        for seat in {*awaited, *self.arrived, *self.absent()}:
+            if seat <= MOST_MEMBERS:
+                self.histories[seat].note(self.round, came=seat in self.arrived)

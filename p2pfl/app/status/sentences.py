@@ -1,0 +1,172 @@
+"""Words a status: the sentence that says how the run stands, and the lines around it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from p2pfl.app.status.facts import CourseFacts
+from p2pfl.app.status.status import MemberStatus, NodeStatus, Phrase
+from p2pfl.app.terminal.words import clock, counted, listed, short
+
+__all__ = ["add_sentences"]
+
+_NAMED = 2  # missing members that the sentence names
+_DOING = {
+    "training": "is training",
+    "sending": "is sending its update",
+    "here": "has sent its update",
+    "idle": "waits until it is asked",
+}
+
+
+def add_sentences(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatus], reason: str) -> None:
+    """Fill in the texts. `gone`: needed members without a link; `reason`: why the run ended, or what it waits for."""
+    status.about, status.round_text = _about(status, facts), _round_text(status, facts)
+    status.curve_title = _curve_title(status, facts)
+    status.curve_note = "" if status.curve else _curve_note(status, facts)
+    reason = reason and f"{reason[:1].upper()}{reason[1:]}."
+    match status.state:
+        case "starting":
+            status.sentence, status.detail = _starting(status, facts, gone, reason)
+        case "running":
+            status.sentence = [Phrase(_going(status, facts)), *_presence(status, facts, gone)]
+            status.detail = _progress(status, facts, gone)
+        case "waiting":
+            times = [member.since for member in gone if member.since is not None]
+            since = f" since {clock(max(min(times), status.last_round_ended or 0))}" if times else ""
+            status.sentence = [Phrase(f"Waiting{since} for "), *_names(gone, counted(len(gone), "node"))]
+            status.detail = _need(status, facts)
+        case "finished":
+            name = "" if status.metric.endswith("accuracy") else f"{_metric_name(status.metric)} "
+            result = f": {name}{status.curve[-1].value:.3f}" if status.curve else ""
+            status.sentence = [
+                Phrase(f"Finished at {clock(status.time)}{result} after {counted(status.round, 'round')}")
+            ]
+            status.detail = reason
+        case "stopped":
+            where = f"in round {status.round} of {status.rounds}" if status.round else "before the first round"
+            status.sentence, status.detail = [Phrase(f"Stopped at {clock(status.time)}, {where}")], reason
+
+
+def _about(status: NodeStatus, facts: CourseFacts) -> str:
+    seen = f"Seen from {'the coordinator' if status.view == 'server' else short(status.name)}."
+    if status.view == "none":
+        return seen
+    nodes = f"{facts.learners:,}" if facts.learners else "Several"
+    nodes += " simulated" * status.simulated + (" node trains" if facts.learners == 1 else " nodes train")
+    return f"{nodes} one model{' without a server' * (status.view == 'gossip')}, each on its own data. {seen}"
+
+
+def _starting(
+    status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatus], waits: str
+) -> tuple[list[Phrase], str]:
+    if status.view == "none":
+        return [Phrase("This node is starting")], waits or "It has not begun a course yet."
+    if not gone:
+        following = "next" if status.round or status.view == "client" or facts.rotates else "first"
+        return [Phrase(f"Waiting for the {following} round")], "This node is ready."
+    if status.view == "client":
+        return [Phrase("Waiting for "), *_names(gone, "")], "This node has no link to its coordinator yet."
+    everybody = counted(len(facts.partners), "neighbour" if status.view == "gossip" else "node")
+    detail = f"Not here yet: {listed([member.name for member in gone], 6)}."
+    if status.round:
+        detail += f" The run continues after round {status.round}."
+    return [Phrase(f"Waiting for {len(gone):,} of {everybody}")], detail
+
+
+def _going(status: NodeStatus, facts: CourseFacts) -> str:
+    """The current round. A node that is not asked in every round knows only the latest of its own."""
+    sampled = status.view == "client" and (facts.setting("fraction", 1) < 1 or not facts.in_step)
+    if (sampled and _between_rounds(status)) or (facts.rotates and not status.simulated):
+        return f"Last asked in round {status.round} of {status.rounds}. "
+    return f"Round {status.round} of {status.rounds} is going on. "
+
+
+def _between_rounds(status: NodeStatus) -> bool:
+    return (status.last_round_ended or 0) >= (status.round_started or 0)
+
+
+def _names(gone: Sequence[MemberStatus], many: str) -> list[Phrase]:
+    if len(gone) > _NAMED:
+        return [Phrase(many)]
+    return [part for member in gone for part in (Phrase(" and "), Phrase(short(member.name), urgent=True))][1:]
+
+
+def _presence(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatus]) -> list[Phrase]:
+    count = len(facts.partners)
+    if status.view == "client":
+        return [Phrase(status.round_text)]
+    if gone:
+        return [*_names(gone, f"{len(gone):,} of {count:,}"), Phrase(f" {_are(len(gone))} missing.")]
+    if status.view == "gossip":
+        few = {1: "The neighbour is here.", 2: "Both neighbours are here."}
+        return [Phrase(few.get(count, f"All {count:,} neighbours are here."))]
+    if any(member.distance > 1 for member in status.members):
+        return [Phrase("All edge servers are here.")]
+    if any(member.link == "none" for member in status.members) or len(status.members) < len(facts.below):
+        return [Phrase(f"{status.expected:,} of {count:,} {_are(status.expected)} asked.")]  # the others sleep
+    return [Phrase("Everybody is here.")]
+
+
+def _progress(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatus]) -> str:
+    what = "this node finishes" if status.view == "gossip" else "the run ends"
+    outlook = "" if status.ends is None else f" At this pace {what} at about {clock(status.ends)}."
+    if status.view == "client":
+        return f"The coordinator is connected.{outlook}"
+    if facts.rotates:
+        return f"Only a few nodes work in each round.{outlook}"
+    coming = sum(member.state in ("training", "sending") for member in status.members)
+    if gone and status.needed is not None and status.here + coming >= status.needed:
+        outlook = f" {status.needed:,} {_are(status.needed)} enough, so the run goes on."
+    have, since = "has" if status.here == 1 else "have", clock(status.round_started or status.time)
+    return f"{status.here:,} of {counted(status.expected, facts.noun)} {have} come in since {since}.{outlook}"
+
+
+def _need(status: NodeStatus, facts: CourseFacts) -> str:
+    round = f"Round {status.round} of {status.rounds}"
+    if status.coordinator is not None and status.coordinator.link == "none":
+        return f"{round} was the last that this node heard of. It goes on by itself when it has a coordinator again."
+    if status.view == "gossip":
+        return f"{round} has {status.here:,} of {counted(status.expected, 'model')}. It waits for the rest."
+    if status.needed is None or _between_rounds(status):
+        return f"{round} is over. The next one begins when enough nodes are back."
+    has = f"{round} has {counted(status.here, facts.noun)} and needs {status.needed:,}"
+    if (lacking := max(1, facts.setting("min_clients", 0)) - status.here) > 0:
+        return f"{has}. It cannot go on before {counted(lacking, 'node')} {_are(lacking)} back."
+    return f"{has}. It waits up to {facts.setting('rejoin_seconds', 0):g} s for a node that is cut off."
+
+
+def _round_text(status: NodeStatus, facts: CourseFacts) -> str:
+    if own := next((member for member in status.members if member.own), None):
+        return f"This node {_DOING[own.state]}."
+    parts = [f"{status.here:,} of {counted(status.expected, facts.noun)} {_are(status.here)} here"]
+    for state in ("sending", "training", "missing"):
+        if names := [member.name for member in status.members if member.state == state]:
+            parts.append(f"{listed(names)} {_are(len(names))} {state}")
+    return f"{'; '.join(parts)}."
+
+
+def _metric_name(metric: str) -> str:
+    return metric.removeprefix("client_").replace("train_", "training ")
+
+
+def _curve_title(status: NodeStatus, facts: CourseFacts) -> str:
+    name = _metric_name(status.metric).capitalize()
+    if status.view == "gossip" and not facts.rotates:
+        return f"{name} of this node's own model"
+    if status.view == "client":
+        return f"{name} on this node's own examples"
+    if status.curve and status.curve[-1].low is not None:
+        return f"{name}, from the worst to the best served tenth"
+    return f"{name} on the clients' examples" if "_" in status.metric else f"{name} on the test examples"
+
+
+def _curve_note(status: NodeStatus, facts: CourseFacts) -> str:
+    where, every = facts.setting("evaluate", "none"), facts.setting("evaluate_every", 1)
+    if where == "none" or (facts.above is not None and where == "server") or status.round > every + 1:
+        return "This node has measured nothing"
+    return f"The first value comes after round {min(every, facts.rounds)}"
+
+
+def _are(count: int) -> str:
+    return "is" if count == 1 else "are"

@@ -1,0 +1,164 @@
+"""Makes the status of a run from its folder, also from one that an earlier release wrote. Needs no torch."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from p2pfl.app.course.catalogue import MODULES
+from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint, who_can_read
+from p2pfl.app.status.curve import MetricCurve
+from p2pfl.app.status.status import BudgetStatus, MachineStatus, NodeStatus, Phrase, PrivacyStatus
+from p2pfl.app.terminal.words import clock, counted, size, span
+from p2pfl.journal.json_lines import object_of
+
+__all__ = ["status_of", "stored_status"]
+
+
+def stored_status(folder: Path) -> NodeStatus:
+    """The status of the run in a folder. Raises ConfigError if it is no run folder."""
+    return status_of(Result.read(folder, folder.resolve().name, may_be_empty=True))
+
+
+def status_of(result: Result) -> NodeStatus:
+    """The status of a stored run. Members and what was sent are known only if the folder has a status.json."""
+    folder, figures = result.path, result.figures
+    saved = _saved(result)
+    status = saved or _rebuilt(result)
+    ended = saved is not None and saved.state in ("finished", "stopped")
+    reason = status.detail if ended and status.state == "stopped" else ""
+    done = result.rows[-1]["round"] if result.rows else max(0, status.round - (status.state != "finished"))
+    if saved is not None and not ended:
+        status.privacy = _outdated(status.privacy, status.time)
+    written = (folder / "metrics.jsonl").stat().st_mtime
+    status.last_round_ended = result.rows[-1].get("time", written) if result.rows else status.last_round_ended
+    status.ends = None
+    if figures:
+        status.ends = status.time if ended else (folder / REPORT).stat().st_mtime
+    status.state = "finished" if figures else "stopped"
+    status.time, status.utc_offset_seconds = time.time(), time.localtime().tm_gmtoff
+    status.run, status.round, status.troubles, status.command = result.name, done, [], ""
+    _add_curve(status, result)
+    status.sentence = [Phrase(_sentence(status))]
+    status.detail = _cost(status, figures) if figures else reason or _unfinished(status)
+    return status
+
+
+def _saved(result: Result) -> NodeStatus | None:
+    """The last status that the node wrote, unless the run has since ended in a later round without one."""
+    try:
+        saved = msgspec.json.decode((result.path / STATUS).read_bytes(), type=NodeStatus)
+    except (OSError, msgspec.DecodeError):
+        return None
+    return None if result.figures and result.rows and saved.round < result.rows[-1]["round"] else saved
+
+
+def _outdated(privacy: PrivacyStatus, moment: float) -> PrivacyStatus:
+    """Mark the answers of a node that went on after it had written them."""
+    note = f"This was at {clock(moment)}; more may have followed."
+    left, spent = (
+        PrivacyAnswer(each.answer, f"{each.detail.rstrip('.')}. {note}" if each.detail else note)
+        for each in (privacy.left, privacy.spent)
+    )
+    return replace(privacy, left=left, spent=spent if privacy.budget else privacy.spent)
+
+
+def _rebuilt(result: Result) -> NodeStatus:
+    """The parts of a status that follow from the course and the report."""
+    config, figures, simulated = result.config, result.figures, not is_of_hosts(result.path)
+    seat = None if simulated else object_of(result.path / "run.json").get("seat")
+    view = _viewpoint(result.course, seat)
+    nodes = config.get("topology", {}).get("n")
+    what = f"{result.course or 'a course'}{f' with {nodes:,} nodes' if nodes else ''}"
+    sent = figures.get("bytes_sent")
+    left = PrivacyAnswer(detail=f"This run kept no record of it.{f' It sent {size(sent)} in all.' if sent else ''}")
+    spent, budget = _spent(result)
+    return NodeStatus(
+        time=0.0,
+        about=f"A simulation of {what}." if simulated else f"A run of {what}. Seen from seat {seat}.",
+        seat=seat,
+        view=view,
+        simulated=simulated,
+        rounds=config.get("course", {}).get("rounds"),
+        machine=MachineStatus(sent_bytes=sent, received_bytes=figures.get("bytes_received")),
+        privacy=PrivacyStatus(
+            left=PrivacyAnswer("Nothing: this is a simulation") if simulated else left,
+            readers=who_can_read(config, "client" if simulated and view == "server" else view),
+            spent=spent,
+            budget=budget,
+        ),
+    )
+
+
+def _viewpoint(algorithm: str, seat: int | None) -> Viewpoint:
+    if algorithm not in MODULES:
+        return "none"
+    if MODULES[algorithm].startswith("gossip."):
+        return "gossip"
+    return "client" if seat else "server"
+
+
+def _spent(result: Result) -> tuple[PrivacyAnswer, BudgetStatus | None]:
+    noise, report = result.config.get("privacy", {}), result.figures.get("privacy", {})
+    if noise.get("mode") == "plain":
+        return PrivacyAnswer("None: no noise is added"), None
+    if report.get("epsilon") is None:
+        return PrivacyAnswer(detail="The folder has no report of it."), None
+    if not report.get("valid"):
+        return PrivacyAnswer("No guarantee", "The noise follows from the seed, so others can subtract it."), None
+    epsilon, limit = report["epsilon"], noise.get("epsilon_max") or noise.get("epsilon")
+    detail = f"At delta {report['delta']:.3g}, for {report['unit']}, against {report['view']}."
+    if not limit:
+        return PrivacyAnswer(f"{epsilon:.3g}", detail), None
+    return PrivacyAnswer(f"{epsilon:.3g} of {limit:g}", detail), BudgetStatus(spent=epsilon, limit=limit)
+
+
+def _add_curve(status: NodeStatus, result: Result) -> None:
+    curve = MetricCurve()
+    for row in result.rows:
+        curve.add(row["round"], row["metrics"])
+    # The rows of a simulation are about all nodes, and its status may be about one.
+    if curve.points and not (status.simulated and status.curve and status.curve[-1].round >= curve.points[-1].round):
+        if curve.metric != status.metric or not status.curve_title or status.simulated:
+            status.curve_title = curve.metric.replace("_", " ").capitalize()
+        status.metric, status.curve = curve.metric, curve.points
+    status.curve_note = "" if status.curve else "This folder has no measured value"
+
+
+def _sentence(status: NodeStatus) -> str:
+    start = "Not finished" if status.ends is None else f"Finished at {clock(status.ends)}"
+    if not status.round:
+        return start
+    rounds = counted(status.round, "round")
+    if status.rounds and status.round < status.rounds:
+        rounds = f"{status.round:,} of {status.rounds:,} rounds"
+    if not status.curve:
+        return f"{start} after {rounds}"
+    name = "" if status.metric.endswith("accuracy") else f"{status.metric.replace('_', ' ')} "
+    return f"{start}: {name}{status.curve[-1].value:.3f} after {rounds}"
+
+
+def _cost(status: NodeStatus, figures: Mapping[str, Any]) -> str:
+    parts = []
+    if figures.get("ended") and status.round < (status.rounds or 0):
+        parts.append(f"It ended early: {figures['ended']}.")
+    if "virtual_seconds" in figures:
+        parts.append(f"It took {span(figures['virtual_seconds'])} of virtual time.")
+    if "bytes" in figures:
+        parts.append(f"All nodes together sent {size(figures['bytes'])}.")
+    if "model_hash" in figures:
+        parts.append(f"The hash of the model begins with {figures['model_hash'][:12]}.")
+    return " ".join(parts)
+
+
+def _unfinished(status: NodeStatus) -> str:
+    last = "" if status.last_round_ended is None else f"Its last round ended at {clock(status.last_round_ended)}. "
+    how = "p2pfl simulate --resume" if status.simulated else "the command that began it"
+    return f"{last}If it is no longer running, {how} continues it."

@@ -1,0 +1,78 @@
+"""Answers /live/runs: the list of stored runs, the status of one, or the comparison of several."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.status.comparison import RunComparison, comparison_of
+from p2pfl.app.status.status import NodeStatus
+from p2pfl.app.status.stored import status_of
+from p2pfl.app.terminal.words import clock
+from p2pfl.errors import ConfigError
+from p2pfl.rounds.stopping import Goal
+
+__all__ = ["RunsAnswer", "answer_about", "folder_named", "runs_answer", "runs_in"]
+
+
+class ListedRun(Struct, frozen=True):
+    """A row in the list of runs."""
+
+    name: str
+    algorithm: str
+    state: str
+    when: str
+    rounds: int
+    result: str
+
+
+class RunsAnswer(Struct, frozen=True):
+    """The answer has one of these fields, for no, one or several chosen runs."""
+
+    runs: list[ListedRun] = []
+    status: NodeStatus | None = None
+    comparison: RunComparison | None = None
+
+
+def runs_in(root: Path) -> dict[str, Path]:
+    """The run folders in a folder, by name."""
+    return {path.parent.name: path.parent for path in sorted(root.glob("*/metrics.jsonl"))}
+
+
+def folder_named(folders: Mapping[str, Path], name: str) -> Path:
+    """Look up a name from a URL, which is never used as a path. Raises LookupError."""
+    if name not in folders:
+        raise LookupError(f"There is no run {name!r} here; choose one under Runs.")
+    return folders[name]
+
+
+def runs_answer(root: Path, names: Sequence[str]) -> RunsAnswer:
+    """The answer about the runs in the folder `root`. Raises LookupError or ConfigError."""
+    return answer_about(runs_in(root), names)
+
+
+def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal | None = None) -> RunsAnswer:
+    """The answer about these runs. `goal`: how to compare them. Raises LookupError or ConfigError."""
+    chosen = {name: folder_named(folders, name) for name in names}
+    results = [Result.read(path, name, may_be_empty=len(chosen) == 1) for name, path in chosen.items()]
+    if len(results) > 1:
+        return RunsAnswer(comparison=comparison_of(results, goal or Goal()))
+    return RunsAnswer(status=status_of(results[0])) if results else RunsAnswer(_listing(folders))
+
+
+def _listing(folders: Mapping[str, Path]) -> list[ListedRun]:
+    rows = []
+    for name, path in folders.items():
+        with suppress(ConfigError, FileNotFoundError):  # it was just removed, or belongs to another user
+            result = Result.read(path, name, may_be_empty=True)
+            status = status_of(result)
+            last = status.last_round_ended or status.ends or 0.0
+            state = "finished" if result.figures else "not finished"
+            value = f"{status.metric} {status.curve[-1].value:.3f}" if status.curve else "not known"
+            when = clock(last) if last else "not known"
+            rows.append((last, ListedRun(name, result.course, state, when, status.round, value)))
+    return [row for _, row in sorted(rows, key=lambda pair: -pair[0])]

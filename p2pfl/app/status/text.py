@@ -1,0 +1,88 @@
+"""Formats a status as text for a terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from p2pfl.app.status.status import MemberStatus, NodeStatus
+from p2pfl.app.terminal.words import clock, short, size, span
+from p2pfl.text import one_line
+
+__all__ = ["status_text"]
+
+_UNKNOWN = "not known"
+_MOST_MEMBERS = 24
+_MARKS = {"missing": "x", "warning": "!", "over": " "}
+
+
+def status_text(status: NodeStatus) -> str:
+    """The lines of a status, without control characters."""
+    head = [": ".join(filter(None, (status.run, status.about)))]
+    sentence = ["".join(phrase.text for phrase in status.sentence), status.detail]
+    if status.command:
+        sentence.append(f"Others join with: {status.command}")
+    blocks = (head, sentence, [*_troubles(status)], _aligned([*_figures(status)]), _members(status))
+    return "\n\n".join("\n".join(one_line(line) for line in block if line) for block in blocks if any(block))
+
+
+def _troubles(status: NodeStatus) -> Iterator[str]:
+    for row in status.troubles:
+        yield f"{_MARKS[row.kind]} {row.title}{row.note and ', '}{row.note}"
+        yield from (f"    {line}" for line in (row.meaning, row.advice, row.command) if line)
+
+
+def _figures(status: NodeStatus) -> Iterator[tuple[str, ...]]:
+    machine, privacy, ended = status.machine, status.privacy, status.last_round_ended
+    yield "round", f"{status.round} of {status.rounds}" if status.rounds else _UNKNOWN
+    if ended is not None:
+        ago = "" if status.state in ("finished", "stopped") else f", {span(status.time - ended)} ago"
+        yield "last round ended", f"{clock(ended, status.utc_offset_seconds)}{ago}"
+    values = (f"{point.value:.4f} after round {point.round}" for point in reversed(status.curve))
+    yield status.metric.replace("_", " "), next(values, status.curve_note or _UNKNOWN)
+    yield "traffic", _sizes("{} sent, {} received", machine.sent_bytes, machine.received_bytes)
+    yield "disk", _sizes("{} free", machine.disk_free_bytes)
+    yield "memory", _sizes("{} of {}", machine.memory_bytes, machine.memory_total_bytes)
+    for name, said in (
+        ("has left this machine", privacy.left),
+        ("who can read one update", privacy.readers),
+        ("privacy budget spent", privacy.spent),
+    ):
+        yield name, f"{said.answer}{said.detail and '. '}{said.detail}"
+
+
+def _sizes(form: str, *counts: int | None) -> str:
+    return _UNKNOWN if None in counts else form.format(*(size(count or 0) for count in counts))
+
+
+def _members(status: NodeStatus) -> list[str]:
+    """A table of the nodes that this one sees, the missing and relayed ones first."""
+    everybody = filter(None, (status.coordinator, *status.members))
+    seen = [member for member in everybody if member.state != "unknown" or member.link != "none"]
+    if not seen or status.state in ("finished", "stopped"):
+        return []
+    seen.sort(key=lambda member: (member.state != "missing", member.link != "relayed"))
+    rows = [_member(member, status) for member in seen[:_MOST_MEMBERS]]
+    more = [f"and {len(seen) - len(rows):,} more; --json lists them"] if len(seen) > len(rows) else []
+    return _aligned([("seat", "name", "id", "link", "since", "this round"), *rows]) + more
+
+
+def _member(member: MemberStatus, status: NodeStatus) -> tuple[str, ...]:
+    link = "this node" if member.own else f"relayed by {short(member.carrier)}" if member.carrier else member.link
+    since = ""
+    if member.since is not None:
+        since = f"{clock(member.since, status.utc_offset_seconds)}, {span(status.time - member.since)}"
+    state = "coordinates" if member is status.coordinator and member.state != "missing" else member.state
+    progress = "" if member.progress is None else f", {member.progress:.0%}"
+    return (
+        str(member.seat),
+        short(member.name),
+        "-" if status.simulated else member.id[:10],
+        link,
+        since,
+        state + progress,
+    )
+
+
+def _aligned(rows: list[tuple[str, ...]]) -> list[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]

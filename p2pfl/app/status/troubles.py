@@ -1,0 +1,154 @@
+"""Words the troubles of a node: what is wrong since when, what it means, and what to do."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterator, Sequence
+
+from p2pfl.app.status.disks import DiskReports
+from p2pfl.app.status.peers import MemberTable
+from p2pfl.app.status.rounds import RoundTracker
+from p2pfl.app.status.status import BudgetStatus, MemberStatus, NodeStatus, TroubleRow
+from p2pfl.app.terminal.words import clock, counted, listed, short, span
+from p2pfl.node.events import Event, PeerRefused, PeerUnreached, Trouble, UpdateMissing
+from p2pfl.node.naming import with_name
+from p2pfl.rounds.durable import NotDurable
+
+__all__ = ["TroubleList"]
+
+_SHOWN_SECONDS = 60.0  # for a trouble that has ended, and for a single event
+_MOST_ROWS = 4  # of one kind
+_FEW = 24  # with more members, some are always missing; they get rows only if the run waits for them
+_START = "Start it again with the same command. In its folder, this shows where it stopped:"
+_LOOK = "See whether it has power and network."
+_LOSSES = (  # words in the reason for a lost link, what they mean, and what to do
+    ("Connection refused", "The host answers, p2pfl on it does not.", _START),
+    ("said goodbye", "p2pfl on it was stopped.", _START),
+    ("without a goodbye", "Its connection was closed without a goodbye, as after a crash.", _START),
+    ("nothing was heard", "It does not answer any more.", _LOOK),
+    ("did not answer", "It does not answer.", _LOOK),
+    ("No route to host", "The host does not answer.", _LOOK),
+)
+_WARNINGS = {  # by the type of an event: the title, and what to do
+    "UpdateMissing": ("An update could not be used", "Read the log of that node."),
+    "AggregationFailed": ("A round had no result", "See whether enough nodes finish their rounds."),
+    "ClientExcluded": ("A client is left out", "Read the log of that node."),
+    "ClockWrong": ("Clocks differ", "Set both clocks."),
+    "HandlerFailed": ("This node could not answer", "Read the log of this node."),
+    "IdentityShared": ("Two hosts have the same identity", ""),
+    "MinimumLowered": ("Rounds have fewer clients than min_clients", ""),
+    "EndedApart": ("The final models may differ", "Compare the model hashes of the nodes."),
+    "WentOnAlone": ("This node went on alone", "See whether its neighbours run."),
+    "MessageIgnored": ("A message was not understood", "Compare p2pfl --version on both hosts."),
+    "PeerMisbehaved": ("A node broke the protocol", "Ask its operator. If it goes on, it is blocked for a while."),
+    "PeerUnreached": ("An address cannot be reached", "Check the address, and whether p2pfl runs there."),
+}
+
+
+class TroubleList:
+    """Makes the troubles of a status."""
+
+    def __init__(self, tracker: RoundTracker, table: MemberTable) -> None:
+        self.disks = DiskReports(tracker)
+        self._tracker = tracker
+        self._table = table
+        self._recent: dict[str, tuple[float, str]] = {}  # by type: when the latest event happened, and its text
+        self._unsaved: dict[int, float] = {}  # by seat: when its disk was last seen to fail
+
+    def push(self, event: Event) -> None:
+        """Follow an event of the node."""
+        match event:
+            case NotDurable(_, reason):
+                self.disks.failed_here(reason)
+            case PeerRefused() | UpdateMissing(cause="late" | "lost"):
+                pass  # strangers need nobody's attention, and missing members have rows of their own
+            case Trouble():
+                self._recent[type(event).__name__] = (time.time(), with_name(event, self._tracker.node.members))
+
+    def rows(self, status: NodeStatus, gone: Sequence[MemberStatus]) -> list[TroubleRow]:
+        """The rows, the most urgent first. `gone`: the members that this node needs and has no link to."""
+        rows: list[TroubleRow] = []
+        if status.state == "waiting" or len(self._tracker.facts.partners) <= _FEW:
+            lost = [member for member in gone if status.state != "starting" or member.since is not None]
+            rows += [self._gone(member, simulated=status.simulated) for member in lost[:_MOST_ROWS]]
+            if more := [member.name for member in lost[_MOST_ROWS:]]:
+                rows.append(TroubleRow(key="gone", kind="missing", title=f"{len(more):,} more", meaning=listed(more)))
+            rows += [*self._back(status)][:_MOST_ROWS]
+        rows += [*_budget(status.privacy.budget), *[*self._disks()][:_MOST_ROWS], *self._warnings(status)]
+        return sorted(rows, key=lambda row: ("missing", "warning", "over").index(row.kind))
+
+    def _gone(self, member: MemberStatus, *, simulated: bool) -> TroubleRow:
+        change, record = self._table.changes.get(member.id), self._tracker.node.members.get(member.id)
+        if simulated:
+            meaning, advice = "The simulation has cut it off.", ""
+        elif change is None:
+            meaning, advice = "It has had no link since this node started.", "See whether p2pfl runs there."
+        elif not change.loss:
+            meaning, advice = "It is connected again, and has not taken its seat yet.", ""
+        else:
+            known = ((meaning, advice) for words, meaning, advice in _LOSSES if words in change.loss)
+            meaning, advice = next(known, (f"The link ended: {change.loss[:200]}", _LOOK))
+        command, theirs = "p2pfl status" * (advice == _START), () if record is None else record.addresses
+        if advice == _LOOK and (addresses := theirs or self._tracker.node.addresses) and addresses[0].startswith("ws"):
+            command = f"p2pfl doctor --peers {shlex.quote(addresses[0])}"
+            advice += f" Test the link from {'here' if theirs else 'there'}:"
+        return TroubleRow(
+            key=f"gone {member.seat}",
+            kind="missing",
+            title=f"{short(member.name)} is gone",
+            note="" if member.since is None else _since(member.since),
+            meaning=meaning,
+            advice=advice,
+            command=command,
+        )
+
+    def _back(self, status: NodeStatus) -> Iterator[TroubleRow]:
+        for member in filter(None, (status.coordinator, *status.members)):
+            change = self._table.changes.get(member.id)
+            needed = member.link != "none" and member.state != "unknown"
+            if needed and change is not None and change.again and status.time - change.time < _SHOWN_SECONDS:
+                title = f"{short(member.name)} is back"
+                yield TroubleRow(key=f"gone {member.seat}", kind="over", title=title, note=clock(change.time))
+
+    def _disks(self) -> Iterator[TroubleRow]:
+        failing, now = self.disks.failing(), time.time()
+        lately = {seat: seen for seat, seen in self._unsaved.items() if now - seen < _SHOWN_SECONDS}
+        self._unsaved = lately | dict.fromkeys(failing, now)
+        for seat, seen in self._unsaved.items():
+            who = "This node" if seat == self._tracker.facts.seat else short(self._tracker.name(seat))
+            if (failure := failing.get(seat)) is None:
+                yield TroubleRow(key=f"disk {seat}", kind="over", title=f"{who} can save again", note=clock(seen))
+                continue
+            yield TroubleRow(
+                key=f"disk {seat}",
+                kind="warning",
+                title=f"{who}'s disk is full" if failure.full else f"{who} cannot save",
+                note=_since(failure.since),
+                meaning="It goes on. If it crashes now, it falls back to the last round that it saved.",
+                advice=f"{'Free some space on' if failure.full else 'Check'} that disk. No restart is needed.",
+            )
+
+    def _warnings(self, status: NodeStatus) -> Iterator[TroubleRow]:
+        for kind, (moment, text) in self._recent.items():
+            settled = kind == PeerUnreached.__name__ and (status.view != "none" or self._tracker.node.peers)
+            if status.time - moment < _SHOWN_SECONDS and not settled:
+                title, advice = _WARNINGS.get(kind, ("This node warns", ""))
+                yield TroubleRow(key=kind, kind="warning", title=title, note=clock(moment), meaning=text, advice=advice)
+
+
+def _budget(budget: BudgetStatus | None) -> Iterator[TroubleRow]:
+    if budget is not None and budget.rounds_left is not None:
+        earlier = f" Earlier runs with the same data have used {budget.earlier:.2f}." if budget.earlier else ""
+        yield TroubleRow(
+            key="budget",
+            kind="warning",
+            title="The privacy budget ends" if budget.rounds_left else "The privacy budget is spent",
+            note=f"{budget.spent:.2f} of {budget.limit:g} is spent",
+            meaning=f"It is enough for {counted(budget.rounds_left, 'more round')}.{earlier}",
+            advice="Decide with the person who answers for the data. This node sends nothing beyond the limit.",
+        )
+
+
+def _since(moment: float) -> str:
+    return f"since {clock(moment)}, {span(time.time() - moment)}"

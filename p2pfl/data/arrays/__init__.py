@@ -1,0 +1,1 @@
+"""Arrays and images, from files, other libraries and streams."""

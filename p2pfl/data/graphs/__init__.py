@@ -1,0 +1,1 @@
+"""Examples that are nodes of a graph."""

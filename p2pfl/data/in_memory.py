@@ -1,0 +1,114 @@
+"""Makes a data set of what the user's own code gives: arrays, data frames, a torch `Dataset`, or batches."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pfl.data.arrays.arrays import with_usual_names
+from p2pfl.data.arrays.from_arrays import graph_or_arrays, of_arrays
+from p2pfl.data.arrays.saved import arrays_of
+from p2pfl.data.arrays.streams import Given, as_array, holds_codes, is_stream, read_streams
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.specs import DataSpec
+from p2pfl.errors import ConfigError, require
+
+__all__ = ["read_given"]
+
+_FORMS = "it must give x and y; x_train, y_train, x_test and y_test; a data frame; a torch Dataset; or batches (x, y)"
+_ARRAYS = ("x", "y", "x_test", "y_test", "groups", "edges", "train_mask", "test_mask")
+_PARTS = (("x", "y"), ("x_test", "y_test"))
+
+
+def read_given(given: Given, spec: DataSpec) -> Dataset:
+    """The data set in what a function has returned. Raises ConfigError if it is none."""
+    name, value = given.name, given.value
+    if is_stream(value) and not _is_of_datasets(value):
+        dataset = read_streams(given, [value], spec)
+    elif isinstance(value, tuple | list):
+        dataset = _of_several(given, value, spec)
+    elif _is_of_datasets(value):
+        found = arrays_of(value, spec)
+        dataset = of_arrays(Path(name), found.members, spec, found.classes)
+    elif _is_frame(value):
+        dataset = _of_frames(name, [value], spec)
+    elif isinstance(value, Mapping):
+        dataset = _of_members(name, value, spec)
+    else:
+        what = "None" if value is None else f"an object of type {type(value).__name__}"
+        raise ConfigError(f"{name} gives {what}; {_FORMS}")
+    return replace(dataset, name=name.rpartition(":")[2])
+
+
+def _of_several(given: Given, values: Sequence[Any], spec: DataSpec) -> Dataset:
+    """The data set in two or four values: inputs and labels, or parts for training and testing."""
+    require(len(values) in (2, 4), f"{given.name} gives {len(values)} values; {_FORMS}")
+    if len(values) == 4:
+        as_sklearn = np.ndim(values[0]) == np.ndim(values[1]) > np.ndim(values[2])  # the order of train_test_split
+        order = ("x", "x_test", "y", "y_test") if as_sklearn else ("x", "y", "x_test", "y_test")
+        return _of_members(given.name, dict(zip(order, values, strict=True)), spec)
+    first, second = values
+    if _is_of_datasets(first) and _is_of_datasets(second):
+        found = arrays_of({"train": first, "test": second}, spec)
+        return of_arrays(Path(given.name), found.members, spec, found.classes)
+    if _is_frame(first) and _is_frame(second) and len(second.columns) > 1:
+        return _of_frames(given.name, values, spec)
+    if is_stream(first) and is_stream(second):
+        return read_streams(given, values, spec)
+    return _of_members(given.name, {"x": first, "y": second}, spec)
+
+
+def _of_members(name: str, given: Mapping[Any, Any], spec: DataSpec) -> Dataset:
+    """The data set in arrays with names. Other names are left out."""
+    named = with_usual_names(Path(name), {str(key): value for key, value in given.items()})
+    members = {key: named[key] for key in _ARRAYS if key in named}
+    needed = ("x",) if spec.task == "language" else ("x", "y")
+    missing = [key for key in needed if key not in members]
+    require(not missing, f"{name} gives a dict with {', '.join(map(str, given)) or 'nothing'}; name its arrays x and y")
+    if _is_frame(members["x"]):
+        return _of_labelled_frames(name, members, spec)
+    codes = holds_codes(members["x"])
+    arrays = {key: as_array(name, key, value) for key, value in members.items()}
+    for key in needed:
+        require(arrays[key].ndim > 0, f"{name}: {key} is a {type(members[key]).__name__}; {_FORMS}")
+        require(len(arrays[key]) > 0, f"{name} gives no examples: {key} is empty; check what it reads")
+    dataset = graph_or_arrays(Path(name), arrays, spec, _names(named, "class_names", "target_names"), codes=codes)
+    features = _names(named, "feature_names")
+    return replace(dataset, features=features) if dataset.input_shape == (len(features),) else dataset
+
+
+def _names(given: Mapping[str, Any], *keys: str) -> tuple[str, ...]:
+    """The first list of names that a dict has under one of the keys; empty if it has none."""
+    return next((tuple(map(str, given[key])) for key in keys if given.get(key) is not None), ())
+
+
+def _of_frames(name: str, frames: Sequence[Any], spec: DataSpec) -> Dataset:
+    from p2pfl.data.tables.frames import of_frames  # noqa: PLC0415 - loads polars, for tables only
+
+    return of_frames(Path(name), frames, spec)
+
+
+def _of_labelled_frames(name: str, members: Mapping[str, Any], spec: DataSpec) -> Dataset:
+    """The data set in frames of features, with labels apart from them."""
+    from p2pfl.data.tables.frames import with_label  # noqa: PLC0415 - loads polars, for tables only
+
+    pairs = [(members[x], members[y]) for x, y in _PARTS if x in members and y in members]
+    return _of_frames(name, [with_label(Path(name), x, y, spec) for x, y in pairs], spec)
+
+
+def _is_frame(value: Any) -> bool:
+    """Whether a value is a data frame of pandas or polars, which need not be installed."""
+    return type(value).__name__ == "DataFrame" and _library(value) in ("pandas", "polars")
+
+
+def _is_of_datasets(value: Any) -> bool:
+    """Whether a value is a `Dataset` or `DatasetDict` of Hugging Face's library `datasets`."""
+    return _library(value) == "datasets" and hasattr(value, "column_names")
+
+
+def _library(value: Any) -> str:
+    return type(value).__module__.partition(".")[0]

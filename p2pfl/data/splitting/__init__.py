@@ -1,0 +1,1 @@
+"""Partitions by a user's function, and measures of how uneven a partition is."""

@@ -1,0 +1,474 @@
+"""Reads the cells of a table from any common file format; `features` interprets the columns.
+
+The formats are Excel, Parquet, JSON lines, and text with commas, semicolons, tabs, bars or spaces between the cells, in
+UTF-8, UTF-16 or Windows-1252. Each may be gzipped. polars reads them. Text that polars and Python's csv module might
+read differently is read by the csv module, which gives the line of a mistake.
+"""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import gzip
+import io
+import re
+import unicodedata
+import zlib
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import islice, pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+import numpy.typing as npt
+import polars as pl
+
+from p2pfl.data.limits import SizeLimit, is_packed, unpacked
+from p2pfl.data.tables.trial_read import Format, read_frame, read_on_trial, unreadable
+from p2pfl.errors import ConfigError
+from p2pfl.text import decode_text
+
+if TYPE_CHECKING:
+    from _csv import Reader
+
+__all__ = ["Grid", "grid_of", "read_grid", "read_names"]
+
+_SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
+_SPACES = " "  # any number of them is one separator
+_UNSEEN = "\u200b\u200e\u200f\u202a\u202c\u2060\ufeff"  # characters without a width, which come along with copied cells
+_SAMPLE = 1 << 16  # bytes that are read to find the separator and the header
+_FIRST = 200  # bytes or rows that are taken as a sample
+_COUNTED = 1 << 20  # bytes that are searched at a time when a character is counted
+_HIGHEST_TITLE = 30  # rows that may be above the header
+_CHUNK = 50_000  # rows that are held as Python lists at a time
+_EXCEL = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+_PARQUET, _GZIP = b"PAR1", b"\x1f\x8b"
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Grid:
+    """The cells of a table."""
+
+    columns: Mapping[str, pl.Series]
+    """Text as in the file, or the types of the file if it has some. Empty cells are None; text may also be blank."""
+    lines: npt.NDArray[np.int64]
+    """The line of each row in the file."""
+    notes: tuple[str, ...] = ()
+    """Guesses of the reader, for the user to check."""
+    nameless: bool = False
+    """Whether the file has no column names, so that the columns are called 1, 2, 3..."""
+    separator: str = ""
+    """The character between the cells of a text; empty for other files."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Layout:
+    """The names of a text's columns, and the line where its rows begin."""
+
+    names: Sequence[str]
+    above: int  # lines before the first row
+    separator: str = ","
+    notes: tuple[str, ...] = ()
+    nameless: bool = False
+
+
+def read_grid(path: Path, wanted: Collection[str] = (), names: Sequence[str] = ()) -> Grid:
+    """Read a table. `wanted`: columns that it should have; `names`: column names, for a file without a header.
+
+    Raises ConfigError with the cause and, if there is one, the line.
+    """
+    try:
+        content = unpacked(path)
+    except OSError as error:
+        raise unreadable(path, error) from error
+    if content.startswith(_EXCEL):
+        return _of_excel(path, content, wanted, names)
+    if content.startswith(_PARQUET):
+        return _typed(path, content, "parquet", wanted)
+    if _is_json(path):
+        return _typed(path, content, "jsonl", wanted)
+    return _of_text(path, content, wanted, names)
+
+
+def read_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
+    """The column names of a table. Of a text, only the beginning is read. Raises ConfigError if it cannot be read."""
+    try:
+        with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
+            content = file.read(_SAMPLE)
+    except (OSError, EOFError, zlib.error) as error:
+        raise unreadable(path, error) from error
+    if content.startswith((*_EXCEL, _GZIP)):
+        return tuple(read_grid(path, wanted).columns)
+    if content.startswith(_PARQUET) or _is_json(path):
+        names = read_on_trial(path, "parquet" if content.startswith(_PARQUET) else "jsonl")
+        return tuple(grid_of(pl.DataFrame(schema=names), wanted).columns)
+    if len(content) == _SAMPLE:
+        content = content[: content.rfind(b"\n") + 1] or content
+    content, _ = _as_utf8(path, content)
+    return tuple(_sniff(path, content, wanted, ()).names) if content.strip() else ()
+
+
+def _is_json(path: Path) -> bool:
+    return path.name.lower().removesuffix(".gz").endswith((".jsonl", ".ndjson"))
+
+
+def _typed(path: Path, content: bytes, kind: Format, wanted: Collection[str]) -> Grid:
+    read_on_trial(path, kind)
+    return grid_of(read_frame(content, kind), wanted)
+
+
+def grid_of(frame: pl.DataFrame, wanted: Collection[str] = ()) -> Grid:
+    """The cells of a data frame. `wanted`: columns that it should have."""
+    frame = frame.with_columns(
+        pl.col(pl.Boolean).cast(pl.String).str.to_titlecase(),  # as pandas writes them to CSV
+        pl.col(pl.Duration).dt.total_microseconds() / 1e6,
+    )
+    index = [name for name in frame.columns if re.fullmatch(r"__index_level_\d+__", name) and name not in wanted]
+    notes = ("it has an index of pandas, which is left out",) if index else ()
+    return Grid(frame.drop(index).to_dict(), np.arange(1, len(frame) + 1), notes)
+
+
+def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:
+    import fastexcel  # noqa: PLC0415 - loads what other files do not need
+
+    read_on_trial(path, "excel")
+    found: tuple[str, pl.DataFrame, list[tuple[int, list[str]]]] | None = None
+    try:
+        book = fastexcel.read_excel(content)
+        for place, name in enumerate(book.sheet_names):
+            sheet = book.load_sheet(place, header_row=None, skip_rows=0, dtypes="string")
+            if sheet.visible != "visible" or not sheet.width:
+                continue
+            frame = sheet.to_polars()
+            rows = [["" if cell is None else str(cell) for cell in row] for row in frame.head(_FIRST).iter_rows()]
+            top = list(enumerate(rows, 1))
+            fits = bool(wanted) and _header_of(top, wanted) is not None
+            if found is None or fits:
+                found = name, frame, top
+            if fits or names or not wanted:
+                break
+    except fastexcel.FastExcelError as error:
+        raise unreadable(path, error) from error
+    if found is None:
+        raise ConfigError(f"{path} has no visible sheet with cells; put the table in one")
+    name, frame, top = found
+    layout = _layout(path, top, frame.width, wanted, names)
+    notes = layout.notes
+    if len(book.sheet_names) > 1:
+        which = f"the first, {name!r}," if name == book.sheet_names[0] else repr(name)
+        notes += (f"it has {len(book.sheet_names)} sheets, of which {which} is read",)
+    frame = frame.slice(layout.above)
+    return _grid(path, frame, np.arange(len(frame)) + layout.above + 1, layout, notes)
+
+
+def _of_text(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:
+    content, notes = _as_utf8(path, content)
+    if not content.strip():
+        raise ConfigError(f"{path} is empty; it needs a line of names and a line for each example")
+    layout = _sniff(path, content, wanted, names)
+    rows = _count(content, b"\n", 0) + 1
+    cells = rows + _count(content, layout.separator.encode(), 0)
+    if is_packed(path):
+        SizeLimit.of(path).require_table(rows, cells, len(content), "keep fewer or shorter rows in it")
+    full = cells >= (rows - layout.above - 1) * len(layout.names)  # polars would fill up each empty or short line
+    frame = _quickly(content, layout) if full else None
+    if frame is None:
+        frame, lines = _carefully(path, content, layout)
+    else:
+        lines = np.arange(len(frame)) + layout.above + 1
+    del content
+    return _grid(path, frame, lines, layout, (*notes, *layout.notes))
+
+
+def _as_utf8(path: Path, content: bytes) -> tuple[bytes, tuple[str, ...]]:
+    """The text in UTF-8 with line feeds, and a note on its encoding if that was a guess."""
+    notes: tuple[str, ...] = ()
+    marked = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE))
+    try:
+        if 4 * content.count(0, 0, _FIRST) > len(content[:_FIRST]) and not marked:
+            text = content.decode("utf-16-be" if content.startswith(b"\0") else "utf-16-le")
+            content = text.encode()
+        elif not content.isascii():
+            content = decode_text(content).encode()
+            for mark in _UNSEEN:
+                content = content.replace(mark.encode(), b"")
+    except UnicodeDecodeError:
+        try:
+            content = content.decode("cp1252").encode()
+        except UnicodeDecodeError as error:
+            raise unreadable(path, f"it is neither UTF-8 nor Windows-1252: {error}") from error
+        notes = ("it is not UTF-8, so it is read as Windows-1252",)
+    if b"\0" in content:
+        raise unreadable(path, "it has zero bytes, so it is not text")
+    if b"\r" in content and content.count(b"\r") > content.count(b"\r\n") + content.count(b"\n"):  # from an old Mac
+        content = content.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    first = content[: content.find(b"\n")]
+    if b"::" in first and not any(mark.encode() in first for mark in _SEPARATORS):  # as in some files of MovieLens
+        content = content.replace(b"::", b"\t")
+    return content, notes
+
+
+def _rows(text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
+    """The rows of a text, each with the number of its last line. Empty lines are skipped."""
+    reader = _reader(io.StringIO(text, newline=""), separator)
+    return ((reader.line_num, row) for row in reader if row)
+
+
+def _reader(lines: Iterable[str], separator: str, *, strict: bool = False) -> Reader:
+    return csv.reader(lines, delimiter=separator, skipinitialspace=separator == _SPACES, strict=strict)
+
+
+def _sniff(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> _Layout:
+    """Find the separator and the header: the row with all wanted names, or else the first row of the usual width."""
+    text = content[:_SAMPLE].decode("utf-8", "ignore")
+    said = re.match(r"sep=(.)\r?\n", text)  # a line that Excel writes and reads
+    if len(content) > _SAMPLE:
+        text = text[: text.rfind("\n") + 1] or text
+    found = []
+    for separator in (said[1],) if said else _SEPARATORS:
+        try:
+            rows = list(islice(_rows(text, separator), _FIRST))
+        except csv.Error:
+            continue
+        widths = Counter(len(row) for _, row in rows)
+        width = max(widths, key=lambda each: (widths[each], each))
+        if not names and wanted and (at := _header_of(rows, wanted)) is not None:
+            width = len(rows[at][1])
+        elif width == 1:
+            continue
+        else:
+            at = None
+        found.append(((at is not None, widths[width] / len(rows), width), separator, rows, width))
+    if not found and (spaced := _spaced(text)) is not None:
+        return _layout_of_spaced(path, spaced, wanted, names)
+    if not found:  # a single column
+        found = [((False, 0.0, 1), ",", list(islice(_rows(text, ","), _FIRST)), 1)]
+    _, separator, rows, width = max(found, key=lambda each: each[0])
+    layout = _layout(path, rows, width, wanted, names)
+    notes = layout.notes
+    if separator != ",":
+        notes = (f"it has {_SEPARATORS.get(separator, repr(separator))} between its cells", *notes)
+    return replace(layout, separator=separator, notes=notes)
+
+
+def _spaced(text: str) -> list[tuple[int, list[str]]] | None:
+    """The rows of a text with spaces between its cells, as R writes them; None for any other text."""
+    try:
+        rows = list(islice(_rows(text, _SPACES), _FIRST))
+    except csv.Error:
+        return None
+    rows = [(line, row[:-1] if row[-1] == "" else row) for line, row in rows]  # a space ends the line
+    widths = {len(row) for _, row in rows[1:]}
+    alike = len(widths) == 1 and min(widths) > 1 and len(rows[0][1]) in (*widths, min(widths) - 1)
+    return rows if alike else None
+
+
+def _layout_of_spaced(
+    path: Path, rows: list[tuple[int, list[str]]], wanted: Collection[str], names: Sequence[str]
+) -> _Layout:
+    width = len(rows[-1][1])
+    if len(rows[0][1]) < width:  # R writes no header for the column of row names
+        rows = [(rows[0][0], ["", *rows[0][1]]), *rows[1:]]
+    layout = _layout(path, rows, width, wanted, names)
+    return replace(layout, separator=_SPACES, notes=("it has spaces between its cells", *layout.notes))
+
+
+def _header_of(rows: Sequence[tuple[int, list[str]]], wanted: Collection[str]) -> int | None:
+    """The place of the first row that has all wanted names, unless it is an example that has them by chance."""
+    for place, (_, row) in enumerate(rows[:_HIGHEST_TITLE]):
+        cells = [_name(cell) for cell in row]
+        if {name.casefold() for name in wanted} <= {cell.casefold() for cell in cells}:
+            by_number = all(name.isdecimal() for name in wanted)
+            return None if by_number and _is_data(cells) else place
+    return None
+
+
+def _layout(
+    path: Path, rows: Sequence[tuple[int, list[str]]], width: int, wanted: Collection[str], names: Sequence[str]
+) -> _Layout:
+    if names:
+        if len(names) != width:
+            raise ConfigError(f"data.names has {len(names)} names, but {path} has {width} columns; name each of them")
+        return _Layout(names, rows[0][0] - 1, nameless=True)
+    at = _header_of(rows, wanted) if wanted else None
+    if at is None:
+        full = (place for place, (_, row) in enumerate(rows) if len(row) == width and sum(map(bool, row)) > width // 2)
+        at = next(full, 0)
+    line, row = rows[at]
+    header = _as_wanted([_name(cell) for cell in row], wanted)
+    notes = (f"its header is line {line}, below a title",) if at else ()
+    if _is_data(header) and not (wanted and set(wanted) <= set(header) and not all(map(str.isdecimal, wanted))):
+        numbers = [str(number) for number in range(1, width + 1)]
+        notes = (f"it does not name its columns, so they are called 1 to {width}",)
+        return _Layout(numbers, line - 1, notes=notes, nameless=True)
+    longest = max((len(row) for _, row in rows[at + 1 :]), default=len(header))
+    while len(header) > longest and not header[-1]:  # only the header ends with a separator
+        header.pop()
+    return _Layout(header, line, notes=notes)
+
+
+def _name(cell: str) -> str:
+    return unicodedata.normalize("NFC", cell.strip())
+
+
+def _as_wanted(header: Sequence[str], wanted: Collection[str]) -> list[str]:
+    """The column names, spelt like the wanted ones if they differ only in capitals."""
+    missing = {name.casefold(): name for name in wanted if name not in header}
+    once = Counter(name.casefold() for name in header)
+    return [missing.get(folded, name) if once[folded := name.casefold()] == 1 else name for name in header]
+
+
+def _is_data(cells: Sequence[str]) -> bool:
+    """Whether a row has numbers like an example. Names may be numbers too, but these count up."""
+    numbers = [float(cell) for cell in cells if _is_number(cell)]
+    counted = len(numbers) > 1 and all(after - before == 1 for before, after in pairwise(numbers))
+    return bool(numbers) and not counted
+
+
+def _is_number(cell: str) -> bool:
+    with suppress(ValueError):
+        return float(cell) is not None
+    return False
+
+
+def _quickly(content: bytes, layout: _Layout) -> pl.DataFrame | None:
+    """The rows, read by polars; None if the csv module might read them differently, or if there is a mistake."""
+    if layout.separator == _SPACES:
+        return None
+    mark = layout.separator.encode()
+    schema = {str(number): pl.String for number in range(len(layout.names))}
+    try:
+        frame = pl.read_csv(
+            content, has_header=False, schema=schema, separator=layout.separator, skip_lines=layout.above
+        )
+    except pl.exceptions.PolarsError:
+        return None
+    start = 0
+    for _ in range(layout.above):
+        start = content.find(b"\n", start) + 1
+    if len(frame) != _count(content, b"\n", start) + (not content.endswith(b"\n")):
+        return None  # a cell has several lines
+    quotes = content.count(b'"', start)
+    if not quotes:  # with enough separators, no row is too short
+        return frame if _count(content, mark, start) == len(frame) * (len(layout.names) - 1) else None
+    outer = (mark + b'"', b'\n"', b'"' + mark, b'"\n', b'"\r')
+    plain = quotes == sum(content.count(each, max(start - 1, 0)) for each in outer) + content.endswith(b'"')
+    return frame if plain and not frame[:, -1].has_nulls() else None
+
+
+def _count(content: bytes, mark: bytes, start: int) -> int:
+    """The same as `content.count(mark, start)`, but several times as fast if `mark` is one frequent byte."""
+    if len(mark) > 1:
+        return content.count(mark, start)
+    codes = np.frombuffer(content, np.uint8, offset=start) if start < len(content) else np.zeros(0, np.uint8)
+    blocks = range(0, len(codes), _COUNTED)
+    return sum(int(np.count_nonzero(codes[first : first + _COUNTED] == mark[0])) for first in blocks)
+
+
+def _carefully(path: Path, content: bytes, layout: _Layout) -> tuple[pl.DataFrame, npt.NDArray[np.int64]]:
+    """The rows, read by the csv module. Raises ConfigError with the line of a mistake."""
+    width, schema = len(layout.names), {str(number): pl.String for number in range(len(layout.names))}
+    taken: list[str] = []  # lines of the current row
+
+    def physical() -> Iterator[str]:
+        for line in islice(io.StringIO(content.decode(), newline=""), layout.above, None):
+            taken.append(line)
+            yield line
+
+    frames, rows, lines = [pl.DataFrame(schema=schema)], [], []
+    reader = _reader(physical(), layout.separator)
+    last: list[str] = []
+    try:
+        for row in reader:
+            line = layout.above + reader.line_num
+            if len(taken) > 1 and _breaks(taken, layout.separator):
+                raise _unclosed(path, line - len(taken) + 1)
+            last, taken[:] = taken[:], []
+            if not row or (len(row) < width and not any(map(str.strip, row))):
+                continue
+            if len(row) != width and (len(row) < width or any(map(str.strip, row[width:]))):
+                raise ConfigError(
+                    f"{path}, line {line} has {len(row)} cells where the header has {width}; correct the line"
+                )
+            rows.append(row[:width])
+            lines.append(line)
+            if len(rows) == _CHUNK:
+                frames.append(pl.DataFrame(rows, schema, orient="row"))
+                rows = []
+    except csv.Error as error:
+        raise unreadable(path, f"line {layout.above + reader.line_num}: {error}") from error
+    if last and len(list(_reader([*last, "\n", "end"], layout.separator))) < 2:
+        raise _unclosed(path, layout.above + reader.line_num - len(last) + 1)
+    frames.append(pl.DataFrame(rows, schema, orient="row"))
+    return pl.concat(frames), np.array(lines, np.int64)
+
+
+def _breaks(lines: Sequence[str], separator: str) -> bool:
+    """Whether a row's text continues after a closing quotation mark, which happens if an earlier one is missing."""
+    try:
+        list(_reader(lines, separator, strict=True))
+    except csv.Error:
+        return True
+    return False
+
+
+def _unclosed(path: Path, line: int) -> ConfigError:
+    return ConfigError(f"{path}, line {line} has a quotation mark that is not closed; close it, or remove it")
+
+
+def _grid(
+    path: Path, frame: pl.DataFrame, lines: npt.NDArray[np.int64], layout: _Layout, notes: tuple[str, ...]
+) -> Grid:
+    """The table without empty rows, and without empty columns that have no name."""
+    blank = _is_blank(frame[:, 0]).arg_true().to_numpy() if frame.width else np.arange(0)
+    for column in frame[:, 1:].iter_columns():
+        if len(blank) and not _is_void(column):
+            blank = blank[_is_blank(column.gather(blank)).to_numpy()]
+    if len(blank):
+        kept = np.delete(np.arange(len(frame)), blank)
+        frame, lines = frame[kept], lines[kept]
+    again = _repeated_headers(frame, layout)
+    if len(again):
+        notes += (f"line {lines[again[0]]} repeats the header, and is left out",)
+        kept = np.delete(np.arange(len(frame)), again)
+        frame, lines = frame[kept], lines[kept]
+    columns: dict[str, pl.Series] = {}
+    for name, column in zip(layout.names, frame.iter_columns(), strict=True):
+        if not name and (_is_void(column) or _is_blank(column).all()):
+            continue
+        if name in columns:
+            raise ConfigError(f"{path} has two columns {name!r}; rename one of them")
+        columns[name] = column if _is_void(column) else _without_formula(column)
+    if "" in columns:
+        notes += ('one column has no name; if it only numbers the rows, set data.drop to [""]',)
+    return Grid(columns, lines, notes, layout.nameless, layout.separator)
+
+
+def _repeated_headers(frame: pl.DataFrame, layout: _Layout) -> npt.NDArray[np.int64]:
+    """Rows that repeat the header, as in files that were joined into one."""
+    named = [place for place, name in enumerate(layout.names) if name and not _is_number(name)]
+    if layout.nameless or len(layout.names) < 2 or not named:
+        return np.zeros(0, np.int64)
+    name = layout.names[named[0]]
+    rows = frame[:, named[0]].is_in([name, name.lower(), name.upper(), name.title()]).arg_true().to_list()
+    header = [name.casefold() for name in layout.names]
+    again = [row for row in rows if [_name(cell or "").casefold() for cell in frame.row(row)] == header]
+    return np.array(again, np.int64)
+
+
+def _without_formula(column: pl.Series) -> pl.Series:
+    """Replaces formulas that spreadsheets use to keep leading zeros: `="007"` becomes 007."""
+    formula = r'^="([^"]*)"$'
+    return column.str.replace(formula, "$1") if column.head(_FIRST).str.contains(formula).any() else column
+
+
+def _is_void(column: pl.Series) -> bool:
+    """Whether a column has no cells at all. A stray cell far to the right of a sheet makes thousands of these."""
+    return column.null_count() == len(column)
+
+
+def _is_blank(column: pl.Series) -> pl.Series:
+    return column.is_null() | (column.str.strip_chars() == "").fill_null(value=True)

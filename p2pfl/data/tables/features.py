@@ -1,0 +1,420 @@
+"""Reads a table as numbers: numeric columns as they are, other columns one-hot, and one column as the label."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import polars as pl
+
+from p2pfl.data.arrays.arrays import class_name
+from p2pfl.data.arrays.saved import Arrays
+from p2pfl.data.described import ColumnRead, alike_notes
+from p2pfl.data.limits import require_features
+from p2pfl.data.specs import DataSpec
+from p2pfl.data.tables.cells import Grid, read_grid, read_names
+from p2pfl.data.tables.numerals import Figures, figures_of, plain_figures, settle_decimals, unsure_point
+from p2pfl.data.tables.warnings import category_notes, number_notes
+from p2pfl.errors import ConfigError
+
+__all__ = ["Column", "Table", "column_names", "read_columns", "read_csv", "read_texts", "repeated"]
+
+_MISSING = ("?", "na", "n/a", "nan", "null", "none")
+_MENDS = "fill the cell, or set data.missing to drop or fill"
+_FEW = 10  # this many values raise no doubt, however few rows there are
+_NAMED = 40  # columns that an error message lists
+_TOTALS = (
+    "total",
+    "totals",
+    "grand total",
+    "sum",
+    "average",
+    "mean",
+    "summe",
+    "gesamt",
+    "mittelwert",
+    "somme",
+    "totale",
+)
+_BLOCK = 1 << 12  # rows
+_GREATEST = 3.4028234663852886e38  # of float32
+_LARGEST = 1 << 28  # numbers in the one-hot encoding of one column: 1 GiB
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Table:
+    """A table as arrays."""
+
+    x: npt.NDArray[np.float32]  # (rows, features)
+    y: npt.NDArray[np.int64] | npt.NDArray[np.float32]  # (rows,)
+    classes: tuple[str, ...]  # empty for regression
+    features: tuple[str, ...]  # the name of each feature: "age", "sex=male"
+    groups: npt.NDArray[np.int64] | None  # (rows,)
+    group_names: tuple[str, ...]
+    columns: tuple[ColumnRead, ...] = ()
+    notes: tuple[str, ...] = ()  # guesses of the reader, for the user to check
+    lines: npt.NDArray[np.int64] | None = None  # (rows,) the line of each row
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Column:
+    """The cells of one column, with their lines in the file for error messages."""
+
+    path: Path
+    name: str
+    cells: pl.Series  # text; None where missing
+    lines: npt.NDArray[np.int64]  # line number of each cell
+    figures: Figures | None  # set if most cells are numbers
+    raw: pl.Series  # as in the file
+
+    def filter(self, kept: pl.Series) -> Column:
+        """The column with only some of its rows."""
+        figures = None if self.figures is None else self.figures.filter(kept)
+        lines = self.lines[kept.to_numpy()]
+        return replace(self, cells=self.cells.filter(kept), lines=lines, figures=figures, raw=self.raw.filter(kept))
+
+    def error(self, row: int, problem: str, mend: str) -> ConfigError:
+        return ConfigError(f"{self.path}, line {self.lines[row]}, column {self.name!r} {problem}; {mend}")
+
+    def require(self) -> None:
+        if self.cells.has_nulls():
+            row = int(self.cells.is_null().arg_true()[0])
+            if text := str(self.raw[row] or "").strip():
+                mend = f"{_MENDS}, or list in data.missing_values the texts that count as missing"
+                raise self.error(row, f"is {text!r}, which counts as missing", mend)
+            raise self.error(row, "is empty", _MENDS)
+
+    def numbers(self) -> npt.NDArray[np.float64] | None:
+        """The cells as finite numbers, with NaN for missing ones; None if most of them are not numbers."""
+        if self.figures is None:
+            return None
+        if (row := self.figures.unclear) is not None:
+            mend = "set data.decimal to '.' or ',', the mark that comes before the decimals"
+            raise self.error(row, f"is {self.cells[row]!r}, which may have decimals or thousands", mend)
+        values, row = self.figures.values()
+        if row is not None:
+            mend = "correct the line, or list the values of the column in data.categories if they are names"
+            raise self.error(row, f"is {self.cells[row]!r}, which is not a number", mend)
+        within = len(values) and values.min() >= -_GREATEST and values.max() <= _GREATEST  # false with a NaN, too
+        if not within and (huge := np.abs(values) > _GREATEST).any():
+            row = int(np.flatnonzero(huge)[0])
+            raise self.error(row, f"is {self.cells[row]}", "give a finite number or leave the cell empty")
+        return values
+
+    def codes(self, names: Sequence[str], setting: str) -> npt.NDArray[np.int64]:
+        """The place of each cell in `names`; -1 if it is missing."""
+        places = {class_name(name): place for place, name in enumerate(names)}
+        known = {cell: places.get(class_name(cell)) for cell in self.cells.unique().drop_nulls().to_list()}
+        if None in known.values():
+            strange = [cell for cell, place in known.items() if place is None]
+            row = int(self.cells.is_in(strange).arg_true()[0])
+            problem = f"is {self.cells[row]!r}, which {setting} does not list"
+            raise self.error(row, problem, "add it there, or correct the cell")
+        found = self.cells.replace_strict(list(known), list(known.values()), default=-1, return_dtype=pl.Int64)
+        return found.fill_null(-1).to_numpy(writable=True)
+
+    def seen(self) -> tuple[str, ...]:
+        """The values that occur, sorted as numbers if all are numbers, otherwise as text."""
+        values = sorted({class_name(cell) for cell in self.cells.unique().drop_nulls().to_list()})
+        try:
+            return tuple(sorted(values, key=float))
+        except ValueError:
+            return tuple(values)
+
+
+def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
+    """Read a table from any file that `read_grid` reads. Without a label in `spec`, y is all zeros.
+
+    `grid`: the cells, if they are in memory already; `path` is then their name.
+
+    Raises ConfigError with line and column for a row of the wrong length, an empty cell that `spec.missing` rejects, a
+    number that is not finite, a value that `spec.labels` or `spec.categories` does not list, and a missing column.
+    """
+    grid, spec = _open(path, spec, grid)
+    columns = _columns(path, grid, spec)
+    told, notes = {name: ColumnRead(name, "dropped") for name in grid.columns}, grid.notes
+    if grid.separator == ";" and not spec.decimal:
+        notes += _point_note(columns)
+    del grid  # frees the memory of each column once it is encoded
+    label = columns.pop(spec.label) if spec.label else None
+    group = columns.pop(spec.group) if spec.group else None
+    groups: npt.NDArray[np.int64] | None = None
+    group_names: tuple[str, ...] = ()
+    if group is not None:
+        group.require()
+        group_names = group.seen()
+        groups = group.codes(group_names, "data.group")
+        told[group.name] = ColumnRead(group.name, "group", group_names)
+    if not columns:
+        raise ConfigError(f"{path} has no feature columns besides the label and the group; it needs at least one")
+    encoded, lines = [], next(iter(columns.values())).lines
+    for name in list(columns):
+        column = columns.pop(name)
+        if spec.missing != "fill":
+            column.require()
+        encoded.append(_encode(column, spec))
+        told[name] = encoded[-1].told
+        notes += encoded[-1].notes
+    require_features(path, len(lines), sum(len(each.features) for each in encoded))
+    x = _side_by_side(encoded, len(lines))
+    y, classes = (np.zeros(len(lines), np.float32), ()) if label is None else _label(label, spec)
+    if label is not None:
+        told[label.name] = ColumnRead(label.name, "label", classes)
+        if len(classes) == 1:
+            notes += (f"label {label.name!r} is {classes[0]!r} in all rows, so there is nothing to learn",)
+    notes += tuple(note for column in told.values() for note in alike_notes(column))
+    features = tuple(feature for each in encoded for feature in each.features)
+    return Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines)
+
+
+def _point_note(columns: Mapping[str, Column]) -> tuple[str, ...]:
+    found = unsure_point({name: each.figures for name, each in columns.items() if each.figures is not None})
+    if found is None:
+        return ()
+    name, cell = found
+    return (f"column {name!r} has {cell!r}, whose point is read as decimal; set data.decimal to ',' if it is not",)
+
+
+def column_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
+    """The columns of a table. Raises ConfigError for a file that cannot be read."""
+    return read_names(path, wanted)
+
+
+def repeated(path: Path, column: str) -> str | None:
+    """The first value that occurs twice in a column, if any. Raises ConfigError for a file that cannot be read."""
+    cells = read_grid(path, (column,)).columns.get(column)
+    if cells is None:
+        return None
+    names = _names(cells.cast(pl.String).str.strip_chars())
+    again = (~names.is_first_distinct()).arg_true()
+    return str(names[int(again[0])] or "") if len(again) else None
+
+
+def read_texts(path: Path, spec: DataSpec, grid: Grid | None = None) -> Arrays:
+    """Read a table's texts as x, their labels unless `spec.task` is language, and their groups if there are some.
+
+    `grid` is that of `read_csv`. Raises the same errors as `read_csv`.
+    """
+    columns = _columns(path, *_open(path, spec, grid))
+    if spec.missing != "fill":
+        columns[spec.text].require()
+    texts = np.array(columns[spec.text].cells.fill_null("").to_list(), object)  # str_ would pad all to the longest
+    members: dict[str, npt.NDArray[Any]] = {"x": texts}
+    classes: tuple[str, ...] = ()
+    if spec.task != "language":
+        members["y"], classes = _label(columns[spec.label], spec)
+    if spec.group:
+        columns[spec.group].require()
+        members["groups"] = np.array(_names(columns[spec.group].cells).to_list())
+    return Arrays(members, classes)
+
+
+def read_columns(path: Path, spec: DataSpec, header: Sequence[str] = ()) -> dict[str, Column]:
+    """The columns of a table by name, except those of `spec.drop`.
+
+    `header`: the names, for a file without a header. Raises ConfigError for a row of the wrong length, for a missing
+    column that `spec` names, and if no row is left.
+    """
+    return _columns(path, *_open(path, replace(spec, names=tuple(header) or spec.names)))
+
+
+def _open(path: Path, spec: DataSpec, grid: Grid | None = None) -> tuple[Grid, DataSpec]:
+    """Read a table, and complete `spec`: in a file without names, the label may be the last column."""
+    spec = replace(spec, label=str(spec.label))  # programs may pass a column's number as an int
+    wanted = dict.fromkeys(name for _, name in _wanted(spec))
+    grid = read_grid(path, wanted, spec.names) if grid is None else grid
+    usual = spec.label == DataSpec().label and spec.task != "language"
+    if not grid.nameless or spec.names or not usual or not grid.columns:
+        return grid, spec
+    last = list(grid.columns)[-1]
+    if _figures(grid.columns[last], spec) is not None:
+        raise ConfigError(
+            f"{path} does not name its columns; set data.label to the number of the column to predict, 1 to {last}, or "
+            "data.names to the names of all columns"
+        )
+    return replace(grid, notes=(*grid.notes, f"column {last}, the last, is the label")), replace(spec, label=last)
+
+
+def _wanted(spec: DataSpec) -> list[tuple[str, str]]:
+    """The columns that must exist, each with the setting that names it."""
+    used = [("data.label", spec.label)] * (spec.task != "language") + [("data.group", spec.group)]
+    named = [("data.drop", name) for name in spec.drop] + [("data.categories", name) for name in spec.categories]
+    return [(setting, name) for setting, name in (*used, ("data.text", spec.text), *named) if name]
+
+
+def _columns(path: Path, grid: Grid, spec: DataSpec) -> dict[str, Column]:
+    for setting, name in _wanted(spec):
+        if name not in grid.columns:
+            there = ", ".join(list(grid.columns)[:_NAMED])
+            more = f" and {len(grid.columns) - _NAMED} more" if len(grid.columns) > _NAMED else ""
+            raise ConfigError(f"{setting} is {name!r}, but {path} has no such column; it has {there}{more}; name one")
+    used = {spec.text, spec.group, *([spec.label] if spec.task != "language" else [])}  # the only ones with texts
+    kept = [name for name in grid.columns if (name in used if spec.text else name not in spec.drop)]
+    columns = {name: _column(path, name, grid, spec) for name in kept}
+    if spec.missing == "drop" and columns:
+        whole = pl.Series([True]).new_from_index(0, len(grid.lines))
+        for column in columns.values():
+            whole &= column.cells.is_not_null()
+        if not whole.all():
+            columns = {name: column.filter(whole) for name, column in columns.items()}
+    if not columns or not len(next(iter(columns.values())).lines):
+        raise ConfigError(f"{path} has no rows to learn from; check the file and data.missing")
+    figures = {name: column.figures for name, column in columns.items() if column.figures is not None}
+    settled = settle_decimals(figures, spec.decimal)
+    return {name: replace(column, figures=settled.get(name)) for name, column in columns.items()}
+
+
+def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
+    raw = grid.columns[name]
+    if raw.dtype.is_nested() or raw.dtype in (pl.Binary, pl.Object):
+        raise ConfigError(
+            f"{path}: column {name!r} has {raw.dtype} in its cells; put a number or a text in each, or list it in "
+            "data.drop"
+        )
+    listed = spec.labels if name and name == spec.label else spec.categories.get(name, ())
+    is_text = bool(name) and name == spec.text
+    free = not is_text and not listed and name not in spec.categories
+    if free and not _has_digit(spec.missing_values) and (plain := plain_figures(raw)) is not None:
+        return Column(path, name, plain.cells, grid.lines, plain, raw)
+    cells = _cells(raw, spec, listed)
+    if is_text or listed:
+        return Column(path, name, cells, grid.lines, None, raw)
+    figures = _figures(cells, spec)
+    if figures is not None and figures.cells.null_count() > cells.null_count():
+        cells = cells.set(figures.cells.is_null(), None)
+    return Column(path, name, cells, grid.lines, None if name in spec.categories else figures, raw)
+
+
+def _figures(cells: pl.Series, spec: DataSpec) -> Figures | None:
+    return figures_of(cells, gaps=not spec.missing_values)
+
+
+def _cells(raw: pl.Series, spec: DataSpec, listed: Collection[str]) -> pl.Series:
+    """The text of cells without surrounding blanks; None for texts that mean a missing value and are not listed."""
+    words = [class_name(word.strip()) for word in spec.missing_values or _MISSING]
+    values = {name.lower() for name in listed}
+    missing = "|".join(
+        pl.escape_regex(word) + r"(?:[.,]0+)?" * _has_digit([word]) for word in words if word.lower() not in values
+    )
+    cells = raw.cast(pl.String)
+    if cells.str.contains(rf"^\s|\s$|^$|^(?i:{missing})$").any():
+        cells = cells.str.strip_chars()
+        cells = cells.set(cells.str.contains(f"^(?i:{missing})?$"), None)
+    return cells
+
+
+def _has_digit(words: Sequence[str]) -> bool:
+    return any(re.search(r"\d$", word) for word in words)
+
+
+def _names(cells: pl.Series) -> pl.Series:
+    """Applies `class_name` to a whole column."""
+    if cells.str.contains(r"[^\x00-\x7f]").any():
+        cells = cells.str.normalize("NFC")
+    return cells.str.replace(r"^([+-]?[0-9]+)\.0*$", "$1")
+
+
+def _label(column: Column, spec: DataSpec) -> tuple[npt.NDArray[np.int64] | npt.NDArray[np.float32], tuple[str, ...]]:
+    column.require()
+    if spec.task == "classification" and spec.labels:
+        return column.codes(spec.labels, "data.labels"), spec.labels
+    if spec.task == "classification":
+        classes = column.seen()
+        if (row := _fraction(column)) is not None:
+            mend = "set data.task to regression, or list the classes in data.labels"
+            raise column.error(row, f"is {column.cells[row]}, which does not look like a class", mend)
+        if _is_of_names(len(classes), len(column.cells)):
+            raise ConfigError(
+                f"{column.path}: label {column.name!r} has {len(classes)} classes in {len(column.cells)} rows; set "
+                "data.task to regression if it is a quantity, or data.label to another column"
+            )
+        return column.codes(classes, "data.labels"), classes
+    values_ = column.numbers()
+    if values_ is None:
+        raise ConfigError(f"{column.path}: label {column.name!r} is not numeric; set data.task to classification")
+    return values_.astype(np.float32), ()
+
+
+def _fraction(column: Column) -> int | None:
+    """The first row with a number that is not whole, if all cells are numbers."""
+    values = column.cells.unique(maintain_order=True)
+    by_comma = column.figures is not None and column.figures.decimal == ","
+    numbers = (values.str.replace(",", ".", literal=True) if by_comma else values).cast(pl.Float64, strict=False)
+    if numbers.has_nulls() or not (numbers % 1 != 0).any():
+        return None
+    return int((column.cells == values.filter(numbers % 1 != 0)[0]).arg_true()[0])
+
+
+def _is_of_names(values: int, rows: int) -> bool:
+    """Whether a column has nearly as many values as rows, like names, ids and dates."""
+    return values >= _FEW and 2 * values > rows
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Encoded:
+    """The features that a column becomes."""
+
+    features: tuple[str, ...]
+    values: npt.NDArray[Any]  # a number for each row; for categories, the index of the feature that is one
+    told: ColumnRead
+    notes: tuple[str, ...] = ()
+
+
+def _side_by_side(encoded: Sequence[_Encoded], rows: int) -> npt.NDArray[np.float32]:
+    x = np.zeros((rows, sum(len(each.features) for each in encoded)), np.float32)
+    for start in range(0, rows, _BLOCK):  # a block stays in the processor's cache until it has all columns
+        block, place = x[start : start + _BLOCK], 0
+        for each in encoded:
+            values = each.values[start : start + _BLOCK]
+            if each.told.kind == "number":
+                block[:, place] = values
+            else:
+                known = np.flatnonzero(values >= 0)
+                block[known, place + values[known]] = 1
+            place += len(each.features)
+    return x
+
+
+def _encode(column: Column, spec: DataSpec) -> _Encoded:
+    name, gaps = column.name, column.cells.null_count()
+    values = column.numbers()
+    if values is None:
+        names = spec.categories.get(name) or column.seen()
+        known = len(column.cells) - gaps
+        if (name not in spec.categories and _is_of_names(len(names), known)) or len(names) * known > _LARGEST:
+            raise ConfigError(
+                f"{column.path}: column {name!r} has {len(names)} values in {known} rows, as names, ids and dates do; "
+                "list it in data.drop, set data.group to it if each value has several rows, or list the values in "
+                "data.categories if each should become a feature"
+            )
+        codes = column.codes(names, f"data.categories.{name}")
+        notes = () if name in spec.categories else tuple(category_notes(name, names))
+        if name not in spec.categories and _is_total(column.cells):
+            mend = "remove the line, or list the values of the column in data.categories"
+            raise column.error(len(column.cells) - 1, f"is {column.cells[-1]!r}, which looks like a total", mend)
+        features = tuple(f"{name}={each}" for each in names)
+        rows = tuple(np.bincount(codes + 1, minlength=len(names) + 1)[1:].tolist())
+        return _Encoded(features, codes, ColumnRead(name, "categories", names, gaps, rows=rows), notes)
+    missing = np.isnan(values) if gaps else np.zeros(0, np.bool_)
+    if gaps and missing.all():
+        raise ConfigError(f"{column.path}: column {name!r} is completely empty; list it in data.drop")
+    there = values[~missing] if gaps else values
+    size = float(np.sqrt(np.dot(there, there) / len(there)))
+    told = ColumnRead(name, "number", (f"{there.min():g}", f"{there.max():g}"), gaps, size)
+    values = np.where(missing, there.mean(), values) if gaps else values
+    assert column.figures is not None
+    notes = tuple(number_notes(name, column.cells, there))
+    if unit := column.figures.unit:
+        notes += (f"column {name!r} is read without its unit, {unit!r}; all hosts must have the same",)
+    return _Encoded((name,), values.astype(np.float32), told, notes)
+
+
+def _is_total(cells: pl.Series) -> bool:
+    """Whether the last cell marks a row of totals."""
+    last = str(cells[-1] or "")
+    return last.strip(" :").casefold() in _TOTALS and int((cells == last).sum()) == 1

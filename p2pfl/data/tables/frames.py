@@ -1,0 +1,81 @@
+"""Makes a data set of a table: of a file, or of the data frames of polars and pandas."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import polars as pl
+import torch
+
+from p2pfl.data.arrays.from_arrays import of_arrays, undivided
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.specs import DataSpec
+from p2pfl.data.tables.cells import Grid, grid_of
+from p2pfl.data.tables.features import read_csv, read_texts
+from p2pfl.errors import ConfigError, require
+
+__all__ = ["of_frames", "table_of", "with_label"]
+
+
+def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 0) -> Dataset:
+    """The data set in a table.
+
+    `grid`: the cells, if they are in memory already. `train`: the number of the first rows that are for training, if
+    the others are for testing.
+    """
+    if spec.text:
+        texts = read_texts(path, spec, grid)
+        return of_arrays(path, texts.members, spec, texts.classes)
+    table = read_csv(path, spec, grid)
+    groups = None if table.groups is None else torch.from_numpy(table.groups)
+    dataset = undivided(path.stem, torch.from_numpy(table.x), torch.from_numpy(table.y), table.classes)
+    dataset = replace(dataset, groups=groups, group_names=table.group_names, features=table.features)
+    if train and table.lines is not None:  # rows with missing values may have been dropped
+        size = int((table.lines <= train).sum())
+        dataset = replace(dataset, train_indices=torch.arange(size), test_indices=torch.arange(size, len(dataset.x)))
+    return replace(dataset, columns=table.columns, notes=table.notes)
+
+
+def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:
+    """The data set in a data frame for training, and perhaps one for testing. `path`: their name in messages."""
+    tables = [_as_polars(path, frame) for frame in frames]
+    if len(tables) == 1:
+        return table_of(path, spec, grid_of(tables[0]))
+    require(not spec.text, f"{path} gives frames for training and for testing; with data.text, return only one")
+    odd = sorted(set(tables[0].columns) ^ set(tables[1].columns))
+    require(
+        not odd, f"{path}: only one of the frames for training and testing has the column {odd[:1]}; give it to both"
+    )
+    both = pl.concat([tables[0], tables[1].select(tables[0].columns)], how="vertical_relaxed")
+    return table_of(path, spec, grid_of(both), len(tables[0]))
+
+
+def with_label(path: Path, x: Any, y: Any, spec: DataSpec) -> pl.DataFrame:
+    """A frame of features with the labels as one more column, which is called as `data.label` says."""
+    table = _as_polars(path, x)
+    labels = np.asarray(y).squeeze()
+    require(labels.ndim == 1, f"{path}: y has shape {np.shape(y)}; give one label for each row of x")
+    sentence = f"{path} has {len(table)} rows of x but {len(labels)} of y; both need one for each example"
+    require(len(labels) == len(table), sentence)
+    values = pl.Series(spec.label, labels if labels.dtype.kind in "biuf" else labels.tolist(), strict=False)
+    return table.with_columns(values)
+
+
+def _as_polars(path: Path, frame: Any) -> pl.DataFrame:
+    if isinstance(frame, pl.DataFrame):
+        return frame
+    columns = {}
+    for name in frame.columns:
+        column = frame[name]
+        require(getattr(column, "ndim", 1) == 1, f"{path} has two columns {str(name)!r}; rename one of them")
+        cells = [None if missing else cell for cell, missing in zip(column.tolist(), column.isna(), strict=True)]
+        try:
+            columns[str(name)] = pl.Series(str(name), cells)
+        except (TypeError, pl.exceptions.PolarsError) as error:
+            mend = "give all its cells one type, such as numbers or texts"
+            raise ConfigError(f"{path}: column {str(name)!r} cannot be read ({error}); {mend}") from error
+    return pl.DataFrame(columns)

@@ -1,0 +1,95 @@
+"""Tables whose columns are spread over several parties: one table that is dealt out, or a file for each party.
+
+Only seat 0 has the labels. A dealt table gives all parties the same rows in the same order. Separate files may have
+different rows in any order; the column `data.group` identifies the rows that belong together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.sources import load_dataset
+from p2pfl.data.specs import DataSpec, is_table
+from p2pfl.errors import require
+
+__all__ = ["deal_columns", "read_party"]
+
+
+def deal_columns(dataset: Dataset, wanted: Mapping[str, Sequence[str]], parties: int) -> list[Dataset]:
+    """The table of each party, by seat. `wanted` has column patterns for seats from 1; seat 0 gets the other columns.
+
+    Without patterns, all seats get about equally many columns, in order. Raises ConfigError for a seat without columns,
+    and for a pattern that matches no column, or one of another seat.
+    """
+    x = dataset.x.flatten(1)
+    features = dataset.features or tuple(str(number) for number in range(x.shape[1]))
+    columns = list(dict.fromkeys(map(_column, features)))
+    owners = _owners(columns, wanted, parties) if wanted else _evenly(columns, parties)
+    dealt = []
+    for seat in range(parties):
+        places = [place for place, feature in enumerate(features) if owners[_column(feature)] == seat]
+        require(bool(places), f"partition: seat {seat} gets none of the {len(columns)} columns; use fewer parties")
+        applied = dataset.standardised and dataset.standardised.of(places, x.shape[1])
+        own = replace(dataset, x=x[:, places], features=tuple(features[at] for at in places), standardised=applied)
+        dealt.append(_unlabelled(own) if seat else own)
+    return dealt
+
+
+def read_party(spec: DataSpec, seat: int, seed: int) -> Dataset:
+    """The table of one party, from its own file. `groups` identifies each row.
+
+    Raises ConfigError if the file has no such column, or two rows with the same value in it.
+    """
+    from p2pfl.data.tables.features import column_names, repeated  # noqa: PLC0415 - loads polars, for tables only
+
+    path = Path(spec.source.replace("{seat}", str(seat))).expanduser()
+    own = replace(spec, source=str(path))
+    require(
+        is_table(path),
+        f"data.source is {spec.source!r}; data.group can only match rows of tables, such as CSV files",
+    )
+    if path.exists():  # the course's settings cover all files; keep those that apply to this one
+        names = set(column_names(path, (spec.group,)))
+        label = {spec.label} if seat else set()
+        drop = tuple(name for name in (*spec.drop, *label) if name in names)
+        categories = {name: values for name, values in spec.categories.items() if name in names}
+        own = replace(own, label="" if seat else spec.label, drop=drop, categories=categories)
+        twice = repeated(path, spec.group)
+        sentence = f"data.group is {spec.group!r}, which must identify each row, but {path} has two rows with {twice!r}"
+        require(twice is None, f"{sentence}; remove one of them")
+    return load_dataset(own, seed)
+
+
+def _column(feature: str) -> str:
+    """The column of the file that a feature comes from."""
+    return feature.partition("=")[0]
+
+
+def _owners(columns: Sequence[str], wanted: Mapping[str, Sequence[str]], parties: int) -> dict[str, int]:
+    owners = dict.fromkeys(columns, 0)
+    for name, patterns in wanted.items():
+        require(int(name) < parties, f"partition.columns names seat {name}; the course has seats 0 to {parties - 1}")
+        for pattern in patterns:
+            fitting = [column for column in columns if fnmatchcase(column, pattern)]
+            require(bool(fitting), f"partition.columns: {pattern!r} matches no column; there are {', '.join(columns)}")
+            for column in fitting:
+                free = owners[column] in (0, int(name))
+                require(free, f"partition.columns gives {column!r} to seats {owners[column]} and {name}; choose one")
+                owners[column] = int(name)
+    return owners
+
+
+def _evenly(columns: Sequence[str], parties: int) -> dict[str, int]:
+    pieces = np.array_split(np.arange(len(columns)), parties)
+    return {columns[place]: seat for seat, piece in enumerate(pieces) for place in piece}
+
+
+def _unlabelled(dataset: Dataset) -> Dataset:
+    return replace(dataset, y=torch.zeros(len(dataset.x)), classes=())

@@ -1,0 +1,1 @@
+"""Texts, conversations and instructions for language models."""

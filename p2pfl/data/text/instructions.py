@@ -1,0 +1,196 @@
+"""Instructions with answers as rows of tokens, by the chat template of a model. Only answers are targets.
+
+Several short examples share a row, with one PADDING between them: a model must not look across it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pfl.data.arrays.streams import Given
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.limits import SizeLimit
+from p2pfl.data.specs import DataSpec
+from p2pfl.data.text.conversations import Columns, Conversation
+from p2pfl.data.text.records import Record, Split, read_records, records_in_memory
+from p2pfl.data.tokens import PADDING, import_transformers, open_tokenizer
+from p2pfl.errors import ConfigError, pip_install, require
+
+__all__ = ["read_instructions"]
+
+
+class _Example(NamedTuple):
+    tokens: Sequence[int]
+    answer: Sequence[bool]  # whether each token belongs to an answer
+    group: str
+    for_test: bool
+
+
+def read_instructions(spec: DataSpec, given: Given | None = None) -> Dataset:
+    """The data set in a file or folder, or in what a function of the user has returned.
+
+    Raises ConfigError for columns that are missing, for examples without an answer, and if the tokenizer has no chat
+    template.
+    """
+    if given is None:
+        path = Path(spec.source).expanduser()
+        there = f"data.source: there is no file or folder {path}; the path is relative to {Path.cwd()}"
+        require(path.exists(), there)
+        name, source, parts = path.stem, str(path), read_records(path)
+    else:
+        name, source = given.name.rpartition(":")[2], given.name
+        try:
+            parts = records_in_memory(source, given.value)
+        except ConfigError:
+            raise
+        except Exception as error:  # the user's own code may still run
+            raise ConfigError(f"{source} cannot be read: {given.describe(error)}") from error
+    require(bool(parts[0]), f"{source} has no examples; check the file")
+    chats, labels = _conversations(source, parts, spec)
+    if given is None:
+        SizeLimit.of(path).require_tokens(sum(len(message["content"]) for message in chat) for chat in chats)
+    texts = _ChatTemplate(spec.tokenizer).texts(source, chats)
+    encoder = open_tokenizer(spec.tokenizer)
+    found = encoder.encode_batch([text for text, _ in texts], add_special_tokens=False)
+    examples, long, lost = [], 0, 0
+    for encoded, (_, spans), (group, for_test) in zip(found, texts, labels, strict=True):
+        answer = [any(begin < end <= stop for begin, stop in spans) for _, end in encoded.offsets]
+        long += len(encoded.ids) > spec.window + 1
+        if any(answer[1 : spec.window + 1]):
+            kept = slice(spec.window + 1)
+            examples.append(_Example(encoded.ids[kept], answer[kept], group, for_test))
+        else:
+            lost += 1
+    sentence = f"{source}: all answers begin after the first {spec.window} tokens; raise data.window"
+    require(bool(examples), sentence)
+    notes = []
+    if long:
+        cut = f"{long} of {len(found)} examples are longer than data.window ({spec.window} tokens) and are cut off"
+        notes.append(f"{cut}{f'; {lost} of them lose their whole answer and are left out' * (lost > 0)}")
+    return _packed(name, examples, spec, encoder.get_vocab_size(), notes)
+
+
+def _conversations(source: str, parts: Split, spec: DataSpec) -> tuple[list[Conversation], list[tuple[str, bool]]]:
+    """The conversations of both parts. With each comes its natural id, and whether it is for testing."""
+    names = dict.fromkeys(name for part in parts for record in part for name in record)
+    columns = Columns(source, [name for name in names if name not in spec.drop])
+    there = spec.group in names or not spec.group
+    require(there, f"data.group is {spec.group!r}, but {source} has no such column; it has {', '.join(names)}")
+    chats, labels = [], []
+    for for_test, part in enumerate(parts):
+        for number, record in enumerate(part, 1):
+            chat = columns.conversation(record, number)
+            if chat is None or not any(message["role"] == "assistant" for message in chat):
+                sentence = f"{source}, example {number} has no prompt or no answer; complete it"
+                require(spec.missing == "drop", f"{sentence}, or set data.missing to 'drop'")
+                continue
+            chats.append(chat)
+            labels.append((_group(source, record, number, spec), bool(for_test)))
+    return chats, labels
+
+
+def _group(source: str, record: Record, number: int, spec: DataSpec) -> str:
+    if not spec.group:
+        return ""
+    value = record.get(spec.group)
+    require(value is not None, f"{source}, example {number} has no {spec.group}, which data.group names; fill it in")
+    return str(value)
+
+
+class _ChatTemplate:
+    """The chat template of a pretrained model."""
+
+    def __init__(self, tokenizer: str) -> None:
+        transformers = import_transformers("a chat template", pip_install("transformers>=5.3", "jinja2"))
+        self._name = tokenizer
+        try:
+            self._tokenizer: Any = transformers.AutoTokenizer.from_pretrained(
+                str(Path(tokenizer).expanduser()) if Path(tokenizer).expanduser().is_dir() else tokenizer,
+                trust_remote_code=False,
+            )
+        except (OSError, ValueError) as error:
+            reason = str(error).strip().splitlines()[0].rstrip(".")
+            raise ConfigError(
+                f"data.tokenizer {tokenizer!r} cannot be loaded ({reason}); name another model"
+            ) from error
+        mend = "name a model that was tuned for chats, such as HuggingFaceTB/SmolLM2-135M-Instruct"
+        require(bool(self._tokenizer.chat_template), f"data.tokenizer {tokenizer!r} has no chat template; {mend}")
+
+    def texts(self, source: str, chats: Sequence[Conversation]) -> list[tuple[str, list[tuple[int, int]]]]:
+        """The text of each conversation, and the places of the answers in it, with the mark that ends each."""
+        found = []
+        for number, chat in enumerate(chats, 1):
+            try:
+                found.append(self._text(chat))
+            except ConfigError:
+                raise
+            except Exception as error:  # a template may raise anything
+                raise ConfigError(
+                    f"{source}, conversation {number} does not suit the chat template of {self._name} ({error}); "
+                    "correct its roles"
+                ) from error
+        return found
+
+    def _text(self, chat: Conversation) -> tuple[str, list[tuple[int, int]]]:
+        whole, spans = self._rendered(chat), []
+        for place, message in enumerate(chat):
+            if message["role"] != "assistant":
+                continue
+            before = self._rendered(chat[:place], add_generation_prompt=True)
+            after = self._rendered(chat[: place + 1]).rstrip()
+            unchanged = f"the chat template of {self._name} changes earlier messages when a conversation goes on"
+            require(whole.startswith(after), f"{unchanged}; give each conversation only one answer, at its end")
+            spans.append((_shared(before, after), len(after)))
+        return whole[: spans[-1][1]], spans
+
+    def _rendered(self, chat: Conversation, **settings: bool) -> str:
+        text: str = self._tokenizer.apply_chat_template(chat, tokenize=False, **settings) if chat else ""
+        return text
+
+
+def _shared(one: str, other: str) -> int:
+    """The length of the beginning that two texts have in common."""
+    pairs = enumerate(zip(one, other, strict=False))
+    return next((place for place, (a, b) in pairs if a != b), min(len(one), len(other)))
+
+
+def _packed(name: str, examples: Sequence[_Example], spec: DataSpec, vocabulary: int, notes: Sequence[str]) -> Dataset:
+    """Put examples of the same natural id and part into rows, in their order."""
+    rows: list[tuple[list[int], list[int]]] = []
+    of_row: list[tuple[str, bool]] = []
+    last: dict[tuple[str, bool], int] = {}
+    for example in examples:
+        key = (example.group, example.for_test)
+        seen = example.tokens[:-1]
+        targets = [
+            token if answer else PADDING for token, answer in zip(example.tokens[1:], example.answer[1:], strict=True)
+        ]
+        row = last.get(key)
+        if row is not None and len(rows[row][0]) + 1 + len(seen) <= spec.window:
+            rows[row][0].extend((PADDING, *seen))
+            rows[row][1].extend((PADDING, *targets))
+            continue
+        last[key] = len(rows)
+        rows.append(([*seen], targets))
+        of_row.append(key)
+    x, y = (torch.full((len(rows), spec.window), PADDING, dtype=torch.int32) for _ in range(2))
+    for at, (seen, targets) in enumerate(rows):
+        x[at, : len(seen)], y[at, : len(seen)] = torch.tensor(seen), torch.tensor(targets)
+    for_test = torch.tensor([late for _, late in of_row])
+    numbers = torch.arange(len(rows))
+    groups: Tensor | None = None
+    group_names: tuple[str, ...] = ()
+    if spec.group:
+        names, found = np.unique([group for group, _ in of_row], return_inverse=True)
+        groups, group_names = torch.from_numpy(found), tuple(map(str, names))
+    told = f"{len(examples)} examples fill {len(rows)} rows of {spec.window} tokens"
+    return Dataset(
+        name, x, y, (), numbers[~for_test], numbers[for_test], groups, group_names,
+        vocabulary=vocabulary, notes=(told, *notes),
+    )  # fmt: skip

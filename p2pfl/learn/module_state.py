@@ -1,0 +1,188 @@
+"""Restores the state that a module holds besides its vector: counters, caches, running averages, hidden states.
+
+One module trains many clients, in many processes. State that one batch leaves for the next must not reach the next
+client, or a result would depend on the clients that trained before. The module's own random generators are seeded for
+each use, like the default ones.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from operator import is_
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from p2pfl.learn.uncompiled_mode import UncompiledMode
+
+__all__ = ["Held", "Writes", "computed"]
+
+
+class Held:
+    """The state of a module's layers at the time when this object is made."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._restore: list[Callable[[], None]] = []
+        self._generators: list[_Generator] = []
+        self._seen: dict[int, object] = {}  # by identity; keeps the objects alive, so that their ids stay unique
+        self._files = {type(layer).__module__ for layer in module.modules() if not _is_of_torch(layer)}
+        for tensor in (*module.parameters(), *module.buffers()):
+            self._seen[id(tensor)] = tensor  # the model restores these itself
+        self._note(module)
+        for value in [value for file in self._files for value in vars(sys.modules.get(file, object)).values()]:
+            if isinstance(value, tuple(_GENERATORS)):
+                self._note(value)
+
+    @property
+    def draws(self) -> bool:
+        """Whether the module, or the file that defines it, has random generators of its own."""
+        return bool(self._generators)
+
+    @contextmanager
+    def kept(self, seed: int) -> Iterator[None]:
+        """Seed the module's own generators for the block, and restore all state at its end."""
+        before = [(generator, generator.state()) for generator in self._generators]
+        for generator in self._generators:
+            generator.seed(seed)
+        try:
+            yield
+        finally:
+            for generator, state in before:
+                generator.resume(state)
+            for put_back in self._restore:
+                put_back()
+
+    def _note(self, value: object) -> None:
+        if isinstance(value, (int, float, str, bytes, type(None))) or id(value) in self._seen:
+            return
+        self._seen[id(value)] = value
+        inner: Iterable[object] = ()
+        match value:
+            case nn.Module():
+                inner = self._note_names(vars(value), but={"training"})
+            case dict():
+                inner = self._note_names(value)
+            case list() | deque():
+                inner = [*value]
+                self._restore.append(partial(_put_items, value, inner))
+            case tuple():
+                inner = value
+            case _ if type(value).__module__ in self._files and hasattr(value, "__dict__") and not callable(value):
+                inner = self._note_names(vars(value))
+            case _:
+                self._note_single(value)
+        for each in inner:
+            self._note(each)
+
+    def _note_single(self, value: object) -> None:
+        """Record an object that contains no other objects to record."""
+        match value:
+            case set():
+                self._restore.append(partial(_put_members, value, value.copy()))
+            case Tensor() if value.layout is torch.strided:
+                self._restore.append(partial(_put_numbers, value, value.detach().clone()))
+            case np.ndarray() if value.flags.writeable:
+                self._restore.append(partial(np.copyto, value, value.copy()))
+            case _ if found := next((kind for kind in _GENERATORS if isinstance(value, kind)), None):
+                self._generators.append(_GENERATORS[found](value))
+
+    def _note_names(self, names: dict[Any, Any], but: Collection[str] = ()) -> Iterable[object]:
+        kept = {name: value for name, value in names.items() if name not in but}
+        self._restore.append(partial(_put_names, names, kept, but))
+        return kept.values()
+
+
+class Writes(UncompiledMode):
+    """Detects whether a block writes to the memory of a tensor, even if it writes the same values."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # torch's
+        self.any = False
+        self._memory = tensor.untyped_storage().data_ptr()
+
+    def __torch_dispatch__(self, func: Any, types: object, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
+        if func._schema.is_mutable and not self.any:
+            names = [argument.name for argument in func._schema.arguments]
+            by_name = dict(zip(names, args, strict=False)) | (kwargs or {})
+            given = [by_name[one.name] for one in func._schema.arguments if one.is_write and one.name in by_name]
+            self.any = any(map(self._lies_there, given))
+        return func(*args, **(kwargs or {}))
+
+    def _lies_there(self, value: object) -> bool:
+        if isinstance(value, (list, tuple)):
+            return any(map(self._lies_there, value))
+        return isinstance(value, Tensor) and value.untyped_storage().data_ptr() == self._memory
+
+
+def computed(module: nn.Module) -> dict[int, Any]:
+    """A memo for a deep copy of `module`: tensors computed from its parameters, which torch does not copy."""
+    found = (value for layer in module.modules() for value in vars(layer).values() if isinstance(value, Tensor))
+    return {id(tensor): tensor.detach().clone() for tensor in found if not tensor.is_leaf}
+
+
+def _is_of_torch(layer: nn.Module) -> bool:
+    return type(layer).__module__.partition(".")[0] == "torch"
+
+
+def _put_names(names: dict[Any, Any], kept: dict[Any, Any], but: Collection[str]) -> None:
+    if len(names) == len(kept) + len(but) and all(name in names and names[name] is kept[name] for name in kept):
+        return
+    for name in [name for name in names if name not in kept and name not in but]:
+        del names[name]
+    names.update(kept)
+
+
+def _put_items(items: list[Any] | deque[Any], kept: list[Any]) -> None:
+    if len(items) != len(kept) or not all(map(is_, items, kept)):
+        items.clear()
+        items.extend(kept)
+
+
+def _put_members(members: set[Any], kept: set[Any]) -> None:
+    if members != kept:
+        members.clear()
+        members.update(kept)
+
+
+def _put_numbers(tensor: Tensor, kept: Tensor) -> None:
+    if not torch.equal(tensor, kept):
+        tensor.detach().copy_(kept)
+
+
+class _Generator(NamedTuple):
+    """The functions that read, restore and seed a random generator."""
+
+    state: Callable[[], Any]
+    resume: Callable[[Any], object]
+    seed: Callable[[int], object]
+
+
+def _numpys(generator: np.random.Generator) -> _Generator:
+    bits = generator.bit_generator
+
+    def resume(state: Any) -> None:
+        bits.state = state
+
+    return _Generator(lambda: bits.state, resume, lambda seed: resume(type(bits)(seed % 2**64).state))
+
+
+def _legacy(generator: np.random.RandomState) -> _Generator:
+    words = (0, 32)
+    return _Generator(
+        generator.get_state, generator.set_state, lambda seed: generator.seed([seed >> by & 0xFFFFFFFF for by in words])
+    )
+
+
+_GENERATORS: Mapping[type, Callable[[Any], _Generator]] = {
+    torch.Generator: lambda value: _Generator(value.get_state, value.set_state, value.manual_seed),
+    random.Random: lambda value: _Generator(value.getstate, value.setstate, value.seed),
+    np.random.Generator: _numpys,
+    np.random.RandomState: _legacy,
+}

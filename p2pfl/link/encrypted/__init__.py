@@ -1,0 +1,1 @@
+"""Encrypted links over any message socket: handshake, records and interrupted transfers."""

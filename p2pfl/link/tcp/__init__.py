@@ -1,0 +1,1 @@
+"""TCP listeners, addresses and limits for connections."""

@@ -1,0 +1,1 @@
+"""Links over WebSockets, and the HTTP around them."""

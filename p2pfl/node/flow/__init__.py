@@ -1,0 +1,1 @@
+"""Flow control and accounting within a link: windows, streams, quotas and counts."""

@@ -1,1 +1,0 @@
-"""Links between two peers through a third one that both are linked to."""

@@ -1,0 +1,1 @@
+"""The steps of secure sums, without I/O."""

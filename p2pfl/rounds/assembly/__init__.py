@@ -1,0 +1,1 @@
+"""Assembles the roles of a course with a server from its settings."""

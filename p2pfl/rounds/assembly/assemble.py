@@ -1,0 +1,170 @@
+"""Builds the roles of an algorithm with a server and clients from its strategy and the features that wrap it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import Any
+
+from p2pfl.aggregators.spec import COORDINATED_RULES
+from p2pfl.learn.model import Model
+from p2pfl.privacy.spec import COORDINATED
+from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
+from p2pfl.rounds.compatibility import check_seat
+from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.server.client import Trainer, duties_of
+from p2pfl.rounds.server.server import Server
+from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.strategy import Strategy
+from p2pfl.rounds.server.wrappers.compressed import compressed
+from p2pfl.rounds.server.wrappers.finetuned import tuned
+from p2pfl.topology.graph import Topology
+
+__all__ = ["check_robust", "clients_of", "other_roles", "sleepers_of", "star_needed", "starred"]
+
+
+def _strategy(place: SeatContext, algorithm: Algorithm, plain: Strategy) -> Strategy:
+    """Add fine-tuning and noise to the strategy of an algorithm, as the settings ask for.
+
+    Raises ConfigError for settings that conflict.
+    """
+    settings = place.settings
+    check_seat(place, algorithm, traits_of(plain, place.learner.model, algorithm.traits))
+    _check_members(place, settings.enough(len(place.topology.union.neighbors(0))))
+    plain = tuned(plain, settings.finetuning(place.learner.train))
+    if place.privacy.plain:
+        return plain
+    from p2pfl.rounds.server.wrappers.noisy import noised  # noqa: PLC0415 - loads what few courses need
+
+    return noised(plain, place)
+
+
+def _cast(place: SeatContext, strategy: Strategy, server: type[Server]) -> tuple[object, ...]:
+    """The server, or a client."""
+    settings = place.settings
+    if settings.privacy != "plain":
+        from p2pfl.rounds.assembly.summing import secret_role  # noqa: PLC0415 - loads what few courses need
+
+        return (secret_role(place, strategy),)
+    strategy = compressed(strategy, place.learner, place.compress, place.tally)
+    if place.seat:
+        return (Trainer(place.learner, 0, place.journal, strategy, duties_of(place)),)
+    clients = place.topology.union.neighbors(0)
+    return (server(place.learner, settings, clients, place.stop, place.journal, strategy),)
+
+
+def _elected(place: SeatContext) -> tuple[object, ...]:
+    """The roles of a seat that may become the coordinator."""
+    from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - loads what few courses need
+
+    candidate = Candidate(place, clients_of(place.topology.union))
+    return candidate.council, candidate
+
+
+def traits_of(strategy: Strategy, model: Model, declared: Traits | None = None) -> Traits:
+    """The traits of an algorithm once its strategy is known, which may send other updates than was declared."""
+    up, down = strategy.up.sizes, strategy.down.sizes
+    alone = set(up) == {MODEL} and (strategy.relative or up[MODEL] == down[MODEL])
+    return replace(
+        declared or Traits(),
+        difference=strategy.relative,
+        more=not alone,
+        whole=up.get(MODEL) == model.layout.numel,
+        alike=strategy.comparable,
+    )
+
+
+def check_robust(place: SeatContext, rule: Strategy, updates: int) -> None:
+    """Raise ConfigError if the robust rule conflicts with other settings.
+
+    `updates`: the number of updates that end a round.
+    """
+    check_seat(place, None, traits_of(rule, place.learner.model))
+    _check_members(place, updates)
+
+
+def _check_members(place: SeatContext, updates: int) -> None:
+    """Raise ConfigError if a round can end with too few updates for the robust rule."""
+    robust = place.settings.robust
+    if not robust.plain:
+        given, whose = (robust.groups, "course.robust.groups is") if robust.groups else (updates, "a round ends with")
+        robust.check(COORDINATED_RULES, given, whose)
+
+
+def other_roles(settings: FedAvgSettings) -> tuple[type, ...]:
+    """The roles that these settings need instead of the usual ones; see Algorithm.others."""
+    if settings.coordinator == "elect":
+        from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - the same
+        from p2pfl.rounds.election.council import Council  # noqa: PLC0415 - loads what few courses need
+
+        return Council, Candidate
+    if settings.privacy != "plain":
+        from p2pfl.rounds.assembly.summing import SECRET_ROLES  # noqa: PLC0415 - loads what few courses need
+
+        return SECRET_ROLES[settings.privacy]
+    return ()
+
+
+def star_needed(topology: Topology) -> str | None:
+    hub = topology.neighbors(0) == tuple(clients_of(topology))
+    return None if hub else "seat 0, the server, must be linked to every other seat, as in a star"
+
+
+def clients_of(topology: Topology) -> range:
+    return range(1, topology.n)
+
+
+def sleepers_of(topology: Topology, settings: FedAvgSettings) -> Collection[int]:
+    """All clients, unless they take part in elections or keep secrets between rounds."""
+    return clients_of(topology) if settings.coordinator == "fixed" and settings.privacy == "plain" else ()
+
+
+def starred(
+    name: str,
+    settings: type[FedAvgSettings],
+    rule: Callable[[Learner, Any], Strategy],
+    *,
+    remembers: bool = False,
+    server: type[Server] = Server,
+    compresses: bool = True,
+    traits: Traits | None = None,
+) -> Algorithm:
+    """Declare an algorithm with a server and clients; `rule(learner, settings)` creates its strategy.
+
+    `remembers`: clients keep a state between rounds, so they do not sleep. They also keep one if `course.private` is
+    set.
+    `server`: a server class that does not work round by round.
+    `compresses`: updates are averaged linearly, so that [compress] is possible.
+    `traits`: all else that the compatibility table needs to know. By default, updates are models.
+    """
+
+    def strategy(place: SeatContext) -> Strategy:
+        return _strategy(place, algorithm, rule(place.learner, place.settings))
+
+    def play(place: SeatContext) -> tuple[object, ...]:
+        found = strategy(place)
+        return _elected(place) if place.settings.coordinator == "elect" else _cast(place, found, server)
+
+    def check(place: SeatContext) -> None:
+        found = strategy(place)
+        place.settings.rules.sampling.sampler()  # raises if it names no function
+        if place.settings.privacy != "plain":
+            from p2pfl.rounds.secure.session import Secrecy  # noqa: PLC0415 - loads what few courses need
+
+            Secrecy.of(place, found)
+        else:
+            compressed(found, place.learner, place.compress, place.tally)
+
+    def sleepers(topology: Topology, settings: FedAvgSettings) -> Collection[int]:
+        keeps = remembers or bool(getattr(settings, "private", False))
+        return () if keeps else sleepers_of(topology, settings)
+
+    fits = compresses and server is Server  # compression needs updates that start from the model that was sent last
+    traits = replace(traits or Traits(), rounds=server is Server, stateful=remembers)
+    algorithm = Algorithm(
+        name, settings, (server, Trainer), play, clients_of, "star", star_needed, sleepers,
+        compresses=fits, others=other_roles, privacy=COORDINATED if fits else (),
+        traits=traits, check=check,
+    )  # fmt: skip
+    return algorithm

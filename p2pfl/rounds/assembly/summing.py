@@ -1,0 +1,79 @@
+"""Servers that see only the sum of the updates, and the clients that belong to each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from p2pfl.journal.journal import Journal
+from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
+from p2pfl.rounds.secure.masked_server import SecretClients
+from p2pfl.rounds.secure.session import Secrecy
+from p2pfl.rounds.secure.shares_client import AdditiveTrainer, ThresholdTrainer
+from p2pfl.rounds.secure.shares_server import AdditiveClients
+from p2pfl.rounds.secure_settings import ADDITIVE, CONSISTENT, SECAGG, THRESHOLD
+from p2pfl.rounds.server.client import duties_of
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.round_rules import RoundRules
+from p2pfl.rounds.server.server import Server
+from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.strategy import Strategy
+
+__all__ = ["SECRET_ROLES", "SecretServer", "SummingServer", "secret_role"]
+
+
+class SummingServer(Server):
+    """A fixed server that sees only the sum of the updates."""
+
+    def __init__(
+        self,
+        secrecy: Secrecy,
+        learner: Learner,
+        settings: FedAvgSettings,
+        clients: Iterable[int],
+        stop: int | None = None,
+        journal: Journal | None = None,
+    ) -> None:
+        self._secrecy = secrecy
+        super().__init__(learner, settings, clients, stop, journal, secrecy.rule)
+
+
+class SecretServer(SummingServer):
+    """A server whose clients mask their updates."""
+
+    def _clients_of(
+        self, seats: Iterable[int], learner: Learner, rules: RoundRules, rule: Strategy | None, *, certify: bool
+    ) -> Clients:
+        return SecretClients(seats, rules, learner, self._secrecy, certify=certify)
+
+
+class AdditiveServer(SummingServer):
+    """A server whose clients split their updates into shares."""
+
+    def _clients_of(
+        self, seats: Iterable[int], learner: Learner, rules: RoundRules, rule: Strategy | None, *, certify: bool
+    ) -> Clients:
+        return AdditiveClients(seats, rules, learner, self._secrecy, certify=certify)
+
+
+SECRET_ROLES: Mapping[str, tuple[type[SummingServer], type[PledgedTrainer[Any]]]] = {
+    SECAGG: (SecretServer, SecretTrainer),
+    CONSISTENT: (SecretServer, SecretTrainer),
+    ADDITIVE: (AdditiveServer, AdditiveTrainer),
+    THRESHOLD: (AdditiveServer, ThresholdTrainer),
+}
+
+
+def secret_role(place: SeatContext, rule: Strategy) -> SummingServer | PledgedTrainer[Any]:
+    """The role of a seat, server or client, with secret sums.
+
+    Raises ConfigError if the strategy does not allow them.
+    """
+    secrecy = Secrecy.of(place, rule)
+    server, client = SECRET_ROLES[place.settings.privacy]
+    if place.seat:
+        return client(place.learner, 0, place.journal, secrecy, place.floors, duties_of(place))
+    clients = place.topology.union.neighbors(0)
+    return server(secrecy, place.learner, place.settings, clients, place.stop, place.journal)

@@ -1,0 +1,86 @@
+"""The messages between a server and its clients."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from p2pfl.errors import ImpossibleValue
+from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
+from p2pfl.wire.tensor import Tensors
+
+__all__ = ["MODEL", "Evaluate", "Finish", "Finished", "Rating", "Score", "Train", "Update", "number"]
+
+MODEL = "params"  # the name of the model's vector among the tensors of a message
+
+
+class Update(Message, reveals=Reveals.UPDATE):
+    """The answer to Train: the trained model, and its weight."""
+
+    round: int
+    params: Tensors
+    num_examples: int
+    loss: float | None  # over the examples seen in training; None if there were none
+
+    def __post_init__(self) -> None:
+        _check_count(self.num_examples)
+
+
+class Train(Request[Update], reveals=Reveals.COMMON_MODEL):
+    """Train on your examples, starting from this model. Rounds count from 0."""
+
+    round: int
+    params: Tensors
+
+
+@dataclass(frozen=True, slots=True)
+class Rating:
+    """A client's evaluation of a model: metrics by name, and the number of examples that they were measured on."""
+
+    metrics: dict[str, float]
+    num_examples: int
+
+    def __post_init__(self) -> None:
+        _check_count(self.num_examples)
+
+
+class Score(Message, reveals=Reveals.METRICS):
+    """The answer to Evaluate: a rating. A sender that speaks for several clients adds the ratings of each, by seat."""
+
+    rating: Rating
+    clients: dict[str, Rating]
+
+    def __post_init__(self) -> None:
+        odd = next((seat for seat in self.clients if not seat.isdecimal()), None)
+        if odd is not None:
+            raise ImpossibleValue(f"{odd!r} is not a seat")
+
+
+class Evaluate(Request[Score], reveals=Reveals.EVALUATED_MODEL):
+    """Evaluate this model on your own held-out examples, or on all of yours if you hold none out."""
+
+    round: int
+    params: Tensors
+    each: bool  # a node that speaks for several clients must send the ratings of each
+
+
+class Finished(Message, reveals=Reveals.NOTHING):
+    """The client has received the model."""
+
+
+class Finish(Request[Finished], reveals=Reveals.FINAL_MODEL):
+    """The course is over. `params` is its result."""
+
+    rounds: int
+    params: Tensors
+
+
+def _check_count(num_examples: int) -> None:
+    if num_examples < 0:
+        raise ImpossibleValue(f"num_examples is {num_examples}; it must not be negative")
+
+
+def number(value: float | None) -> float | None:
+    """Replace NaN and infinity by None, because JSON has neither."""
+    return value if value is not None and math.isfinite(value) else None

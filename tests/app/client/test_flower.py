@@ -1,0 +1,149 @@
+"""Clients written for Flower, unchanged: their weights, their settings, and a course of three of them."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from asyncio.subprocess import PIPE
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from p2pfl.app.client.flower import FlowerApp
+from p2pfl.app.commands.main import main
+from p2pfl.errors import ComputeError, ConfigError
+from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.learn.params import Layout, flatten
+from p2pfl.learn.specs import TrainSpec
+from tests.end_to_end.process import Running, launch, places
+
+pytestmark = pytest.mark.filterwarnings("ignore:'click:DeprecationWarning")  # by packages that flwr imports
+
+APPS = Path(__file__).with_name("flower_apps")
+COURSE = """
+[course]
+name = "fedavg"
+rounds = 6
+evaluate = "both"
+[topology]
+n = 4
+[model]
+name = "logistic"
+[train]
+lr = 0.5
+"""
+
+
+def app(tmp_path: Path, text: str, *settings: str) -> FlowerApp:
+    (tmp_path / "app.py").write_text("from flwr.app import *\nfrom flwr.client import *\n" + text)
+    found = FlowerApp(f"{tmp_path / 'app.py'}:app", settings)
+    found.enter(1, 2)
+    return found
+
+
+def test_weights_come_in_the_order_of_a_state_dict(tmp_path: Path) -> None:
+    """A network with running statistics loads them strictly, as Flower apps do."""
+    text = """
+import torch
+from torch import nn
+
+def network():
+    return nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)))
+
+class Mine(NumPyClient):
+    def fit(self, parameters, config):
+        net = network()
+        net.load_state_dict(dict(zip(net.state_dict(), map(torch.tensor, parameters), strict=True)), strict=True)
+        net(torch.ones(4, 2))
+        return [value.numpy() for value in net.state_dict().values()], 4, {"loss": 1.0}
+
+app = ClientApp(client_fn=lambda context: Mine().to_client())
+"""
+    net = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)))
+    layout, start = ArrayLayout(Layout.of(net).schema), flatten(net).numpy().copy()
+    trained, count, loss = app(tmp_path, text).fit(layout.views(start), TrainSpec(), 0)
+    net(torch.ones(4, 2))
+    after = flatten(net).numpy().copy()
+    layout.write(found := np.empty_like(start), trained)
+    np.testing.assert_array_equal(found, after)
+    assert (count, loss) == (4, 1.0)
+
+
+def test_settings_of_the_project_and_of_the_command_line(tmp_path: Path) -> None:
+    project = "[tool.flwr.app.config]\nlocal-epochs = 2\nname = 'a'\n[tool.flwr.app.config.deep]\nx = 1\n"
+    (tmp_path / "pyproject.toml").write_text(project)
+    (tmp_path / "neighbour.py").write_text("FOUND = True\n")
+    text = """
+from neighbour import FOUND
+
+app = ClientApp()
+
+@app.evaluate()
+def evaluate(message, context):
+    config, told = context.run_config, dict(message.content["config"])
+    assert config == {"local-epochs": 3, "name": "a b", "deep.x": 1} and FOUND, config
+    assert context.node_config == {"partition-id": 0, "num-partitions": 2}
+    return Message(RecordDict({"m": MetricRecord({"num-examples": 5, "accuracy": 0.5, "f1": 0.25})}), reply_to=message)
+"""
+    found = app(tmp_path, text, "local-epochs=3 name='a b'")
+    assert found.score({"w": np.zeros(1, np.float32)}) == (5, {"accuracy": 0.5, "f1": 0.25})
+
+
+@pytest.mark.parametrize(
+    ("fit", "sentence"),
+    [
+        ("return parameters[:1], 1, {}", "returned 1 arrays, and the course's model has 2 "),
+        ("return parameters, 1", "local training|did not return a tuple"),
+    ],
+)
+def test_a_wrong_result_is_explained(fit: str, sentence: str, tmp_path: Path) -> None:
+    text = f"""
+class Mine(NumPyClient):
+    def fit(self, parameters, config):
+        {fit}
+
+app = ClientApp(client_fn=lambda context: Mine().to_client())
+"""
+    weights = {"w": np.zeros(1, np.float32), "b": np.zeros(1, np.float32)}
+    with pytest.raises((ComputeError, TypeError), match=sentence):
+        app(tmp_path, text).fit(weights, TrainSpec(), 0)
+
+
+def test_mistakes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(ConfigError, match=r"neither a ClientApp nor a function client_fn\(context\)"):
+        app(tmp_path, "def app(one, two):\n    pass\n")
+    with pytest.raises(ConfigError, match="write settings as name=value"):
+        app(tmp_path, "app = ClientApp()\n", "local-epochs 3")
+    peers = ["--peers", "127.0.0.1:1", "--identity", str(tmp_path / "key")]
+    assert main(["client", *peers]) == 2
+    assert "--fit is missing" in capsys.readouterr().err
+    assert main(["client", *peers, "--fit", "a:b", "--flower", "c:d"]) == 2
+    assert "leave out --fit" in capsys.readouterr().err
+
+
+async def joined(home: Path, peer: str, name: str) -> Running:
+    """A process with one of the apps."""
+    command = (sys.executable, "-m", "p2pfl", "client", "--peers", peer, "--flower", f"{APPS / name}")
+    return Running(await asyncio.create_subprocess_exec(*command, *places(home), "--json", stdout=PIPE, stderr=PIPE))
+
+
+@pytest.mark.sockets(patient=True)
+async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> None:
+    """One in PyTorch, one in scikit-learn and one over messages, in one course with a p2pfl server."""
+    course = tmp_path / "course.toml"
+    course.write_text(COURSE)
+    hub = await launch("--course", str(course), "--listen", ":0", *places(tmp_path / "hub"))
+    names = ("with_torch.py:app", "with_sklearn.py:client_fn", "with_messages.py:app")
+    clients = [await joined(tmp_path / name[:9], await hub.address(), name) for name in names]
+    await hub.row("round", round=2)
+    await clients[0].stop()
+    clients[0] = await joined(tmp_path / names[0][:9], await hub.address(), names[0])
+    assert [await each.end() for each in (hub, *clients)] == [0, 0, 0, 0]
+    reports = [await each.row("report") for each in (hub, *clients)]
+    assert len({report["model_hash"] for report in reports}) == 1
+    metrics = reports[0]["metrics"]
+    assert metrics["accuracy"] > 0.8 and metrics["client_accuracy"] > 0.8
+    assert metrics["client_loss"] < 1.5

@@ -1,0 +1,133 @@
+"""Reading a course imports its algorithm. One from elsewhere imports nothing until the user has allowed it.
+
+A peer's course, and the resumed course of a stored run, are in tests/app/host/test_enrolment.py.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import orjson
+import pytest
+
+from p2pfl.app.commands.main import main
+from p2pfl.app.course.config import course_hash, course_text, from_mapping, load_config, stored_course, to_mapping
+from p2pfl.app.host.doctor.doctor import _hash_of
+from p2pfl.app.host.former_defaults import as_begun
+from p2pfl.app.host.offers import checked_tables
+from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.host.resume import begin
+from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.runs.run_folder import RunMark
+from p2pfl.app.terminal.console import Display
+from p2pfl.errors import ConfigError, CourseError
+from tests.app.traps import Trap
+from tests.test_architecture import MODULES
+
+
+@pytest.fixture
+def trap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Trap:
+    """A file outside of the working folder."""
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    return Trap(tmp_path / "mine.py")
+
+
+def course(trap: Trap) -> dict[str, Any]:
+    """A complete course with the trap as its algorithm, which is armed again afterwards."""
+    small = {"topology": {"n": 3}, "data": {"subsample": 0.05}}
+    found = to_mapping(from_mapping({"course": {"name": trap.algorithm, "rounds": 1}, **small}))
+    trap.arm()
+    return found
+
+
+@pytest.mark.parametrize("command", ["simulate", "check", "data show", "tune", "fuzz"])
+def test_a_course_file_from_elsewhere(command: str, trap: Trap, capsys: pytest.CaptureFixture[str]) -> None:
+    file = trap.file.with_name("course.toml")
+    file.write_text(course_text(from_mapping(course(trap))))
+    words = [*command.split(), str(file)]
+    if command == "tune":
+        words += ["--over", "train.lr=0.1,0.2", "--trials", "1"]
+    elif command == "fuzz":
+        words += ["--seeds", "1"]
+    trap.arm()
+    assert main(words) == 2
+    assert not trap.ran
+    said = capsys.readouterr().err
+    assert (
+        f"{file}, which is outside the working folder, has course.name '{trap.algorithm}' (code of this host)" in said
+    )
+    assert f"--code {trap.algorithm}" in said
+    assert main([*words, "--code", trap.algorithm]) == 0
+    assert trap.ran
+
+
+def test_the_course_file_of_the_doctor(trap: Trap) -> None:
+    file = trap.file.with_name("course.json")
+    file.write_bytes(orjson.dumps(course(trap)))
+    with pytest.raises(ConfigError, match=f"outside the working folder, has course.name .*--code {trap.algorithm}"):
+        _hash_of(file, ())
+    assert not trap.ran
+    assert _hash_of(file, (trap.algorithm,)) == course_hash(load_config(file, code=(trap.algorithm,)))
+
+
+def test_another_algorithm_on_the_command_line_replaces_it(trap: Trap, capsys: pytest.CaptureFixture[str]) -> None:
+    file = trap.file.with_name("course.json")
+    file.write_bytes(orjson.dumps(course(trap)))
+    assert load_config(file, "fedavg").course.name == "fedavg"
+    assert not trap.ran
+    assert main(["simulate", str(file), "--course.name", trap.algorithm]) == 0, "who types a path has allowed it"
+    assert trap.ran
+
+
+def test_the_stored_course_of_a_run_with_other_hosts(
+    trap: Trap, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A client without torch has stored it as it came. A node with the same identity looks at it first."""
+    options, tables = StationOptions(runs=Path("runs")), course(trap)
+    kept = begin(options, RunMark("run", "another", "me", 1), tables)
+    kept.folder.close()
+    path, quiet = kept.folder.path, Display(as_json=False, total=0, quiet=True)
+    for read in (load_config, stored_course):
+        with pytest.raises(ConfigError, match=f"a run with other hosts, has course.name .*--code {trap.algorithm}"):
+            read(path)
+    for words in (["simulate", str(path)], ["predict", str(path), "new.csv"], ["evaluate", str(path)]):
+        assert main(words) == 2
+        assert f"--code {trap.algorithm}" in capsys.readouterr().err
+    assert as_begun(options, "me", None, quiet) is None
+    assert not caplog.text, "it may be an old run that nobody wants to resume"
+    assert not trap.ran
+    assert stored_course(path, [trap.algorithm]).course.name == trap.algorithm
+    own = from_mapping(tables)
+    assert as_begun(options, "me", own, quiet) == own, "the user's own course file names it"
+
+
+TRUSTED = {  # by module, the origin of the tables that it reads
+    "app.commands.init": "options",
+    "app.config": "files, which it checks itself",
+    "app.host.course_text": "peers, checked there",
+    "app.host.enrolment": "the name of an algorithm that has been read before",
+    "app.simulation": "a user's program",
+    "app.tuning.options": "a course that has been read before",
+    "app.tuning.worker": "the same",
+}
+
+
+def test_tables_are_read_where_their_origin_is_known() -> None:
+    """Reading imports the algorithm. A new caller must call `refuse_algorithm` first if its tables may be a peer's."""
+    callers = {module.name for module in MODULES if re.search(r"\bfrom_mapping\(", module.text)}
+    assert callers == set(TRUSTED)
+
+
+def test_a_client_without_torch_never_imports_it(trap: Trap) -> None:
+    tables = course(trap)
+    text = orjson.dumps(tables).decode()
+    given = CourseText(text, course_hash(from_mapping(tables)), "hub", "run")
+    trap.arm()
+    assert checked_tables(given)["course"]["name"] == trap.algorithm
+    assert not trap.ran
+    tables["course"]["name"] = "./\x1b[2J.py:X"
+    with pytest.raises(CourseError, match="the name of the peer's course is invalid"):
+        checked_tables(CourseText(orjson.dumps(tables).decode(), "", "hub", "run"))

@@ -1,0 +1,42 @@
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import orjson
+
+from p2pfl.app.course.config import from_mapping, to_mapping
+from p2pfl.app.host.service.contact import _addresses, remember, remembered
+from p2pfl.app.runs.run_folder import RunFolder, RunMark
+from p2pfl.link.memory import MemoryNetwork
+from p2pfl.node.membership import Member
+from tests.node.kit import QUIET, make, until
+
+COURSE = to_mapping(from_mapping({"course": {"name": "fedavg"}}))
+MARK = RunMark("run", "course", "a", 1)
+
+
+async def test_where_the_others_are_is_written_down(tmp_path: Path) -> None:
+    network = MemoryNetwork()
+    with RunFolder(tmp_path, COURSE, "mine") as folder:
+        folder.mark(MARK)
+        async with make(network, "a", settings=QUIET) as node:
+            remembering = asyncio.create_task(remember(node, MARK, folder))
+            async with make(network, "b", peers=["a"], listen="b", settings=QUIET):
+                await until(lambda: bool(node.members.get("b")))
+                await asyncio.sleep(5)
+            remembering.cancel()
+        assert orjson.loads((folder.path / "run.json").read_bytes())["addresses"] == ["memory:b"]
+        assert remembered(tmp_path, "a") == (), "a process is at it"
+    assert remembered(tmp_path, "a") == ("memory:b",)
+    assert remembered(tmp_path, "b") == ()
+    assert remembered(tmp_path / "nowhere", "a") == ()
+
+
+async def test_no_node_names_all_places_that_are_kept(tmp_path: Path) -> None:
+    async with make(MemoryNetwork(), "a", settings=QUIET) as node:
+        greedy = Member("greedy", addresses=tuple(f"memory:{n}" for n in range(16)), version=1)
+        node.members.learn([greedy, Member("b", addresses=("memory:b", "memory:b2"), seat=1, version=1)])
+        kept = _addresses(node)
+    assert len(kept) == 16
+    assert kept[:4] == ["memory:b", "memory:0", "memory:b2", "memory:1"]

@@ -1,0 +1,27 @@
+"""What a host says that it runs on."""
+
+from __future__ import annotations
+
+import platform
+from importlib.metadata import PackageNotFoundError
+
+import pytest
+import torch
+
+from p2pfl.app.host.service import version_info
+from p2pfl.app.host.service.version_info import own_software
+
+
+def test_it_is_what_runs() -> None:
+    own = own_software()
+    assert own.torch == torch.__version__
+    assert own.python == platform.python_version()
+    assert own.protocol == "2"
+
+
+def test_a_folder_of_sources_has_no_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    def missing(distribution: str) -> str:
+        raise PackageNotFoundError(distribution)
+
+    monkeypatch.setattr(version_info, "version", missing)
+    assert own_software().p2pfl == "unknown"

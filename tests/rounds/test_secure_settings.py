@@ -1,0 +1,47 @@
+import pytest
+
+from p2pfl.app.course.config import from_mapping
+from p2pfl.errors import ConfigError
+from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec, absence_notes, stranger_notes
+from p2pfl.rounds.server.settings import FedAvgSettings
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"), [("bits", 30), ("clip", 0.0), ("most_examples", 0), ("adversaries", 1.0), ("dropouts", -0.1)]
+)
+def test_mistakes_name_the_field(setting: str, value: float) -> None:
+    with pytest.raises(ConfigError, match=f"course.secagg.{setting} is {value}"):
+        SecAggSpec(**{setting: value})
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        ("coordinator", "elect"), ("sampler", "oort"), ("sampler", "power-of-choice"), ("sampler", "responsiveness"),
+        ("evaluate", "clients"), ("evaluate", "both"),
+    ],
+)  # fmt: skip
+def test_what_looks_at_one_client_does_not_go_with_it(setting: str, value: str) -> None:
+    from_mapping({"course": {"name": "fedavg", setting: value}})
+    with pytest.raises(ConfigError, match=r"course.privacy is 'secagg'|course.coordinator is 'elect'"):
+        from_mapping({"course": {"name": "fedavg", setting: value, "privacy": "secagg"}})
+
+
+def test_other_modes_are_not_known() -> None:
+    with pytest.raises(ConfigError, match=r"course.privacy is 'tls'; it must be one of plain, secagg, secagg"):
+        FedAvgSettings(privacy="tls")
+
+
+@pytest.mark.parametrize("privacy", PRIVACY[1:])
+def test_what_differences_tell_is_said(privacy: str) -> None:
+    (note,) = absence_notes(FedAvgSettings(privacy=privacy, quorum=0.7), "plain")
+    assert "exactly the number of its examples" in note
+    (note,) = absence_notes(FedAvgSettings(privacy=privacy, quorum=0.7, weights="equal"), "plain")
+    assert "number of its examples" not in note
+
+
+@pytest.mark.parametrize("privacy", PRIVACY)
+def test_clients_whom_a_server_could_have_invented_are_warned_of(privacy: str) -> None:
+    settings = FedAvgSettings(privacy=privacy)
+    assert len(stranger_notes(settings, ("network_key",))) == (privacy != "plain")
+    assert not stranger_notes(settings, ("allow_list", "network_key"))

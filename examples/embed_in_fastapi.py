@@ -33,7 +33,7 @@ class Thermometer:
         self.celsius = celsius
 
     @Measure.handler
-    async def measure(self, ask: Measure, peer: Peer) -> Temperature:
+    async def measure(self, request: Measure, peer: Peer) -> Temperature:
         return Temperature(self.celsius)
 
 

@@ -53,8 +53,8 @@ class Client:
         self._x, self._y = shard.dataset.batch(shard.indices)
 
     @Train.handler
-    async def train(self, ask: Train, peer: Peer) -> Update:
-        vector = await asyncio.to_thread(self._fit, unpack(ask.params))
+    async def train(self, request: Train, peer: Peer) -> Update:
+        vector = await asyncio.to_thread(self._fit, unpack(request.params))
         return Update(pack(vector), len(self._y))
 
     def _fit(self, vector: Tensor) -> Tensor:
@@ -81,8 +81,8 @@ class Server:
         for round in range(ROUNDS):
             mean = WeightedMean(clients)
             with suppress(TimeoutError):
-                ask = node.ask_all(clients, Train(round, pack(self.params)))
-                async with asyncio.timeout(DEADLINE_SECONDS), ask as replies:
+                request = node.ask_all(clients, Train(round, pack(self.params)))
+                async with asyncio.timeout(DEADLINE_SECONDS), request as replies:
                     async for peer, update in replies:
                         mean.add(peer, unpack(update.params), update.num_examples)
                         if mean.count == QUORUM:

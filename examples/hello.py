@@ -22,9 +22,9 @@ class Host:
         self.guests = 0
 
     @Greet.handler
-    async def greet(self, ask: Greet, peer: Peer) -> Greeting:
+    async def greet(self, request: Greet, peer: Peer) -> Greeting:
         self.guests += 1
-        return Greeting(f"hello {ask.name}, you are guest number {self.guests}")
+        return Greeting(f"hello {request.name}, you are guest number {self.guests}")
 
 
 async def main() -> None:

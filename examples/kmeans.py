@@ -36,9 +36,11 @@ class Owner:
         self.points = points
 
     @Assign.handler
-    async def assign(self, ask: Assign, peer: Peer) -> Sums:
-        distances = np.linalg.norm(self.points[:, None] - np.array(ask.centers), axis=2)
-        nearest = np.eye(len(ask.centers), dtype=int)[distances.argmin(axis=1)]  # one row for each point, with one 1
+    async def assign(self, request: Assign, peer: Peer) -> Sums:
+        distances = np.linalg.norm(self.points[:, None] - np.array(request.centers), axis=2)
+        nearest = np.eye(len(request.centers), dtype=int)[
+            distances.argmin(axis=1)
+        ]  # one row for each point, with one 1
         return Sums((nearest.T @ self.points).tolist(), nearest.sum(axis=0).tolist())
 
 

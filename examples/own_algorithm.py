@@ -23,7 +23,7 @@ from p2pfl.algorithms import (
     Trained,
     Training,
     as_tensor,
-    starred,
+    server_algorithm,
 )
 from p2pfl.app.config import from_mapping
 
@@ -69,7 +69,7 @@ def strategy(learner: Learner, settings: Settings) -> Strategy:
     return Strategy(learner.parts, learner.parts, lambda: Server(settings.ahead, size), lambda: Client(settings.pull))
 
 
-FEDACG = starred("fedacg", Settings, strategy)
+FEDACG = server_algorithm("fedacg", Settings, strategy)
 
 
 def main() -> None:
@@ -78,7 +78,7 @@ def main() -> None:
     for name in ("fedavg", f"{__file__}:FEDACG"):
         setup = prepare(from_mapping({"course": {"name": name, "rounds": 15, "fraction": 0.2}, **tables}))
         accuracies = [done.metrics["accuracy"] for done in simulate(setup).rounds[4::5]]
-        print(f"{setup.course.name}: accuracy", *(f"{accuracy:.3f}" for accuracy in accuracies))
+        print(f"{setup.algorithm.name}: accuracy", *(f"{accuracy:.3f}" for accuracy in accuracies))
 
 
 if __name__ == "__main__":

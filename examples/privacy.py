@@ -90,7 +90,8 @@ def cheating(server: type[InconsistentServer | DoubleRevealServer]) -> str:
     told: list[Event] = []
     try:
         simulate(
-            replace(setup, course=usurped(setup.course, server)), told=lambda seconds, seat, event: told.append(event)
+            replace(setup, course=usurped(setup.algorithm, server)),
+            told=lambda seconds, seat, event: told.append(event),
         )
     except CourseError:
         refusals = sum(isinstance(event, AggregationLeft) for event in told)

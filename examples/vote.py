@@ -24,9 +24,9 @@ class Voter:
         self.seconds = seconds
 
     @Vote.handler
-    async def vote(self, ask: Vote, peer: Peer) -> Ballot:
+    async def vote(self, request: Vote, peer: Peer) -> Ballot:
         await asyncio.sleep(self.seconds)
-        return Ballot(self.wish in ask.proposal)
+        return Ballot(self.wish in request.proposal)
 
 
 async def accepted(node: Node, proposal: str) -> bool:

@@ -17,7 +17,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.catalogue import COURSES, MODULES
+from p2pfl.app.course.catalogue import ALGORITHMS, MODULES
 from p2pfl.app.course.config import Config
 from p2pfl.app.site.disclosures import DISCLOSURES
 from p2pfl.app.site.terms import Terms
@@ -104,7 +104,7 @@ def additions(kind: str) -> str:
     """The options that algorithms in a folder of p2pfl/algorithms add, or give another default."""
     common = {option.row for base in (FedAvgSettings, MixingSettings) for option in options(base)}
     lines = ["| algorithm | option | type | default | meaning |", "|---|---|---|---|---|"]
-    for name, algorithm in COURSES.items():
+    for name, algorithm in ALGORITHMS.items():
         if MODULES[name].startswith(f"{kind}."):
             rows = [option.row for option in options(algorithm.settings) if option.name != "name"]
             lines += [f"| `{name}` {row}" for row in rows if row not in common]
@@ -142,7 +142,7 @@ def tables() -> dict[str, Callable[[], str]]:
     for kind in ("server", "personal", "gossip", "vertical"):
         found |= {f"{kind} algorithms": partial(described, kind), f"{kind} options": partial(additions, kind)}
     found["course with a server"] = lambda: titled(each for each in options(FedAvgSettings) if each.name != "name")
-    found["what goes together"] = lambda: compatibility_table(COURSES.values())
+    found["what goes together"] = lambda: compatibility_table(ALGORITHMS.values())
     found["course without a server"] = lambda: titled(each for each in options(MixingSettings) if each.name != "name")
     return found | {"policy": policy_rules, "what leaves": what_leaves}
 

@@ -77,7 +77,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
     "Versions",  # ours
     "fields", "including", "only",  # make values
-    "mixing", "paced", "sampling", "starred",  # make an Algorithm
+    "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "_Catalogue",  # of names
 }  # fmt: skip
 

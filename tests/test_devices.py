@@ -15,7 +15,7 @@ from tests.end_to_end.process import execute, node
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
 
-COURSES = {
+ALGORITHMS = {
     "server": ["--course.name", "fedavg", "--metrics.own", "f1"],
     "convolutions": ["--course.name", "fedavg", "--model.name", "cnn"],
     "gossip": ["--course.name", "dpsgd"],
@@ -42,13 +42,13 @@ def play(folder: Path, *options: str) -> dict[str, Any]:
     return report
 
 
-@pytest.mark.parametrize("course", COURSES)
+@pytest.mark.parametrize("course", ALGORITHMS)
 def test_a_course_ends_with_the_same_model(
     course: str, device: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    here = play(tmp_path / "here", *COURSES[course])
+    here = play(tmp_path / "here", *ALGORITHMS[course])
     before = BACKEND.operations
-    there = play(tmp_path / "there", *COURSES[course], "--compute.device", device)
+    there = play(tmp_path / "there", *ALGORITHMS[course], "--compute.device", device)
     assert BACKEND.operations > before
     assert there["model_hash"] == here["model_hash"] and there["metrics"] == here["metrics"]
     assert here["device"] == "cpu"

@@ -18,7 +18,7 @@ from p2pfl.app.commands.client import ClientOptions
 from p2pfl.app.commands.main import main
 from p2pfl.app.commands.simulate import SimulateOptions
 from p2pfl.app.commands.tune_options import TuneOptions
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.course.options import parse, parse_options
 from p2pfl.app.host.options import host_command
@@ -111,7 +111,7 @@ def test_reference_tables_are_current(page: Path) -> None:
 def test_every_algorithm_is_described() -> None:
     kinds = ("server", "personal", "gossip", "vertical")
     rows = [row for kind in kinds for row in re.findall(r"^\| `([\w-]+)` \| [^ |]", described(kind), re.MULTILINE)]
-    assert sorted(rows) == sorted(COURSES)
+    assert sorted(rows) == sorted(ALGORITHMS)
 
 
 def blocks(page: str, language: str) -> list[str]:

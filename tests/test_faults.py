@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from p2pfl.app.commands.fuzz import try_seed
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.node.events import CourseEnded, RoundStarted
 from p2pfl.rounds.algorithm import Algorithm
@@ -74,7 +74,7 @@ there are new kinds of them."""
 @cache
 def trial(case: str, rounds: int = 3) -> Trial:
     name, settings, topology = CASES[case]
-    course = COURSES[name] if isinstance(name, str) else name
+    course = ALGORITHMS[name] if isinstance(name, str) else name
     chosen = course.settings(rounds=rounds, **settings)
     return Trial(course, chosen, build(**topology), checked(course.name, chosen))
 
@@ -175,7 +175,7 @@ def test_a_node_that_ends_in_any_step_leaves_nothing_behind_and_the_others_go_on
 ) -> None:
     """F31: whatever it awaits in that step. Who has not begun may wait for it in vain."""
     monkeypatch.setattr("p2pfl.app.simulation.fault_trial._PATIENCE_SECONDS", 150.0)
-    course = COURSES[name]
+    course = ALGORITHMS[name]
     subject = Trial(course, course.settings(rounds=1), build(family, 5 if family == "hierarchy" else 3), ())
     go_on = ({0} if subject.leading else set(range(subject.n))) - {seat}
     _, _, steps = ended_in_step(subject, seat, -1, "nothing")

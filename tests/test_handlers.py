@@ -57,7 +57,7 @@ from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.wire.codec import decode
 from p2pfl.wire.message import Request, answer_of, handled_by, reveals_of
 from p2pfl.wire.reveals import Reveals
-from tests.matrix.table import COURSES, tables_of
+from tests.matrix.table import ALGORITHMS, tables_of
 from tests.node.kit import until
 from tests.package_classes import package_classes
 
@@ -323,7 +323,7 @@ async def prove(proofs, setup, seats):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in USUAL else pytest.mark.full) for name in (*COURSES, *VARIANTS)]
+    "name", [pytest.param(name, marks=() if name in USUAL else pytest.mark.full) for name in (*ALGORITHMS, *VARIANTS)]
 )
 async def test_each_handler_refuses_charges_or_is_listed(name):
     for setup in setups(name):
@@ -343,7 +343,7 @@ async def test_each_handler_refuses_charges_or_is_listed(name):
 
 def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
-    plain = [prepare(from_mapping(tables_of(name))) for name in COURSES]
+    plain = [prepare(from_mapping(tables_of(name))) for name in ALGORITHMS]
     protected = [setup for name in ("fedavg", "dpsgd", *VARIANTS) for setup in setups(name)]
     covered = handlers({role for setup in (*plain, *protected) for role in roles_of(setup)})
     assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()

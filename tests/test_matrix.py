@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from tests.matrix.places import Hashes, in_memory, on_hosts, simulated
-from tests.matrix.table import COURSES, KNOWN, engines, prepared
+from tests.matrix.table import ALGORITHMS, KNOWN, engines, prepared
 
-every_course = pytest.mark.parametrize("name", COURSES)
-WAITING = {name for name, line in COURSES.items() if line.in_step and line.family in ("star", "hierarchy")}
+every_course = pytest.mark.parametrize("name", ALGORITHMS)
+WAITING = {name for name, line in ALGORITHMS.items() if line.in_step and line.family in ("star", "hierarchy")}
 """Who lead these are waited for when they are killed: it changes nothing, which says more than an undisturbed run."""
 IN_PROCESSES = {*engines().values(), "scaffold", "choco"}
 ROUNDS, PAUSE = 3, 1
@@ -38,7 +38,7 @@ def undisturbed(name: str, rounds: int = ROUNDS) -> Hashes:
 
 def tolerant(name: str) -> dict[str, object]:
     """Settings by which a course goes on without one who is gone."""
-    line = COURSES[name]
+    line = ALGORITHMS[name]
     star = line.family == "star" and line.in_step  # in a hierarchy an edge may not have met all of its own by then
     star &= hasattr(KNOWN[name.partition(",")[0]].settings, "quorum")  # where columns are split, there is none
     return {"rounds": MANY, "rejoin_seconds": 0.1, **({"quorum": 0.5} if star else {})}
@@ -46,7 +46,7 @@ def tolerant(name: str) -> dict[str, object]:
 
 def agrees(name: str, found: Hashes, rounds: int = ROUNDS) -> None:
     """All have come to the end, with the models of the simulation if there is just one way to go."""
-    if COURSES[name].in_step:
+    if ALGORITHMS[name].in_step:
         assert found == undisturbed(name, rounds)
     else:
         assert len(found) == len(undisturbed(name, rounds)) and all(found)
@@ -81,19 +81,19 @@ class TestOverLinksInMemory:
 
 @pytest.mark.sockets(patient=True)
 class TestBetweenProcesses:
-    @between_processes(sorted(COURSES.keys() - WAITING))
+    @between_processes(sorted(ALGORITHMS.keys() - WAITING))
     async def test_plain(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=ROUNDS), tmp_path)
         await asyncio.to_thread(agrees, name, found)  # the simulation has a loop of its own
 
-    @between_processes(COURSES)
+    @between_processes(ALGORITHMS)
     async def test_a_node_is_lost(self, name, tmp_path: Path):
         setup = prepared(name, **tolerant(name))
         lost = setup.topology.n - 1
         found = await on_hosts(setup, tmp_path, lost=lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
-    @between_processes(COURSES)
+    @between_processes(ALGORITHMS)
     async def test_resumed_in_the_middle(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=MANY), tmp_path, again=0)
         assert all(found)

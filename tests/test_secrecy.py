@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.rounds.learner import seed_of
-from tests.end_to_end.secrecy import CLIENTS, KILLED, MOST_EXAMPLES, ROUNDS, course
+from tests.end_to_end.secrecy import CLIENTS, KILLED, MAX_EXAMPLES, ROUNDS, course
 from tests.rounds.kit import Played, fit
 
 ROOT = Path(__file__).parents[1]
@@ -27,7 +27,7 @@ def averaged(played: Played, params: Tensor, seats: list[int], round: int) -> Te
         fit(params, played.model, played.shards[seat], played.train, seed_of(0, "fit", round, seat), round)
         for seat in seats
     ]
-    weights = np.array([min(found.num_examples / MOST_EXAMPLES, 1.0) for found in fits])
+    weights = np.array([min(found.num_examples / MAX_EXAMPLES, 1.0) for found in fits])
     stacked = torch.stack([found.params for found in fits]).double().numpy()
     return torch.from_numpy(np.average(stacked, axis=0, weights=weights)).float()
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
-from p2pfl.rounds.gossip.assemble import mixing
+from p2pfl.rounds.assembly.assemble import server_algorithm
+from p2pfl.rounds.gossip.assemble import gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -29,7 +32,19 @@ __all__ = [
     "Training",
     "Traits",
     "as_tensor",
+    "gossip_algorithm",
     "mixing",
     "only",
+    "server_algorithm",
     "starred",
 ]
+
+mixing = gossip_algorithm
+"""The released name of `gossip_algorithm`."""
+
+
+def starred(
+    name: str, settings: type[FedAvgSettings], rule: Callable[[Learner, Any], Strategy], **options: Any
+) -> Algorithm:
+    """The released name of `server_algorithm`."""
+    return server_algorithm(name, settings, rule, **options)

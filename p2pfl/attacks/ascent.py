@@ -46,5 +46,5 @@ class Ascent(Averaging):
 
 
 def ascending(learner: Learner, ascent: Ascent) -> Strategy:
-    """Federated averaging with this server's side; use it in `starred` instead of `averaging`."""
+    """Federated averaging with this server's side; use it in `server_algorithm` instead of `averaging`."""
     return replace(averaging(learner), central=lambda: ascent)

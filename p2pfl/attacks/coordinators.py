@@ -51,12 +51,12 @@ def suppressed(model: Model, params: Tensor) -> Tensor:
 def usurped(course: Algorithm, server: type[SecretServer]) -> Algorithm:
     """An algorithm that averages, such as FEDAVG, with a cheating server in seat 0."""
 
-    def play(place: SeatContext) -> tuple[object, ...]:
-        if place.seat:
-            return course.play(place)
-        secrecy = Secrecy.of(place, averaging(place.learner))
-        clients = place.topology.union.neighbors(0)
-        return (server(secrecy, place.learner, place.settings, clients, place.stop, place.journal),)
+    def play(context: SeatContext) -> tuple[object, ...]:
+        if context.seat:
+            return course.play(context)
+        secrecy = Secrecy.of(context, averaging(context.learner))
+        clients = context.topology.union.neighbors(0)
+        return (server(secrecy, context.learner, context.settings, clients, context.stop, context.journal),)
 
     return replace(course, play=play)
 
@@ -64,15 +64,15 @@ def usurped(course: Algorithm, server: type[SecretServer]) -> Algorithm:
 class _Inconsistent(SecretClients):
     """Sends the model to the first client of a cohort, and to all others one whose updates do not show in the sum."""
 
-    async def _advertise(self, play: Play[Aggregator], ask: Train) -> None:
+    async def _advertise(self, play: Play[Aggregator], request: Train) -> None:
         honest = play.aggregator
-        play.aggregator = Aggregator(honest.session, self.rule.up.numel, lambda peer, statement, signature: True)
-        rule = self._secrecy.rule
-        received = rule.down.vector(ask.params)
-        dead = rule.down.tensors(suppressed(self.learner.model, received))
+        play.aggregator = Aggregator(honest.session, self.strategy.up.numel, lambda peer, statement, signature: True)
+        strategy = self._secrecy.strategy
+        received = strategy.down.vector(request.params)
+        dead = strategy.down.tensors(suppressed(self.learner.model, received))
         for number, peer in enumerate(play.peers.values()):
-            params = dead if number else ask.params
-            keys: Keys = await peer.ask(Enlist(play.nonce, self._secrecy.run, ask.round, params))
+            params = dead if number else request.params
+            keys: Keys = await peer.ask(Enlist(play.nonce, self._secrecy.run, request.round, params))
             play.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 
 
@@ -112,8 +112,8 @@ class _DoubleReveal(SecretClients):
         for number, peer in enumerate(play.of(play.aggregator.survivors)):
             for survivors in (there, lost) if number % 2 else (lost, there):
                 with suppress(RemoteError):
-                    ask = Reveal(play.nonce, survivors, dict(play.aggregator.confirmations))
-                    seeds: Seeds = await peer.ask(ask)
+                    request = Reveal(play.nonce, survivors, dict(play.aggregator.confirmations))
+                    seeds: Seeds = await peer.ask(request)
                     own, mask = own + (owner in seeds.own), mask + (owner in seeds.mask)
         play.node.emit(SeedsTaken(own, mask, play.aggregator.roster.plan.threshold))
         raise AggregationAborted("the shares were used for an attack, not for the sum")
@@ -123,7 +123,7 @@ class InconsistentServer(SecretServer):
     """Sends all clients but one a model that keeps their updates out of the sum; see `suppressed`."""
 
     def _clients_of(
-        self, seats: Iterable[int], learner: Learner, rules: RoundRules, rule: Strategy | None, *, certify: bool
+        self, seats: Iterable[int], learner: Learner, rules: RoundRules, strategy: Strategy | None, *, certify: bool
     ) -> Clients:
         return _Inconsistent(seats, rules, learner, self._secrecy, certify=certify)
 
@@ -132,6 +132,6 @@ class DoubleRevealServer(SecretServer):
     """Asks for shares of both seeds of one client, and reports the result by the event SeedsTaken."""
 
     def _clients_of(
-        self, seats: Iterable[int], learner: Learner, rules: RoundRules, rule: Strategy | None, *, certify: bool
+        self, seats: Iterable[int], learner: Learner, rules: RoundRules, strategy: Strategy | None, *, certify: bool
     ) -> Clients:
         return _DoubleReveal(seats, rules, learner, self._secrecy, certify=certify)

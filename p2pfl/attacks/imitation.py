@@ -76,5 +76,5 @@ class Imitator(Training):
 
 
 def imitating(learner: Learner, imitator: Imitator) -> Strategy:
-    """Federated averaging with this client's side; use it in `starred` instead of `averaging`."""
+    """Federated averaging with this client's side; use it in `server_algorithm` instead of `averaging`."""
     return replace(averaging(learner), local=lambda: imitator)

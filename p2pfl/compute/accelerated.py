@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from p2pfl.compute.around import Around
+from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.job import Compute, EvaluateJob, FitJob, Job
 from p2pfl.errors import ConfigError
@@ -45,7 +45,7 @@ def assigned(jobs: Sequence[Job[Any]], accelerator: Accelerator, least: int, *, 
     ]
 
 
-class Accelerated(Around):
+class Accelerated(ComputeDecorator):
     """Lets trainings and evaluations run on an accelerator. The other compute decides when."""
 
     def __init__(self, compute: Compute, accelerator: Accelerator, least: int = 0) -> None:

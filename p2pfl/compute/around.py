@@ -7,12 +7,12 @@ from typing import TypeVar
 
 from p2pfl.compute.job import Compute, Job
 
-__all__ = ["Around"]
+__all__ = ["ComputeDecorator"]
 
 ResultT = TypeVar("ResultT")
 
 
-class Around:
+class ComputeDecorator:
     """Passes its jobs on to another compute. Subclasses change or observe the jobs."""
 
     def __init__(self, compute: Compute) -> None:

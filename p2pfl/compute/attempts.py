@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeVar
 
-from p2pfl.compute.around import Around
+from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import Compute, FitJob, Job
 
 __all__ = ["Attempts"]
@@ -42,7 +42,7 @@ class Attempts:
         return f"<Attempts of {len(self._trained | self._failures.keys())} seats>"
 
 
-class _Watched(Around):
+class _Watched(ComputeDecorator):
     """Records how the jobs of one seat end."""
 
     def __init__(self, attempts: Attempts, seat: int, compute: Compute) -> None:

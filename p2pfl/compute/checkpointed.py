@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TypeVar, cast
 
-from p2pfl.compute.around import Around
+from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.learn.training.progress import Checkpoints
 
@@ -15,7 +15,7 @@ __all__ = ["Checkpointed"]
 ResultT = TypeVar("ResultT")
 
 
-class Checkpointed(Around):
+class Checkpointed(ComputeDecorator):
     """Saves trainings that are under way, and continues those that a crash has interrupted."""
 
     def __init__(self, compute: Compute, checkpoints: Checkpoints, found: Callable[[int], None]) -> None:

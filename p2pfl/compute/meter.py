@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
-from p2pfl.compute.around import Around
+from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.learn.model import Model
 from p2pfl.learn.training.flops import training_flops
@@ -77,7 +77,7 @@ def _count(job: FitJob) -> float | None:
         return None
 
 
-class Watched(Around):
+class Watched(ComputeDecorator):
     """Reports the finished jobs of a compute with their results, together for each call."""
 
     def __init__(self, compute: Compute, told: Callable[[Sequence[tuple[Job[Any], Any]]], Awaitable[None]]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TypeVar, cast
 
-from p2pfl.compute.around import Around
+from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.learn.params import model_hash
 from p2pfl.learn.seeded import secret_seed
@@ -17,7 +17,7 @@ __all__ = ["SecretSeeds"]
 ResultT = TypeVar("ResultT")
 
 
-class SecretSeeds(Around):
+class SecretSeeds(ComputeDecorator):
     """Mixes a secret into the seed of each training."""
 
     def __init__(self, compute: Compute, secret: bytes) -> None:

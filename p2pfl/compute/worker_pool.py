@@ -26,7 +26,7 @@ Portable = FitJob | EvaluateJob
 Outcome = FitResult | Evaluation | Exception
 
 _GRAIN = 2e7  # examples times weights: some milliseconds of work, so that the overhead of a parcel does not matter
-_MOST_BYTES = 64 * 2**20  # results of one parcel, unless a single job has more
+_MAX_BYTES = 64 * 2**20  # results of one parcel, unless a single job has more
 # the remaining jobs are divided into this many parcels per worker, so that all workers finish at about the same time
 _TURNS = 2
 
@@ -153,7 +153,7 @@ class _Work:
     def take(self) -> dict[int, Portable]:
         """Take the next parcel; empty if there is none."""
         parcel: dict[int, Portable] = {}
-        share, room = max(self._grain, self._cost / self._turns), _MOST_BYTES
+        share, room = max(self._grain, self._cost / self._turns), _MAX_BYTES
         while self._left:
             at, job = self._left[0]
             if parcel and (share <= 0 or job.result_bytes > room or at in self._suspects):

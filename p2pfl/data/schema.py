@@ -14,10 +14,10 @@ from p2pfl.errors import require
 
 __all__ = ["DataKind", "is_withheld", "placeholder"]
 
-_MOST_WEIGHTS = 1 << 28  # of a single layer from the inputs to the classes: 1 GiB
-_MOST_TOKENS = 1 << 22
+_MAX_WEIGHTS = 1 << 28  # of a single layer from the inputs to the classes: 1 GiB
+_MAX_TOKENS = 1 << 22
 _PLACEHOLDER = re.compile(r"(?:^|=)\(withheld \d+\)\Z")
-_MOST_RATED = 1 << 26  # users and items together
+_MAX_RATED = 1 << 26  # users and items together
 
 
 def placeholder(number: int) -> str:
@@ -58,9 +58,9 @@ class DataKind:
         numbers = (*self.shape, *self.targets, *self.sizes)
         require(bool(self.shape) and min(numbers) >= 1, f"examples of shape {self.shape[:8]} cannot be described")
         width, outputs = math.prod(self.shape), max(len(self.classes), math.prod(self.targets))
-        small = width * outputs <= _MOST_WEIGHTS and 0 <= self.vocabulary <= _MOST_TOKENS
+        small = width * outputs <= _MAX_WEIGHTS and 0 <= self.vocabulary <= _MAX_TOKENS
         large = f"examples of {width} numbers with {outputs} outputs are above the size limit"
-        require(small and sum(self.sizes) <= _MOST_RATED, large)
+        require(small and sum(self.sizes) <= _MAX_RATED, large)
         named = not self.features or (len(self.shape) == 1 and len(self.features) == self.shape[0])
         require(named, f"{len(self.features)} names of features do not fit the shape {self.shape[:8]}")
         require(len(set(self.classes)) == len(self.classes), "two classes have the same name")

@@ -23,7 +23,7 @@ from p2pfl.learn.gradients import Graph, carry_hooks
 from p2pfl.learn.import_path import failure, load_callable
 from p2pfl.learn.memory import file_backed
 from p2pfl.learn.models.builtin import MODELS
-from p2pfl.learn.module_state import Held, Writes, computed
+from p2pfl.learn.module_state import ModuleState, Writes, computed
 from p2pfl.learn.params import Layout, flatten, is_finite, own_buffers
 from p2pfl.learn.seeded import drawn_from, seeded
 from p2pfl.learn.specs import ModelSpec
@@ -66,13 +66,13 @@ class Model:
     least: int = 1  # smallest batch for training: 2 examples with batch normalisation
     writes: bool = False  # whether an evaluation changes the vector, as a forward that renormalises its weights does
     wire: str = field(default="float32", kw_only=True)  # the number format in which it is sent
-    _held: Held = field(init=False)  # all other state of the module's layers
+    _held: ModuleState = field(init=False)  # all other state of the module's layers
     _lock: threading.Lock = field(default_factory=threading.Lock)
     # Vectors that were found to be finite: address and length, then storage and version.
     _sound: dict[tuple[int, int], tuple[ref[UntypedStorage], int]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "_held", Held(self.module))
+        object.__setattr__(self, "_held", ModuleState(self.module))
 
     @classmethod
     def of(cls, module: nn.Module, loss: Loss, x: Tensor, y: Tensor) -> Model:
@@ -81,7 +81,7 @@ class Model:
         Raises ConfigError if the module or the loss cannot take the batch, or if the loss is not a mean.
         """
         module.train()  # some modules freeze a part of themselves in `train`
-        layout, held = Layout.of(module), Held(module)
+        layout, held = Layout.of(module), ModuleState(module)
         unshared = [(buffer, buffer.clone()) for buffer in own_buffers(module)]
         initial = flatten(module, layout)
         with held.kept(0):

@@ -22,10 +22,10 @@ from torch import Tensor, nn
 
 from p2pfl.learn.uncompiled_mode import UncompiledMode
 
-__all__ = ["Held", "Writes", "computed"]
+__all__ = ["ModuleState", "Writes", "computed"]
 
 
-class Held:
+class ModuleState:
     """The state of a module's layers at the time when this object is made."""
 
     def __init__(self, module: nn.Module) -> None:

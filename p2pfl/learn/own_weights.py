@@ -17,7 +17,7 @@ __all__ = ["OwnArrays", "OwnWeights", "Shapes", "check_shapes"]
 
 Shapes = Mapping[str, tuple[int, ...]]
 
-_MOST_NAMED = 3  # names in one error
+_MAX_NAMED = 3  # names in one error
 
 
 class OwnWeights(Protocol):
@@ -92,5 +92,5 @@ def _shown(shapes: Shapes) -> str:
 
 
 def _listed(names: list[str]) -> str:
-    more = len(names) - _MOST_NAMED
-    return ", ".join(names[:_MOST_NAMED]) + (f" and {more} more" if more > 0 else "")
+    more = len(names) - _MAX_NAMED
+    return ", ".join(names[:_MAX_NAMED]) + (f" and {more} more" if more > 0 else "")

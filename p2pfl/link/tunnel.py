@@ -12,11 +12,11 @@ from typing import Protocol
 from p2pfl.errors import LinkError, LinkTruncated
 from p2pfl.link.base import CloseCode
 
-__all__ = ["MAX_CARRIED", "MESSAGE_COST", "MOST_WINDOW", "TunnelSocket", "Way", "cost"]
+__all__ = ["MAX_CARRIED", "MAX_WINDOW", "MESSAGE_COST", "TunnelSocket", "Way", "cost"]
 
 MAX_CARRIED = 256 * 1024  # bytes of one message; a sealed link's messages have 100,000 bytes and up to one more record
 MESSAGE_COST = 1024  # bytes added to the size of each message, for the memory that it needs besides
-MOST_WINDOW = 1 << 24  # bytes; larger offers of a relay are rejected
+MAX_WINDOW = 1 << 24  # bytes; larger offers of a relay are rejected
 
 
 def cost(message: bytes | bytearray | memoryview) -> int:

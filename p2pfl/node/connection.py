@@ -176,10 +176,10 @@ class Connection:
 
     def cancel(self, number: int) -> None:
         """Cancel a request. The sink is not called any more. Does nothing for a request that has ended."""
-        ask = self._asks.pop(number, None)
-        if ask is None:
+        request = self._asks.pop(number, None)
+        if request is None:
             return
-        if self.link.withdraw(ask.packet):
+        if self.link.withdraw(request.packet):
             self.session.withdrawn(number)
             self._make_room()
         else:
@@ -190,7 +190,7 @@ class Connection:
 
         Streams are left out: their readers report.
         """
-        return [(ask.tag, ask.since) for ask in self._asks.values() if ask.replies is not STREAMED]
+        return [(request.tag, request.since) for request in self._asks.values() if request.replies is not STREAMED]
 
     def held_back(self) -> Iterator[tuple[str, float]]:
         """The reasons why messages to the peer must wait, and since when."""
@@ -248,10 +248,10 @@ class Connection:
             self._make_room()
         elif kind == "reply":
             self.link.send(self.session.fail(number, f"the reply cannot be sent: {error}"))
-        elif (ask := self._asks.pop(number, None)) is not None:
+        elif (request := self._asks.pop(number, None)) is not None:
             self.session.withdrawn(number)
             self._make_room()
-            ask.sink(error)
+            request.sink(error)
 
     def link_closed(self, error: LinkError) -> None:
         """Clean up after the link has ended; see Receiver."""
@@ -262,9 +262,9 @@ class Connection:
         self.peer.detached(self, error)
         self._send_away()
         asks, self._asks = self._asks, {}
-        for ask in asks.values():
+        for request in asks.values():
             broken = isinstance(error, RemoteProtocolError)
-            ask.sink(RemoteError(self.peer.label, ask.tag, str(error)) if broken else error)
+            request.sink(RemoteError(self.peer.label, request.tag, str(error)) if broken else error)
         if isinstance(error, RemoteProtocolError) and not self._condemned:
             self.peer.strike(str(error))
 
@@ -288,8 +288,8 @@ class Connection:
 
     def _answer(self, number: int, answer: Message | str, failure: type[RemoteError] = RemoteError) -> None:
         """Pass on the reply to a request, or the reason why it failed."""
-        ask = self._asks.pop(number)
-        ask.sink(failure(self.peer.label, ask.tag, answer) if isinstance(answer, str) else answer)
+        request = self._asks.pop(number)
+        request.sink(failure(self.peer.label, request.tag, answer) if isinstance(answer, str) else answer)
         self.ask_turns.go_on()
 
     # -- handling --------------------------------------------------------------------------------------------------

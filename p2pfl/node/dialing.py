@@ -126,7 +126,7 @@ class Dialler:
             if link is not None:
                 if given:
                     self.answered[choice[0]] = link.remote
-                    self._node.stir()  # a peer that was linked before causes no other event
+                    self._node.notify_change()  # a peer that was linked before causes no other event
                 peer_id, turn = link.remote, 0
                 self._node.accept(link)
             if not choice or (link is not None and not self._node.peer(link.remote).connected):

@@ -113,12 +113,12 @@ class Introductions:
         return link
 
     @Introduce.handler
-    async def introduce(self, ask: Introduce, peer: Peer) -> Introduction:
+    async def introduce(self, request: Introduce, peer: Peer) -> Introduction:
         """Tell two peers each other's address. The one that asks learns it only if the other agrees."""
         if not self._node.settings.relay:
             return Introduction(refusal="it does not relay")
         try:
-            target = self._peer(ask.target)
+            target = self._peer(request.target)
             here, there = (_plain_ends(end, outgoing=False).remote for end in (peer, target))
             if here.host == there.host:
                 return Introduction(refusal="both ends are behind the same address")
@@ -129,19 +129,19 @@ class Introductions:
         return Introduction(refusal=answer.refusal[:200]) if answer.refusal else Introduction(there.label)
 
     @MeetPeer.handler
-    async def meet(self, ask: MeetPeer, peer: Peer) -> Introduction:
+    async def meet(self, request: MeetPeer, peer: Peer) -> Introduction:
         """Start to connect to a peer, if its link is relayed by the sender or was made in this way."""
         if not self._node.settings.hole_punching:
             return Introduction(refusal="hole punching is turned off at the other end")
         try:
-            link = self._peer(ask.source).connection().link
-            local, remote = _plain_ends(peer, outgoing=True).local, _allowed(ask.address)
+            link = self._peer(request.source).connection().link
+            local, remote = _plain_ends(peer, outgoing=True).local, _allowed(request.address)
         except LinkError as error:
             return Introduction(refusal=str(error))
-        if ask.source in self._answering or not (link.relay == peer.id or link in self._punched):
+        if request.source in self._answering or not (link.relay == peer.id or link in self._punched):
             return Introduction(refusal="the other end expects no introduction")
-        self._answering.add(ask.source)
-        self._node.spawn(self._answer(local, remote, ask.source))
+        self._answering.add(request.source)
+        self._node.spawn(self._answer(local, remote, request.source))
         return Introduction()
 
     async def _answer(self, local: Address, remote: Address, source: str) -> None:

@@ -19,18 +19,18 @@ from typing import TYPE_CHECKING
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.node.events import ClockWrong
 from p2pfl.node.peer import Peer
-from p2pfl.node.records import MOST_ADDRESSES, MOST_CHARACTERS, MOST_RECORDS, Grant, Member, Roster
+from p2pfl.node.records import MAX_ADDRESSES, MAX_CHARACTERS, MAX_RECORDS, Grant, Member, Roster
 
 if TYPE_CHECKING:
     from p2pfl.crypto.signing import Signer
 
-__all__ = ["MOST_CHARACTERS", "MOST_RECORDS", "Grant", "Member", "Membership", "Roster", "Spread"]
+__all__ = ["MAX_CHARACTERS", "MAX_RECORDS", "Grant", "Member", "Membership", "Roster", "Spread"]
 
-_MOST_MEMBERS = 10_000
-_MOST_FROM_ONE = 2_500  # members that one peer can add, so that others have room, too
+_MAX_MEMBERS = 10_000
+_MAX_FROM_ONE = 2_500  # members that one peer can add, so that others have room, too
 
 _WARN_SECONDS = 120.0  # a clock that is further ahead than this is reported
-_MOST_AHEAD_SECONDS = 86_400.0
+_MAX_AHEAD_SECONDS = 86_400.0
 """Records from further in the future are rejected.
 
 A host with a wrong time zone, up to 14 hours off, can take part. Nodes sign their own records, so the high version of
@@ -129,7 +129,7 @@ class Membership:
 
     def _learn(self, members: Iterable[Member], source: str) -> tuple[list[Member], list[Member]]:
         """See `learn`. Gives the forged records as well."""
-        new, forged, latest = list[Member](), list[Member](), time.time_ns() + int(_MOST_AHEAD_SECONDS * 1e9)
+        new, forged, latest = list[Member](), list[Member](), time.time_ns() + int(_MAX_AHEAD_SECONDS * 1e9)
         for member in members:
             if member.version > latest:
                 continue
@@ -164,8 +164,8 @@ class Membership:
             bare = self._signer is not None and not known.signature
             return member.version > known.version or (bare and member.version == known.version)
         if member.id == source:
-            return len(self._table) < _MOST_MEMBERS or self._make_room()
-        if len(self._table) >= _MOST_MEMBERS or self._heard_from[source] >= _MOST_FROM_ONE:
+            return len(self._table) < _MAX_MEMBERS or self._make_room()
+        if len(self._table) >= _MAX_MEMBERS or self._heard_from[source] >= _MAX_FROM_ONE:
             return False
         self._heard_from[source] += 1
         return True
@@ -209,7 +209,7 @@ class Membership:
         own = self.own
         changed = replace(
             own,
-            addresses=own.addresses if addresses is None else addresses[:MOST_ADDRESSES],
+            addresses=own.addresses if addresses is None else addresses[:MAX_ADDRESSES],
             seat=own.seat if seat is None else seat,
             version=own.version + 1,
             run=own.run if run is None else run,
@@ -219,7 +219,7 @@ class Membership:
 
     def move(self, addresses: tuple[str, ...]) -> None:
         """Change this node's addresses; see `announce`."""
-        self._publish(replace(self.own, addresses=addresses[:MOST_ADDRESSES], version=self.own.version + 1))
+        self._publish(replace(self.own, addresses=addresses[:MAX_ADDRESSES], version=self.own.version + 1))
 
     def _publish(self, own: Member) -> None:
         self._enter(self._signed(own))
@@ -259,7 +259,7 @@ class Membership:
         now = time.time_ns()
         for member in members:
             seconds = (member.version - now) / 1e9
-            refused = seconds > _MOST_AHEAD_SECONDS
+            refused = seconds > _MAX_AHEAD_SECONDS
             if not refused and (seconds < _WARN_SECONDS or member.id != peer.id):
                 continue
             if member.id not in self._clocks_told and peer.line_ending() is not None:

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import LinkError
-from p2pfl.node.membership import MOST_RECORDS, Roster
+from p2pfl.node.membership import MAX_RECORDS, Roster
 from p2pfl.wire.codec import encode
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class Gossip:
     def reseated(self) -> None:
         """Wake all waits after a change of the membership table."""
         self._node.relations += 1
-        self._node.stir()
+        self._node.notify_change()
 
     def spread(self, ids: Collection[str], source: Peer | None) -> None:
         """Send the records of these nodes to all peers except one."""
@@ -55,7 +55,7 @@ class Gossip:
             with suppress(LinkError):  # it gets all records when it is linked again
                 while due:
                     connection = await peer.room_to_tell()
-                    batch = list(islice(due, MOST_RECORDS))
+                    batch = list(islice(due, MAX_RECORDS))
                     for peer_id in batch:
                         del due[peer_id]
                     records = [member for peer_id in batch if (member := members.get(peer_id))]

@@ -22,7 +22,7 @@ from p2pfl.node.flow.home import Home
 from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.introductions import Introductions
 from p2pfl.node.meeting import dial, missing_seats
-from p2pfl.node.membership import MOST_CHARACTERS, Member, Membership
+from p2pfl.node.membership import MAX_CHARACTERS, Member, Membership
 from p2pfl.node.membership_gossip import Gossip
 from p2pfl.node.peer import Peer, tell_all
 from p2pfl.node.peers import Peers
@@ -38,7 +38,7 @@ from p2pfl.wire.tensor import Schema, schema_bytes
 __all__ = ["Node", "Runs"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
-_MOST_LEARNED = 3  # each address that does not work costs a dialling peer some time
+_MAX_LEARNED = 3  # each address that does not work costs a dialling peer some time
 
 
 @runtime_checkable
@@ -85,8 +85,8 @@ class Node:
         Raises MessageError for roles that do not fit together, and ConfigError for a name with unprintable characters
         or a malformed address. Nothing is opened before the context is entered.
         """
-        if len(name) > MOST_CHARACTERS or not name.isprintable():
-            raise ConfigError(f"name is {name[:50]!r}; it must have at most {MOST_CHARACTERS} printable characters")
+        if len(name) > MAX_CHARACTERS or not name.isprintable():
+            raise ConfigError(f"name is {name[:50]!r}; it must have at most {MAX_CHARACTERS} printable characters")
         self.transport: Transport = transport or _local_websockets()
         self.settings = settings or NodeSettings()
         self.id = self.transport.peer_id
@@ -410,7 +410,7 @@ class Node:
         return self._change.count
 
     async def change(self, since: int | None = None) -> None:
-        """Wait until a peer is linked or lost, the membership table changes, or a role calls `stir`.
+        """Wait until a peer is linked or lost, the membership table changes, or a role calls `notify_change`.
 
         To miss no change, read `changes` before you check a condition, and pass that number as `since`. Raises
         LinkClosed once the node has stopped.
@@ -419,6 +419,10 @@ class Node:
         await self._change.wait(since)
 
     def stir(self) -> None:
+        """The released name of `notify_change`."""
+        self.notify_change()
+
+    def notify_change(self) -> None:
         """Wake all that wait in `change`, so that they check again."""
         self._change.notify()
 
@@ -431,7 +435,7 @@ class Node:
         """
         if not again:
             self.emit(PeerJoined(peer.id))
-            self.stir()
+            self.notify_change()
         if self._own_addresses is not None:
             self._own_addresses.learn(peer.connection().link)
         if self._introductions is not None:
@@ -442,7 +446,7 @@ class Node:
         """Report that a peer is no longer linked."""
         self.relay.lost(peer, reason)
         self.emit(PeerLost(peer.id, reason))
-        self.stir()
+        self.notify_change()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a task in the background. It is cancelled when the node ends."""
@@ -575,7 +579,7 @@ class OwnAddresses:
         if set(self._shown(link)) <= set(node.addresses):
             return
         votes = Counter(address for peer in node.peers for address in self._shown(peer.connection().link))
-        learned = tuple(address for address, _ in votes.most_common(_MOST_LEARNED))
+        learned = tuple(address for address, _ in votes.most_common(_MAX_LEARNED))
         tls = any(bound.tls for bound in self._wildcards)  # certificates usually have the name
         addresses = self._given + learned if tls else learned + self._given
         if set(addresses) != set(node.addresses):

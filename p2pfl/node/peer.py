@@ -30,8 +30,8 @@ __all__ = ["Peer", "require_seat", "tell_all"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 PartT = TypeVar("PartT", bound=Message)
-_MOST_IGNORED = 100  # types of unusable messages that are reported for one peer
-_MOST_CONNECTIONS = 4  # the active one, and duplicates that are still open
+_MAX_IGNORED = 100  # types of unusable messages that are reported for one peer
+_MAX_CONNECTIONS = 4  # the active one, and duplicates that are still open
 
 
 class Peer:
@@ -232,7 +232,7 @@ class Peer:
         """
         self.check_quarantine()
         new, old = Connection(self, link, self.node.settings, self.node.home), self.active
-        if len(self._connections) == _MOST_CONNECTIONS:
+        if len(self._connections) == _MAX_CONNECTIONS:
             spare = next(connection for connection in self._connections if connection is not old)
             spare.link.abort(LinkRefused("too many links of one peer"))
         self._connections.append(new)
@@ -283,7 +283,7 @@ class Peer:
             self._fall_back(str(error))
         if not isinstance(error, LinkClosed) or not self._connections:
             self.dispatch.streams.lost(self, error)
-        self.node.stir()  # wakes those that wait for a message of the peer
+        self.node.notify_change()  # wakes those that wait for a message of the peer
 
     def strike(self, reason: str) -> None:
         """Count a violation of the protocol. Too many end all links."""
@@ -296,7 +296,7 @@ class Peer:
     def ignore(self, tag: str, reason: str) -> None:
         """Report a message that this node cannot use, once for each type. That is no violation."""
         tag = tag[:40]
-        if tag in self._ignored or len(self._ignored) == _MOST_IGNORED or (ending := self.line_ending()) is None:
+        if tag in self._ignored or len(self._ignored) == _MAX_IGNORED or (ending := self.line_ending()) is None:
             return
         self._ignored |= {tag}
         self.node.emit(MessageIgnored(self.id, tag, reason + ending))

@@ -69,20 +69,20 @@ class Reading(Generic[PartT]):
         streams, connection = self._peer.dispatch.streams, await self._peer.room_to_ask()
         stream = streams.read(self, self._peer)
         try:
-            ask = connection.ask(_numbered(self._body, stream), STREAMED, self.ended)
+            request = connection.ask(_numbered(self._body, stream), STREAMED, self.ended)
         except MessageError:
             streams.leave(self._peer, stream)
             raise
-        self._open = connection, ask, stream
+        self._open = connection, request, stream
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._open is not None:
-            connection, ask, stream = self._open
+            connection, request, stream = self._open
             self._peer.dispatch.streams.leave(self._peer, stream)
-            connection.cancel(ask)  # does nothing once the stream has ended
+            connection.cancel(request)  # does nothing once the stream has ended
             self._parts.clear()
             self._end = UserError("this stream is closed; read it within `async with peer.stream(...) as parts:`")
             self._wake()

@@ -15,12 +15,12 @@ from p2pfl.wire.reveals import Reveals
 if TYPE_CHECKING:
     from p2pfl.crypto.signing import Signer  # which loads nacl: only nodes that sign need it
 
-__all__ = ["MOST_ADDRESSES", "MOST_CHARACTERS", "MOST_RECORDS", "Grant", "Member", "Roster", "Verify"]
+__all__ = ["MAX_ADDRESSES", "MAX_CHARACTERS", "MAX_RECORDS", "Grant", "Member", "Roster", "Verify"]
 
-MOST_RECORDS = 25  # per message; with the largest records, this still fits a message head
-MOST_ADDRESSES = 16
-MOST_CHARACTERS = 200  # per name, id, address or signature
-_MOST_VERSION = 1 << 62
+MAX_RECORDS = 25  # per message; with the largest records, this still fits a message head
+MAX_ADDRESSES = 16
+MAX_CHARACTERS = 200  # per name, id, address or signature
+_MAX_VERSION = 1 << 62
 
 Verify = Callable[[str, bytes, str], bool]
 """Whether (the peer with this id, signed this statement, with this signature); see Signer.verifies."""
@@ -91,8 +91,8 @@ class Roster(Message, reveals=Reveals.NODE):
     """Ids of nodes on the sender's machine. Only receivers on the same machine use this."""
 
     def __post_init__(self) -> None:
-        if len(self.members) > MOST_RECORDS:
-            raise ImpossibleValue(f"a roster has {len(self.members)} members, over the limit of {MOST_RECORDS}")
+        if len(self.members) > MAX_RECORDS:
+            raise ImpossibleValue(f"a roster has {len(self.members)} members, over the limit of {MAX_RECORDS}")
         if not {member.id for member in self.members}.issuperset(self.near):
             raise ImpossibleValue("a roster names near nodes without their records")
         for member in self.members:
@@ -102,13 +102,13 @@ class Roster(Message, reveals=Reveals.NODE):
 def _check(member: Member) -> None:
     signed = (member.signature,) if member.grant is None else (member.signature, *_texts(member.grant))
     where = (member.id, member.run, *signed, *member.addresses)
-    if len(member.addresses) > MOST_ADDRESSES or any(len(text) > MOST_CHARACTERS for text in (member.name, *where)):
+    if len(member.addresses) > MAX_ADDRESSES or any(len(text) > MAX_CHARACTERS for text in (member.name, *where)):
         raise ImpossibleValue("a member's id, name, run, addresses or signatures are too long")
     if not (member.name.isprintable() and all(text.isprintable() and text.isascii() for text in where)):
         raise ImpossibleValue(
             "a member's id, name, run, addresses or signatures have unprintable or non-ASCII characters"
         )
-    if not (0 <= member.version < _MOST_VERSION and 0 <= (member.grant.number if member.grant else 0) < _MOST_VERSION):
+    if not (0 <= member.version < _MAX_VERSION and 0 <= (member.grant.number if member.grant else 0) < _MAX_VERSION):
         raise ImpossibleValue("a member's version or grant number is out of range")
 
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.errors import LinkError, LinkTruncated, P2pflError, PeerUnreachable, RemoteError
 from p2pfl.link.base import CloseCode, DialsHearsay, Homebound, Link, Tunnelling, error_of_close
-from p2pfl.link.tunnel import MAX_CARRIED, MOST_WINDOW, TunnelSocket
+from p2pfl.link.tunnel import MAX_CARRIED, MAX_WINDOW, TunnelSocket
 from p2pfl.link.ways import through, way
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import PeerRefused
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 __all__ = ["OfferTunnel", "OpenTunnel", "Relay", "RelayDispatch", "Tunnel", "TunnelAnswer"]
 
-MOST_RELAYS = 5  # tried one after the other
+MAX_RELAYS = 5  # tried one after the other
 _CLOSE_SECONDS = 1.0  # time to tell the relay that a tunnel has ended
 
 
@@ -122,7 +122,7 @@ class Relay:
         linked = [peer for peer in self._node.peers if peer.id != peer_id and _is_straight(peer)]
         self._rng.shuffle(linked)
         linked.sort(key=self._only_dials)
-        return [way(peer.id, peer_id) for peer in linked[:MOST_RELAYS]]
+        return [way(peer.id, peer_id) for peer in linked[:MAX_RELAYS]]
 
     def places(self, member: Member) -> list[str]:
         """The addresses in a peer's record at which it may be dialled directly."""
@@ -158,7 +158,7 @@ class Relay:
             raise PeerUnreachable(f"{relay.label} opened no tunnel in time; try again later") from error
         except RemoteError as error:
             raise PeerUnreachable(f"{error}; upgrade p2pfl there, or link to another node that relays") from error
-        if tunnel.refusal or not 0 < tunnel.window <= MOST_WINDOW or (relay_id, tunnel.number) in self.ends:
+        if tunnel.refusal or not 0 < tunnel.window <= MAX_WINDOW or (relay_id, tunnel.number) in self.ends:
             why = tunnel.refusal[:200] or "its offer is invalid"
             mend = "let one of the two ends listen, or link both to a node that does"
             if node.addresses:  # this node listens, so a running peer would have dialled it
@@ -192,7 +192,7 @@ class Relay:
             return "it has a direct link to you already"
         if sum(relay == peer.id for relay, _ in self.ends) >= self._node.settings.tunnels_per_peer:
             return "it has too many tunnels"
-        if not 0 < offer.window <= MOST_WINDOW or (peer.id, offer.tunnel) in self.ends:
+        if not 0 < offer.window <= MAX_WINDOW or (peer.id, offer.tunnel) in self.ends:
             return "the offered tunnel is invalid"
         return ""
 
@@ -207,9 +207,9 @@ class Relay:
     # -- to carry --------------------------------------------------------------------------------------------------
 
     @OpenTunnel.handler
-    async def open(self, ask: OpenTunnel, peer: Peer) -> Tunnel:
+    async def open(self, request: OpenTunnel, peer: Peer) -> Tunnel:
         """Open a tunnel from a peer to another peer of this node."""
-        target = self._linked(ask.target)
+        target = self._linked(request.target)
         refusal = self._why_not_carry(peer, target)
         if refusal or target is None:
             return Tunnel(refusal=refusal)
@@ -235,8 +235,8 @@ class Relay:
             return "it is not linked to the other end"
         if not _is_straight(peer) or not _is_straight(target):
             return "tunnels cannot be nested"
-        most_of_one = max(sum(end in route.ends for route in self.routes.values()) for end in (peer, target))
-        if len(self.routes) >= settings.tunnels or most_of_one >= settings.tunnels_per_peer:
+        max_of_one = max(sum(end in route.ends for route in self.routes.values()) for end in (peer, target))
+        if len(self.routes) >= settings.tunnels or max_of_one >= settings.tunnels_per_peer:
             return "it relays too many tunnels"
         return ""
 

@@ -31,7 +31,7 @@ from p2pfl.errors import require
 from p2pfl.privacy.clipping import clipped
 from p2pfl.privacy.discrete import honest_clients, honest_share, rounded_sensitivity, skellam
 from p2pfl.privacy.encoding import Mean, Ring, Words
-from p2pfl.privacy.integer_noise import MOST_TABLED, reach
+from p2pfl.privacy.integer_noise import MAX_TABLED, reach
 from p2pfl.privacy.integer_noise import skellam as skellam_noise
 from p2pfl.privacy.noise import Keyed, Source, uniform
 from p2pfl.privacy.spent import Spent
@@ -68,7 +68,7 @@ class Distributed:
         )
         coarse = f"sums of {self.clients} clients do not fit into {self.bits} bits; raise course.secagg.bits"
         require(self.scale * self.clip >= 1, coarse)
-        fine = self.local_variance * self.scale**2 <= MOST_TABLED
+        fine = self.local_variance * self.scale**2 <= MAX_TABLED
         require(fine, f"noise in {self.bits} bits needs tables that are too large; lower course.secagg.bits")
 
     @property

@@ -21,14 +21,14 @@ import numpy.typing as npt
 from p2pfl.crypto.drg import random_stream
 from p2pfl.errors import RemoteProtocolError, require
 
-__all__ = ["FIGURES", "MOST_BITS", "Encoding", "Mean", "Ring", "Words"]
+__all__ = ["FIGURES", "MAX_BITS", "Encoding", "Mean", "Ring", "Words"]
 
 Words = npt.NDArray[np.uint32 | np.uint64]
 Floats = npt.NDArray[np.float32] | npt.NDArray[np.float64]
 FIGURES = 3
 """Number of entries before those of the vector."""
 _BITS = range(8, 25)
-MOST_BITS = _BITS[-1]
+MAX_BITS = _BITS[-1]
 """The largest number of bits of an entry."""
 _CHUNK = 1 << 16  # entries that are encoded at once, so that they stay in the cache
 _DITHER_BYTES = 4  # random bytes for the rounding of each entry

@@ -18,12 +18,12 @@ from torch import Tensor
 
 from p2pfl.privacy.noise import Source, uniform
 
-__all__ = ["MOST_TABLED", "MOST_VARIANCE", "discrete_gaussian", "reach", "skellam"]
+__all__ = ["MAX_TABLED", "MAX_VARIANCE", "discrete_gaussian", "reach", "skellam"]
 
-MOST_VARIANCE = 1 << 24
+MAX_VARIANCE = 1 << 24
 """The largest variance of `discrete_gaussian`: above it, squares do not fit into 64 bits."""
 
-MOST_TABLED = 1 << 32
+MAX_TABLED = 1 << 32
 """The largest variance of `skellam`: above it, the table of a distribution takes more than 10 MB."""
 
 Integers = npt.NDArray[np.int64]
@@ -35,10 +35,10 @@ _TAIL = 10.0  # standard deviations that the table covers on either side of the 
 def discrete_gaussian(source: Source, numel: int, variance: int) -> Tensor:
     """Integers x with probability proportional to exp(-x² / (2 variance)), (numel,), int64.
 
-    Raises ValueError for a variance below 1 or above MOST_VARIANCE.
+    Raises ValueError for a variance below 1 or above MAX_VARIANCE.
     """
-    if not 1 <= variance <= MOST_VARIANCE:
-        raise ValueError(f"the variance is {variance}; it must lie in [1, {MOST_VARIANCE}]")
+    if not 1 <= variance <= MAX_VARIANCE:
+        raise ValueError(f"the variance is {variance}; it must lie in [1, {MAX_VARIANCE}]")
     scale = math.isqrt(variance) + 1
     found = np.empty(0, dtype=np.int64)
     while len(found) < numel:
@@ -52,10 +52,10 @@ def discrete_gaussian(source: Source, numel: int, variance: int) -> Tensor:
 def skellam(source: Source, numel: int, variance: float) -> Tensor:
     """Integers from a Skellam distribution with mean 0, (numel,), int64. Sums of such numbers are again Skellam.
 
-    Raises ValueError for a variance that is not above 0, or is above MOST_TABLED.
+    Raises ValueError for a variance that is not above 0, or is above MAX_TABLED.
     """
-    if not 0 < variance <= MOST_TABLED:
-        raise ValueError(f"the variance is {variance}; it must lie in (0, {MOST_TABLED}]")
+    if not 0 < variance <= MAX_TABLED:
+        raise ValueError(f"the variance is {variance}; it must lie in (0, {MAX_TABLED}]")
     table, first = _poisson_table(variance / 2)
     counts = np.searchsorted(table, uniform(source, 2 * numel).numpy(), side="right") + first
     return torch.from_numpy((counts[:numel] - counts[numel:]).astype(np.int64))

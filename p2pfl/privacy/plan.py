@@ -16,7 +16,7 @@ from p2pfl.privacy.tree import sensitivity_squared
 __all__ = ["Plan", "plan_of", "shared_plan"]
 
 _FINER = 1.01  # factor between two noise multipliers that are tried
-_MOST_EXCESS = 4.0  # largest noise multiplier to try, as a multiple of that of Gaussian noise
+_MAX_EXCESS = 4.0  # largest noise multiplier to try, as a multiple of that of Gaussian noise
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ def shared_plan(spec: PrivacySpec, nodes: int, rounds: int, noise: Callable[[flo
         found = whole(spec.noise_multiplier)
     else:  # discrete noise costs at least as much as Gaussian noise
         found = whole(_six_digits(spec.sensitivity * math.sqrt(participations) / mu_for(spec.epsilon, delta)))
-        most = _MOST_EXCESS * found.multiplier
+        most = _MAX_EXCESS * found.multiplier
         while found.total.epsilon(delta) > spec.epsilon:
             found = whole(_six_digits(found.multiplier * _FINER))
             require(

@@ -21,9 +21,9 @@ __all__ = ["Resilience", "ThresholdPlan", "hypergeometric_plan", "plan"]
 
 _SECURITY_BITS = 40
 _CORRECTNESS_BITS = 20
-_MOST_COMPLETE = 100  # up to this many clients, all are neighbours of each other
+_MAX_COMPLETE = 100  # up to this many clients, all are neighbours of each other
 _FEW = 20  # with fewer clients, a session may always try, whatever dropouts are expected
-_MOST_TROUBLE = 0.9  # largest sum of the shares of adversaries and dropouts
+_MAX_TROUBLE = 0.9  # largest sum of the shares of adversaries and dropouts
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ def plan(n: int, resilience: Resilience) -> ThresholdPlan:
     Plan(degree=9, threshold=7)
     """
     require(n >= 2, f"a secure aggregation of {n} clients hides nothing; it needs at least 2")
-    if n > _MOST_COMPLETE:
+    if n > _MAX_COMPLETE:
         return hypergeometric_plan(n, replace(resilience, active=True))
     if n >= _FEW:
         hypergeometric_plan(n, resilience)  # raises if no graph can survive these faults
@@ -73,7 +73,7 @@ def hypergeometric_plan(n: int, resilience: Resilience) -> ThresholdPlan:
     with probability 2^-20.
     """
     trouble = resilience.adversaries + resilience.dropouts * (2 if resilience.active else 1)
-    require(trouble <= _MOST_TROUBLE, _infeasible(n, resilience))
+    require(trouble <= _MAX_TROUBLE, _infeasible(n, resilience))
     logs = [math.lgamma(count + 1) for count in range(n + 1)]  # of factorials
     for degree in range(2, n, 2):
         if _is_connected(n, degree, resilience, logs) and (threshold := _threshold(n, degree, resilience, logs)):

@@ -31,7 +31,7 @@ __all__ = ["correlated_mu", "view_mu", "worst_mu"]
 Matrix = npt.NDArray[np.float64]
 
 _TOLERANCE = 1e-9  # largest part of a signal that may lie outside the noise, relative to the signal
-_MOST_WORK = 1e9  # multiplications: about a second
+_MAX_WORK = 1e9  # multiplications: about a second
 
 
 def view_mu(signal: Matrix, noises: Matrix, sensitivity: float = 1.0) -> float:
@@ -80,7 +80,7 @@ def worst_mu(graph: Topology, independent: float, correlated: float, colluders: 
     """
     alone = 1 / independent
     worst = [alone if len(graph.neighbors(seat)) <= colluders else 0.0 for seat in range(graph.n)]
-    if min(worst) == alone or math.comb(graph.n, colluders) * graph.n**3 > _MOST_WORK:
+    if min(worst) == alone or math.comb(graph.n, colluders) * graph.n**3 > _MAX_WORK:
         return (alone,) * graph.n
     for coalition in combinations(range(graph.n), colluders):
         for seat, mu in correlated_mu(graph, independent, correlated, coalition).items():

@@ -155,7 +155,7 @@ class Algorithm:
 
     traits: Traits | None = None
     """For the compatibility table. None: requirements that depend on traits are not checked."""
-    check: Callable[[SeatContext], object] = lambda place: None
+    check: Callable[[SeatContext], object] = lambda context: None
     """Raises ConfigError if the settings do not fit the model, the data or the topology. It creates no role."""
 
     def cast(self, settings: Any = None) -> tuple[type, ...]:

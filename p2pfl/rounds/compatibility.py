@@ -347,19 +347,19 @@ def check_options(algorithm: Algorithm, tables: Mapping[str, Any]) -> None:
     _refuse(conflicts(algorithm, tables))
 
 
-def check_seat(place: SeatContext, algorithm: Algorithm | None, traits: Traits | None) -> None:
+def check_seat(context: SeatContext, algorithm: Algorithm | None, traits: Traits | None) -> None:
     """`check_options` for a seat that is about to be filled, where `traits` are those of its strategy.
 
     Seat 0 checks for all, as there may be a million. Where something is hidden, each seat checks for itself.
     """
-    if place.seat and place.privacy.plain and getattr(place.settings, "privacy", "plain") == "plain":
+    if context.seat and context.privacy.plain and getattr(context.settings, "privacy", "plain") == "plain":
         return
     tables = {
-        "course": place.settings,
-        "compress": place.compress,
-        "privacy": place.privacy,
-        "train": place.learner.train,
-        CHECKPOINTS: place.stop is not None,
+        "course": context.settings,
+        "compress": context.compress,
+        "privacy": context.privacy,
+        "train": context.learner.train,
+        CHECKPOINTS: context.stop is not None,
     }
     _refuse(conflicts(algorithm, tables, traits))
 

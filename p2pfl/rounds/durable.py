@@ -16,7 +16,7 @@ from p2pfl.journal.state import State
 from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
 
-__all__ = ["CheckpointFound", "Durable", "NotDurable", "RoundCommitted"]
+__all__ = ["CheckpointFound", "NotDurable", "RoundCommitted", "RoundStore"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class NotDurable(Trouble):
         return f"WARNING: {self.what} would not survive a crash: {self.reason}"
 
 
-class Durable:
+class RoundStore:
     """Saves the state of a role in its journal. Does nothing without a journal."""
 
     def __init__(self, journal: Journal | None) -> None:

@@ -17,7 +17,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.params import model_hash
 from p2pfl.learn.specs import MetricsSpec, TrainSpec
 from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.wire.tensor import Schema, Tensors
@@ -76,11 +76,11 @@ class Learner:
 
     async def encoded(self, vector: Tensor) -> Tensors:
         """`tensors`, on another thread for a huge model."""
-        return await aside(self.parts.numel, self.tensors, vector)
+        return await offload(self.parts.numel, self.tensors, vector)
 
     async def decoded(self, tensors: Tensors) -> Tensor:
         """`vector`, on another thread for a huge model."""
-        return await aside(self.parts.numel, self.vector, tensors)
+        return await offload(self.parts.numel, self.vector, tensors)
 
     def at(self, round: int) -> Learner:
         """The learner with its examples as they are in this round (from 0), for data that change over time."""

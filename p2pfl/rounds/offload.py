@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-__all__ = ["HUGE", "aside"]
+__all__ = ["HUGE", "offload"]
 
 HUGE = 1 << 24
 """Calculations on this many numbers take up to a tenth of a second. Smaller ones run on the event loop, without a
@@ -17,7 +17,7 @@ ResultT = TypeVar("ResultT")
 Given = ParamSpec("Given")
 
 
-async def aside(numel: int, call: Callable[Given, ResultT], *args: Given.args, **kwargs: Given.kwargs) -> ResultT:
+async def offload(numel: int, call: Callable[Given, ResultT], *args: Given.args, **kwargs: Given.kwargs) -> ResultT:
     """Run `call`, which reads `numel` numbers, on another thread if they are many.
 
     If the caller is cancelled, the call still runs to its end. So it must not change anything that others read

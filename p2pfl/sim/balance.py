@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pfl.algorithms.gossip.pushsum import MassLost, Pusher
+from p2pfl.algorithms.gossip.pushsum import MassLost, PushSumNode
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.compute.meter import Watched
 from p2pfl.node.events import Event, UpdateMissing
@@ -164,7 +164,9 @@ class Balance:
         return float(self._weigh([role.params for role in played if isinstance(role, Gossiping)]).sum())
 
     def _purses(self) -> dict[int, PushSumAccount]:
-        return {seat: role.purse for seat, roles in self._roles.items() for role in roles if isinstance(role, Pusher)}
+        return {
+            seat: role.purse for seat, roles in self._roles.items() for role in roles if isinstance(role, PushSumNode)
+        }
 
     def figures(self) -> dict[str, object]:
         """The figures for report.json."""

@@ -27,7 +27,7 @@ __all__ = ["Stalled", "VirtualLoop", "run_virtual"]
 
 ResultT = TypeVar("ResultT")
 _RESOLUTION = time.get_clock_info("monotonic").resolution  # asyncio runs timers early by up to this time
-_MOST_NAMED = 5  # tasks in the message of Stalled
+_MAX_NAMED = 5  # tasks in the message of Stalled
 
 
 class Stalled(CourseError):
@@ -197,8 +197,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def who_waits(self) -> str:
         """Describe the running tasks, with the line of code where each waits."""
         places = sorted(_place(task) for task in asyncio.all_tasks(self))
-        more = f" and {len(places) - _MOST_NAMED} more" if len(places) > _MOST_NAMED else ""
-        return ", ".join(places[:_MOST_NAMED]) + more or "this loop"
+        more = f" and {len(places) - _MAX_NAMED} more" if len(places) > _MAX_NAMED else ""
+        return ", ".join(places[:_MAX_NAMED]) + more or "this loop"
 
 
 def _place(task: asyncio.Task[Any]) -> str:

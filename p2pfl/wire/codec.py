@@ -33,7 +33,7 @@ MessageT = TypeVar("MessageT", bound=Message)
 Schemas = set[Schema] | frozenset[Schema]
 _INT_BOUNDS = (-(1 << 63), (1 << 64) - 1)
 _TENSOR_KEYS = {"tensors", "at"}  # a JSON object with exactly these keys describes tensors
-_MOST_JSON = 240 * 1024  # bytes; a head of a link takes 256 KiB
+_MAX_JSON = 240 * 1024  # bytes; a head of a link takes 256 KiB
 _INLINE = 32 * 1024  # a longer str or bytes becomes a buffer ...
 _INLINE_LEAST = 256  # ... or one longer than this, if the JSON would be too large otherwise
 _LONGEST = 64 << 20  # the longest str or bytes that can be sent
@@ -58,7 +58,7 @@ def encode(message: Message) -> Body:
     buffers: _Buffers = []
     try:
         json = orjson.dumps(_dataclass(message, buffers))
-        if len(json) > _MOST_JSON:
+        if len(json) > _MAX_JSON:
             buffers = _MoreBuffers()
             json = orjson.dumps(_dataclass(message, buffers))
     except _UnsendableError as error:

@@ -54,7 +54,7 @@ __all__ = [
     "Resumed",
     "check_packet",
     "framed_size",
-    "most_agreed",
+    "max_agreed",
 ]
 
 MAX_RECORD = 65_519  # the largest Noise message without its tag
@@ -116,7 +116,7 @@ def check_packet(packet: Packet, limits: FrameLimits) -> None:
             )
 
 
-def most_agreed(limits: FrameLimits) -> int:
+def max_agreed(limits: FrameLimits) -> int:
     """The most bytes of agreed tensors that one packet may have. The rest of the memory is for other packets."""
     return limits.max_under_way_in_all - limits.max_under_way_in_all // 8
 
@@ -377,7 +377,7 @@ class FrameReader:
         """
         small, in_all = self._limits.max_under_way, self._limits.max_under_way_in_all
         if size <= small:
-            return most_agreed(self._limits), 0
+            return max_agreed(self._limits), 0
         if agreed is None:
             return small, 0
         for_others = in_all // (8 if agreed else 2)

@@ -55,7 +55,7 @@ class FrameWriter:
 
     __slots__ = (
         "_aborts", "_answers", "_begun_before", "_control", "_finish", "_held", "_link", "_max_turns",
-        "_most_unasked", "_msg_id", "_slots", "_turns", "_unasked", "_waiting", "_withdrawn", "begun", "control",
+        "_max_unasked", "_msg_id", "_slots", "_turns", "_unasked", "_waiting", "_withdrawn", "begun", "control",
         "finished", "queued",
     )  # fmt: skip
 
@@ -84,7 +84,7 @@ class FrameWriter:
         self._aborts: deque[int] = deque()  # streams of packets that were cancelled while being sent
         self._finish = False
         self._link = link
-        self._most_unasked = unasked_bytes
+        self._max_unasked = unasked_bytes
         self._unasked = 0  # bytes of unfinished buffers that are sent without permission
         self._begun_before = begun_before
 
@@ -212,7 +212,7 @@ class FrameWriter:
         size = sum(sizes)
         again = self._begin(outgoing) if size >= LARGE_PACKET else None
         kind = FIRST if again is None else AGAIN
-        if kind == FIRST and size and self._unasked + size > self._most_unasked:
+        if kind == FIRST and size and self._unasked + size > self._max_unasked:
             kind = ASK
         header = FIRST_FIELDS.pack(kind, outgoing.stream, outgoing.msg_id, len(packet.head), len(sizes))
         if sizes:

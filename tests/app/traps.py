@@ -9,11 +9,13 @@ __all__ = ["Trap"]
 
 _TEXT = """from pathlib import Path
 from torch import nn
-from p2pfl.algorithms import FedAvgSettings, Strategy, Averaging, Training, starred
+from p2pfl.algorithms import FedAvgSettings, Strategy, Averaging, Training, server_algorithm
 Path(__file__).with_suffix(".ran").touch()
 def net(input_shape, outputs):
     return nn.Sequential(nn.Flatten(), nn.Linear(64, outputs))
-MINE = starred("mine", FedAvgSettings, lambda learner, _: Strategy(learner.parts, learner.parts, Averaging, Training))
+MINE = server_algorithm(
+    "mine", FedAvgSettings, lambda learner, _: Strategy(learner.parts, learner.parts, Averaging, Training)
+)
 """
 
 

@@ -16,7 +16,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.server.settings import FedAvgSettings
 from tests.attacks.test_membership import toy
 
@@ -32,7 +32,7 @@ def found(noise: dict[str, object], rate: float = 1.0) -> float:
     setup = replace(prepare(from_mapping(given)), dataset=toy(), model=model)
     ascent = Ascent(setup.learner(0, Inline()), toy().train, rate)
     shards = {1 + seat: Shard(toy(), part) for seat, part in enumerate(torch.arange(100).split(20))}
-    attacked = starred("fedavg", FedAvgSettings, lambda learner, settings: ascending(learner, ascent))
+    attacked = server_algorithm("fedavg", FedAvgSettings, lambda learner, settings: ascending(learner, ascent))
     simulate(replace(setup, shards=shards, course=attacked))
     return auc(ascent.scores[:100], ascent.scores[100:])
 

@@ -12,7 +12,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.attacks.imitation import Imitator, imitating
 from p2pfl.data.dataset import Shard
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, averaging
@@ -34,7 +34,7 @@ def found(noise: dict[str, object]) -> Tensor:
     def rule(learner: Learner, settings: FedAvgSettings) -> Strategy:
         return imitating(learner, imitator) if learner.seat == 1 else averaging(learner)
 
-    simulate(replace(setup, shards=shards, course=starred("fedavg", FedAvgSettings, rule)))
+    simulate(replace(setup, shards=shards, course=server_algorithm("fedavg", FedAvgSettings, rule)))
     means = torch.stack([x[y == label].mean(0).flatten() for label in range(10)])
     seen = imitator.images().detach().mean(0).flatten() - means.mean(0)
     return torch.cosine_similarity(seen[None], means - means.mean(0))

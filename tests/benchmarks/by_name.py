@@ -30,7 +30,7 @@ from typing import Any
 import torch
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import P2pflError
@@ -138,7 +138,7 @@ def group_of(name: str) -> str:
     """The group in which an algorithm is compared, by its kind and by where it evaluates."""
     if name in ("fedbn", "pens"):
         return {"fedbn": "normalised", "pens": "neighbours"}[name]
-    course = COURSES[name]
+    course = ALGORITHMS[name]
     if course.part is not None:
         return "vertical"
     return {"clients": "personal", "both": "personal", "server": "server"}.get(course.settings().evaluate, "gossip")
@@ -224,15 +224,15 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         "python -m tests.benchmarks.by_name", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("names", nargs="*", default=list(COURSES), help="algorithms; default all")
+    parser.add_argument("names", nargs="*", default=list(ALGORITHMS), help="algorithms; default all")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3, 4, 5])
     parser.add_argument(
         "--workers", type=int, default=len(os.sched_getaffinity(0)), help="processes; default all cores"
     )
     parser.add_argument("--kept", type=Path, default=KEPT, help="the file of earlier results")
     options = parser.parse_args(arguments)
-    if unknown := set(options.names) - set(COURSES):
-        parser.error(f"there is no algorithm {', '.join(sorted(unknown))}; choose from {', '.join(COURSES)}")
+    if unknown := set(options.names) - set(ALGORITHMS):
+        parser.error(f"there is no algorithm {', '.join(sorted(unknown))}; choose from {', '.join(ALGORITHMS)}")
     results = dict(played(runs(options.names, options.seeds), options.workers, options.kept))
     for group in GROUPS:
         if any(run.group == group for run in results):

@@ -18,7 +18,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import MissingPackage
 
-COURSES: dict[str, dict[str, Any]] = {
+ALGORITHMS: dict[str, dict[str, Any]] = {
     "digits": {
         "course": {"rounds": 30},
         "data": {"source": "digits"},
@@ -66,20 +66,20 @@ def accuracies(course: dict[str, Any], tier: str) -> tuple[list[float], float]:
 
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser("python -m tests.benchmarks.curves", description=__doc__)
-    parser.add_argument("courses", nargs="*", default=list(COURSES), help=f"of {', '.join(COURSES)}; default all")
+    parser.add_argument("courses", nargs="*", default=list(ALGORITHMS), help=f"of {', '.join(ALGORITHMS)}; default all")
     parser.add_argument(
         "--fashion-mnist", default="fashion-mnist", help="its folder, if it is not where Debian puts it"
     )
     options = parser.parse_args(arguments)
-    if unknown := set(options.courses) - set(COURSES):
-        parser.error(f"there is no course {', '.join(sorted(unknown))}; choose from {', '.join(COURSES)}")
+    if unknown := set(options.courses) - set(ALGORITHMS):
+        parser.error(f"there is no course {', '.join(sorted(unknown))}; choose from {', '.join(ALGORITHMS)}")
     torch.set_num_threads(1)
     print(
         f"{'course':20} {'rounds':>6} {'plain':>8} {'chosen':>8} {'most apart':>11} {'CPU s plain':>12} {'chosen':>8}"
     )
     for name in options.courses:
         try:
-            course = dict(COURSES[name])
+            course = dict(ALGORITHMS[name])
             if course["data"]["source"] == "fashion-mnist":
                 course["data"] = {**course["data"], "source": options.fashion_mnist}
             other = "functional" if name in TOGETHER else "auto"

@@ -80,7 +80,7 @@ def simulated(nodes: int, rounds: int, hidden: list[int]) -> tuple[int, list[flo
     return setup.model.layout.numel, [1e6 * ((b[0] - a[0]) - (b[1] - a[1])) / (b[2] - a[2]) for a, b in pairwise(marks)]
 
 
-def mixing(nodes: int, numel: int) -> float:
+def gossip_algorithm(nodes: int, numel: int) -> float:
     """CPU microseconds a message of the mixing alone."""
     vectors = [torch.randn(numel) for _ in range(nodes)]
     rng = random.Random(1)
@@ -115,7 +115,7 @@ def main(arguments: list[str] | None = None) -> list[tuple[str, str]]:
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
     speed = statistics.median(by_hand + hand_loop()) / HAND_LOOP_MS
     message = statistics.median(ours[:-1])  # the last round trains no more
-    bare = statistics.median(mixing(options.nodes, numel) for _ in range(3))
+    bare = statistics.median(gossip_algorithm(options.nodes, numel) for _ in range(3))
     return [
         ("parameters", f"{numel}"),
         ("mixing alone, us a message", f"{bare:.1f}"),

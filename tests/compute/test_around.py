@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from p2pfl.compute.around import Around
+from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.inline import Inline
 from tests.compute.kit import Check, check_compute
 
 
 @check_compute
 async def test_conformance(check: Check) -> None:
-    await check(lambda: Around(Inline()))
+    await check(lambda: ComputeDecorator(Inline()))
 
 
 def test_looks_like_the_other_one() -> None:
     inner = Inline()
-    assert (Around(inner).parallel, repr(Around(inner))) == (inner.parallel, repr(inner))
+    assert (ComputeDecorator(inner).parallel, repr(ComputeDecorator(inner))) == (inner.parallel, repr(inner))

@@ -89,7 +89,7 @@ async def test_small_jobs_go_together_and_few_do_not_wake_everybody():
 
 
 async def test_a_parcel_has_no_more_results_than_go_into_memory(monkeypatch):
-    monkeypatch.setattr("p2pfl.compute.worker_pool._MOST_BYTES", 3 * JOB.result_bytes)
+    monkeypatch.setattr("p2pfl.compute.worker_pool._MAX_BYTES", 3 * JOB.result_bytes)
     worker = Fake()
     await WorkerPool([worker], lambda: None).run_all([replace(job, spec=JOB.spec) for job in jobs([3] * 7)])
     assert list(map(len, worker.parcels)) == [3, 3, 1]

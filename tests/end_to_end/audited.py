@@ -14,7 +14,7 @@ from types import CodeType
 
 import p2pfl.app.host.trainer_node  # noqa: F401 - with torch, whose import runs generated code
 from p2pfl.app.commands.main import run
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 
 ROOTS = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[2]))
 ANNOTATIONS = (inspect.__file__, typing.__file__)  # evaluate those of installed classes when they are first needed
@@ -23,7 +23,7 @@ STARTS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.fork
 
 def watch(home: Path) -> None:
     """`home`: where the node may write."""
-    assert all(COURSES.values())  # imports all algorithms, which runs generated code, too
+    assert all(ALGORITHMS.values())  # imports all algorithms, which runs generated code, too
     reachable = False
 
     def hook(event: str, arguments: tuple[object, ...]) -> None:

@@ -26,7 +26,7 @@ from p2pfl.app.commands.main import run
 from p2pfl.app.host.options import host_command
 
 COURSE = Path(__file__).parents[2] / "examples" / "digits.toml"
-MOST_BYTES = 1 << 16  # of a command line
+MAX_BYTES = 1 << 16  # of a command line
 
 
 class Nursery:
@@ -48,7 +48,7 @@ class Nursery:
                     return
 
     def _take(self) -> bool:
-        order, pipes, _, _ = socket.recv_fds(self._orders, MOST_BYTES, 3)
+        order, pipes, _, _ = socket.recv_fds(self._orders, MAX_BYTES, 3)
         if not order:
             return False
         stdout, stderr, told = pipes

@@ -19,7 +19,7 @@ from typing import Any, Self
 __all__ = ["Running", "Start", "execute", "free_port", "launch", "limited", "node", "places"]
 
 Row = dict[str, Any]
-_MOST_BYTES = 1 << 20  # of a row
+_MAX_BYTES = 1 << 20  # of a row
 
 
 def _python(dev: bool) -> tuple[str, ...]:
@@ -70,7 +70,7 @@ class Forked:
 
 
 async def _reader(pipe: int) -> asyncio.StreamReader:
-    reader = asyncio.StreamReader(limit=_MOST_BYTES)
+    reader = asyncio.StreamReader(limit=_MAX_BYTES)
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(pipe, "rb", buffering=0))
     return reader
@@ -189,7 +189,7 @@ async def launch(*options: str, dev: bool = True) -> Running:
 async def execute(*options: str, module: str = "p2pfl.node", dev: bool = True) -> Running:
     """The same, by the command itself."""
     command = (*_python(dev), "-m", module, *options, "--json")
-    return Running(await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE, limit=_MOST_BYTES))
+    return Running(await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE, limit=_MAX_BYTES))
 
 
 @asynccontextmanager

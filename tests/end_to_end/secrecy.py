@@ -32,7 +32,7 @@ from tests.rounds.kit import Played
 from tests.rounds.staged import Staged
 
 CLIENTS, KILLED, ROUNDS = 11, 3, 2
-MOST_EXAMPLES = 50
+MAX_EXAMPLES = 50
 STAGES = ("enlist", "share", "mask", "reveal")
 
 
@@ -48,7 +48,7 @@ class Doomed(Staged):
 
 
 def course() -> Played:
-    spec = SecAggSpec(bits=20, most_examples=MOST_EXAMPLES)
+    spec = SecAggSpec(bits=20, most_examples=MAX_EXAMPLES)
     settings = FedAvgSettings(rounds=ROUNDS, privacy=CONSISTENT, rejoin_seconds=0.0, secagg=spec, evaluate="none")
     return Played(FEDAVG, settings, build("star", CLIENTS + 1))
 

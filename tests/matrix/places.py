@@ -127,7 +127,7 @@ async def on_hosts(setup: Setup, home: Path, lost: int | None = None, again: int
         nodes += [await start(seat) for seat in range(1, setup.topology.n)]
         if lost is not None or again is not None:
             await nodes[0].row("round")
-        if lost is not None and 0 in setup.shards and not setup.course.rotates and not setup.parts:
+        if lost is not None and 0 in setup.shards and not setup.algorithm.rotates and not setup.parts:
             await nodes[lost].row("round")  # at the beginning, all have to be there: only then can it be lost
         if again is not None:
             await nodes[again].stop()

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import COURSES as KNOWN
+from p2pfl.app.course.config import ALGORITHMS as KNOWN
 from p2pfl.app.course.config import from_mapping
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["COURSES", "Line", "engines", "prepared", "tables_of"]
+__all__ = ["ALGORITHMS", "Line", "engines", "prepared", "tables_of"]
 
 Tables = dict[str, dict[str, Any]]
 
@@ -89,12 +89,12 @@ def _by_default(algorithm: Algorithm) -> Line:
     return Line(algorithm.family, 4, in_step=algorithm.traits is None or algorithm.traits.rounds)
 
 
-COURSES = {**_SPECIAL, **{name: _by_default(KNOWN[name]) for name in KNOWN if name not in _SPECIAL}}
+ALGORITHMS = {**_SPECIAL, **{name: _by_default(KNOWN[name]) for name in KNOWN if name not in _SPECIAL}}
 
 
 def tables_of(name: str, **course: Any) -> Tables:
     """What a course file has to say, with these settings of the course beside its own."""
-    family, n, own, more, _ = COURSES[name]
+    family, n, own, more, _ = ALGORITHMS[name]
     tables: Tables = {
         "course": {"name": name.partition(",")[0], **own, **course},
         "topology": {"family": family, "n": n},
@@ -114,7 +114,7 @@ def prepared(name: str, **course: Any) -> Setup:
 def engines() -> dict[tuple[type, ...], str]:
     """The first course of each engine, which is the set of roles that a course fills its seats with."""
     found: dict[tuple[type, ...], str] = {}
-    for name in COURSES:
+    for name in ALGORITHMS:
         settings = from_mapping(tables_of(name)).course
         found.setdefault(KNOWN[name.partition(",")[0]].cast(settings), name)
     return found

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import ClockWrong
-from p2pfl.node.membership import MOST_RECORDS, Grant, Member, Membership, Roster
+from p2pfl.node.membership import MAX_RECORDS, Grant, Member, Membership, Roster
 from p2pfl.node.peer import Peer
 from p2pfl.wire.codec import Incoming, decode, encode, pack, unpack
 from tests.node.kit import QUIET, Log, make, steps, until
@@ -118,7 +118,7 @@ def test_a_false_record_of_ourselves_is_outrun() -> None:
 
 
 def test_the_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfl.node.membership._MOST_MEMBERS", 10)
+    monkeypatch.setattr("p2pfl.node.membership._MAX_MEMBERS", 10)
     members = table()
     members.learn([Member(str(n), version=1) for n in range(100)])
     assert len(members) == 10
@@ -160,9 +160,9 @@ def test_what_cannot_be_passed_on_is_refused(member: Member) -> None:
 def test_the_largest_roster_fits_a_head() -> None:
     most, text = (1 << 62) - 1, '"' * 200
     worst = Member(text, "\U0001f600" * 200, (text,) * 16, 1 << 63, most, text, Grant(text, most, text), text)
-    assert len(encode(Roster([worst] * MOST_RECORDS, [text] * MOST_RECORDS)).json) < 255 * 1024
+    assert len(encode(Roster([worst] * MAX_RECORDS, [text] * MAX_RECORDS)).json) < 255 * 1024
     with pytest.raises(ValueError, match="over the limit"):
-        Roster([worst] * (MOST_RECORDS + 1))
+        Roster([worst] * (MAX_RECORDS + 1))
 
 
 def test_nobody_fills_the_table_for_others() -> None:

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from p2pfl.link.memory import MemoryNetwork
-from p2pfl.node.membership import MOST_RECORDS
+from p2pfl.node.membership import MAX_RECORDS
 from p2pfl.node.node import Node
 from tests.node.kit import QUIET, Echo, Gated, Note, Stranger, linked, make, steps, until
 
@@ -68,10 +68,10 @@ async def test_more_records_than_a_message_takes() -> None:
     network = MemoryNetwork()
     async with AsyncExitStack() as stack:
         hub = await stack.enter_async_context(make(network, "hub", settings=QUIET))
-        for i in range(2 * MOST_RECORDS + 5):
+        for i in range(2 * MAX_RECORDS + 5):
             await stack.enter_async_context(make(network, f"n{i}", peers=["hub"], settings=QUIET))
         late = await stack.enter_async_context(make(network, "late", peers=["hub"], settings=QUIET))
-        await until(lambda: len(late.members) == 2 * MOST_RECORDS + 7)
+        await until(lambda: len(late.members) == 2 * MAX_RECORDS + 7)
         assert len(hub.members) == len(late.members)
 
 

@@ -304,8 +304,8 @@ async def test_changes_wake_all_who_wait_and_no_change_wakes_nobody() -> None:
         watching = [asyncio.create_task(watch(n)) for n in range(3)]
         await asyncio.sleep(1000)
         assert woken == []
-        node.stir()
-        node.stir()
+        node.notify_change()
+        node.notify_change()
         await steps()
         assert woken == [0, 1, 2]
         watching[1].cancel()

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from p2pfl.link.memory import MemoryNetwork
-from p2pfl.node.membership import MOST_RECORDS
+from p2pfl.node.membership import MAX_RECORDS
 from p2pfl.node.node import Node
 from tests.node.kit import QUIET, Echo, Ping, Stranger, make, until
 
@@ -17,7 +17,7 @@ _TABLE = 500
 
 @pytest.fixture(autouse=True)
 def small_tables(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfl.node.membership._MOST_MEMBERS", _TABLE)
+    monkeypatch.setattr("p2pfl.node.membership._MAX_MEMBERS", _TABLE)
 
 
 async def storm(stranger: Stranger, rosters: int) -> None:
@@ -26,7 +26,7 @@ async def storm(stranger: Stranger, rosters: int) -> None:
         while number - sum(head[1] for head in stranger.heads("credit")) >= 32:
             assert not stranger.inbox.errors
             await asyncio.sleep(0.01)
-        members = [{"id": f"x{number}-{each}", "version": 1} for each in range(MOST_RECORDS)]
+        members = [{"id": f"x{number}-{each}", "version": 1} for each in range(MAX_RECORDS)]
         stranger.send("tell", number + 1, "Roster", {"members": members})
 
 

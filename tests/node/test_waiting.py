@@ -16,7 +16,7 @@ from tests.node.kit import QUIET, Gated, Log, Ping, linked, make, steps
 async def test_what_changes_between_looking_and_waiting_is_not_missed() -> None:
     async with make(MemoryNetwork(), "a") as node:
         looked = node.changes
-        node.stir()
+        node.notify_change()
         await node.change(looked)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(100):

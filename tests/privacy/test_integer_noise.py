@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from p2pfl.privacy.integer_noise import MOST_VARIANCE, discrete_gaussian, skellam
+from p2pfl.privacy.integer_noise import MAX_VARIANCE, discrete_gaussian, skellam
 from p2pfl.privacy.noise import Keyed
 
 DRAWS = 100_000
@@ -40,7 +40,7 @@ def test_skellam(variance: float) -> None:
     assert _excess(drawn, chance) < 3
 
 
-@pytest.mark.parametrize("variance", [250_000, MOST_VARIANCE])
+@pytest.mark.parametrize("variance", [250_000, MAX_VARIANCE])
 def test_wide_noise_is_nearly_normal(variance: int) -> None:
     draws = 30_000
     for drawn in (discrete_gaussian(Keyed(bytes(32)), draws, variance), skellam(Keyed(bytes(32)), draws, variance)):
@@ -57,7 +57,7 @@ def test_any_length() -> None:
 
 
 def test_a_variance_that_does_not_fit_is_refused() -> None:
-    for variance in (0, MOST_VARIANCE + 1):
+    for variance in (0, MAX_VARIANCE + 1):
         with pytest.raises(ValueError, match="must lie in"):
             discrete_gaussian(Keyed(bytes(32)), 1, variance)
     for variance in (0, 1e10):

@@ -159,7 +159,7 @@ class At:
     def emit(self, event: Event) -> None:
         self.told.append(event)
 
-    def stir(self) -> None:
+    def notify_change(self) -> None:
         self.stirred += 1
 
 

@@ -56,7 +56,7 @@ from tests.rounds.kit import check_course
 COMPRESS = CompressSpec(UpSpec(select="top-k", values="qsgd", bits=4), DownSpec(values="uniform"))
 COMPRESSED = replace(FEDAVG, play=lambda place: FEDAVG.play(replace(place, compress=COMPRESS)))
 
-COURSES = {
+ALGORITHMS = {
     "choco": (
         replace(CHOCO, play=lambda place: CHOCO.play(replace(place, compress=CompressSpec(COMPRESS.up)))),
         ChocoSettings(rounds=3),
@@ -152,6 +152,6 @@ def test_conformance_where_the_server_does_not_learn(course, settings):
     check_course(course, settings, build("star", 5), still=(0,))
 
 
-@pytest.mark.parametrize(("course", "settings", "topology"), COURSES.values(), ids=COURSES)
+@pytest.mark.parametrize(("course", "settings", "topology"), ALGORITHMS.values(), ids=ALGORITHMS)
 def test_conformance(course, settings, topology):
     check_course(course, settings, topology)

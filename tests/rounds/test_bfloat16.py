@@ -17,7 +17,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.bfloat16 import narrow, round_into, widen
 from p2pfl.sim.report import Unbalanced
 from tests.matrix.places import in_memory, on_hosts, simulated
-from tests.matrix.table import COURSES, tables_of
+from tests.matrix.table import ALGORITHMS, tables_of
 
 REFUSED = ("choco", "deepsqueeze", "jwins", "powergossip", "dpsgd, by sums", "vertical-logistic", "vertical-boost")
 ENGINES = [
@@ -61,7 +61,7 @@ def test_rounding_neither_hides_nor_makes_numbers_that_are_not_finite() -> None:
     assert np.isnan(found[:3]).all() and found[3] == -np.inf and 3e38 < found[4] < np.inf
 
 
-@pytest.mark.parametrize("name", [name for name in COURSES if name not in REFUSED])
+@pytest.mark.parametrize("name", [name for name in ALGORITHMS if name not in REFUSED])
 def test_each_algorithm_learns_nearly_the_same_in_fewer_bytes(name: str) -> None:
     rounds = 12 if name == "gossip-learning" else 3  # its nodes save tokens before they send
     events: list[object] = []
@@ -69,9 +69,9 @@ def test_each_algorithm_learns_nearly_the_same_in_fewer_bytes(name: str) -> None
     half = simulate(course(name, rounds=rounds), told=lambda seconds, seat, event: events.append(event))
     assert not [event for event in events if isinstance(event, Unbalanced)]
     assert half.bytes < whole.bytes
-    if "compress" not in COURSES[name].more and whole.bytes > 8 * len(whole.params):
+    if "compress" not in ALGORITHMS[name].more and whole.bytes > 8 * len(whole.params):
         assert half.bytes < 0.7 * whole.bytes
-        most = 0.05 if COURSES[name].in_step else 0.15  # shorter messages change who meets whom
+        most = 0.05 if ALGORITHMS[name].in_step else 0.15  # shorter messages change who meets whom
         assert torch.dist(half.params, whole.params) < most * whole.params.norm()
 
 

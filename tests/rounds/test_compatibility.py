@@ -12,14 +12,14 @@ import pytest
 
 from p2pfl.algorithms.server.scaffold import SCAFFOLD, _rule
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import check_config, from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.assembly import assemble
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.compatibility import TABLE, compatibility_table
 from tests.matrix.table import tables_of
 
@@ -63,7 +63,7 @@ FEATURES: Mapping[str, Tables] = {
 
 def with_feature(name: str, feature: str) -> dict[str, Any] | None:
     """The tables of a small course of one round with this option. None: the algorithm does not have the option."""
-    known = {each.name for each in fields(COURSES[name].settings)}
+    known = {each.name for each in fields(ALGORITHMS[name].settings)}
     asked = FEATURES[feature]
     if feature.startswith("course.") and feature.split()[0].removeprefix("course.") not in known:
         return None
@@ -89,7 +89,7 @@ def is_refused(name: str, feature: str) -> bool:
     return False
 
 
-PAIRS = [(name, feature) for name in COURSES for feature in FEATURES]
+PAIRS = [(name, feature) for name in ALGORITHMS for feature in FEATURES]
 SAMPLE = PAIRS if os.environ.get("P2PFL_ALL_PAIRS") else random.Random(24).sample(PAIRS, 40)
 
 
@@ -163,7 +163,7 @@ def test_a_run_that_makes_checkpoints_keeps_its_coordinator() -> None:
         check_config(config, checkpoints=True)
 
 
-STAR = [name for name in COURSES if COURSES[name].family == "star" and COURSES[name].part is None]
+STAR = [name for name in ALGORITHMS if ALGORITHMS[name].family == "star" and ALGORITHMS[name].part is None]
 
 
 @pytest.mark.parametrize("name", STAR)
@@ -182,14 +182,14 @@ def test_algorithms_send_what_they_declare(name: str, monkeypatch: pytest.Monkey
 def test_an_algorithm_without_a_declaration_is_refused_once_its_updates_are_known() -> None:
     """Programs of the first release do not declare what their algorithms send."""
     setup = prepare(from_mapping(tables_of("scaffold")))
-    undeclared = starred("mine", SCAFFOLD.settings, _rule, remembers=True)
+    undeclared = server_algorithm("mine", SCAFFOLD.settings, _rule, remembers=True)
     place = replace(setup.context(0, Inline()), settings=replace(setup.config.course, privacy="secagg"))
     with pytest.raises(ConfigError, match=r"course\.privacy is 'secagg', which .* its clients send more than a model"):
         undeclared.play(place)
 
 
 def test_the_table_for_the_pages_has_all_requirements() -> None:
-    rows = compatibility_table(COURSES.values()).splitlines()[2:]
-    assert len(rows) == len(TABLE) + sum(len(each.traits.requires) for each in COURSES.values() if each.traits)
+    rows = compatibility_table(ALGORITHMS.values()).splitlines()[2:]
+    assert len(rows) == len(TABLE) + sum(len(each.traits.requires) for each in ALGORITHMS.values() if each.traits)
     assert all(row.count(" | ") == 2 and "|  |" not in row for row in rows)
     assert "| `course.unseen` | `course.evaluate`: `clients` or `both` | unseen clients are only evaluated |" in rows

@@ -11,7 +11,7 @@ from p2pfl.algorithms.server.scaffold import SCAFFOLD
 from p2pfl.app.simulation.fault_trial import Trial
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
-from p2pfl.rounds.durable import Durable, NotDurable, RoundCommitted
+from p2pfl.rounds.durable import NotDurable, RoundCommitted, RoundStore
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.faults.history import Wrote
 from p2pfl.sim.faults.nemesis import Crash
@@ -33,7 +33,7 @@ def disk():
 
 
 async def test_a_commit_is_written_and_then_told(disk):
-    told, durable = Told(), Durable(Journal(disk, "run"))
+    told, durable = Told(), RoundStore(Journal(disk, "run"))
     await durable.commit(told, 1, {"params": torch.ones(2)}, {"loss": 0.5}, CERTIFICATE)
     assert told == [RoundCommitted(1, CERTIFICATE)]
     found = Journal(disk, "run").last()
@@ -43,7 +43,7 @@ async def test_a_commit_is_written_and_then_told(disk):
 
 
 async def test_a_full_disk_is_told_loudly_and_ends_nothing(disk):
-    told, durable = Told(), Durable(Journal(disk, "run"))
+    told, durable = Told(), RoundStore(Journal(disk, "run"))
     await durable.commit(told, 1, {"round": 1}, {})
     disk.full = True
     await durable.commit(told, 2, {"round": 2}, {})
@@ -59,7 +59,7 @@ async def test_a_full_disk_is_told_loudly_and_ends_nothing(disk):
 
 async def test_a_result_is_written_even_if_the_link_is_lost_over_which_it_came(disk):
     disk.sync_seconds = 20.0
-    told, ended, durable = Told(), [], Durable(Journal(disk, "run"))
+    told, ended, durable = Told(), [], RoundStore(Journal(disk, "run"))
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1):
             await durable.conclude(told, 3, {"served": 1}, lambda: ended.append(len(told)))
@@ -70,7 +70,7 @@ async def test_a_result_is_written_even_if_the_link_is_lost_over_which_it_came(d
 
 
 async def test_without_a_journal_nothing_is_written_or_told():
-    told, durable = Told(), Durable(None)
+    told, durable = Told(), RoundStore(None)
     await durable.commit(told, 1, {}, {})
     await durable.keep(told, "update", {})
     await durable.conclude(told, 1, {}, told.clear)

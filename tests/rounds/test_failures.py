@@ -45,7 +45,7 @@ SICK = 2  # the seat whose training fails
 FOREVER = None
 
 Ills = dict[int, Exception | None]  # round, from 0 -> what training raises in it, or FOREVER
-COURSES: dict[str, tuple[Algorithm, Any, str, int]] = {  # course, settings, topology
+ALGORITHMS: dict[str, tuple[Algorithm, Any, str, int]] = {  # course, settings, topology
     "fedavg": (FEDAVG, FedAvgSettings(rounds=4), "star", 5),
     "elected": (FEDAVG, FedAvgSettings(rounds=4, coordinator="elect"), "star", 5),
     "hierarchical": (HIERARCHICAL, HierarchicalSettings(rounds=4), "hierarchy", 7),
@@ -56,7 +56,7 @@ COURSES: dict[str, tuple[Algorithm, Any, str, int]] = {  # course, settings, top
     "adpsgd": (ADPSGD, AdpsgdSettings(rounds=4, patience_seconds=1e4), "ring", 5),
     "pushsum": (PUSHSUM, PushsumSettings(rounds=4), "ring", 5),
 }
-GOSSIP = [name for name, (course, *_) in COURSES.items() if course in (DPSGD, D2, RELAYSGD, ADPSGD, PUSHSUM)]
+GOSSIP = [name for name, (course, *_) in ALGORITHMS.items() if course in (DPSGD, D2, RELAYSGD, ADPSGD, PUSHSUM)]
 
 
 @dataclass
@@ -101,7 +101,7 @@ class Stricken(Played):
 
 
 def stricken(name: str, ills: Ills, sick: int = SICK) -> Stricken:
-    course, settings, family, n = COURSES[name]
+    course, settings, family, n = ALGORITHMS[name]
     train = TrainSpec(lr=0.5, batch_size=8, limit_seconds=LIMIT_SECONDS)
     sick = 5 if name == "hierarchical" else sick  # a leaf
     return Stricken(course, settings, build(family, n), train=train, sick=sick, ills=ills)
@@ -129,7 +129,7 @@ def rounds(played: Played) -> dict[int, list[int]]:
     ],
     ids=["raises", "torch has no memory", "python has no memory", "hangs"],
 )
-@pytest.mark.parametrize("name", COURSES)
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_training_that_fails_costs_its_node_one_round(name: str, ill: Exception | None, words: str) -> None:
     played = stricken(name, {1: ill}).play()
     sick = f"seat {played.sick}"
@@ -150,7 +150,7 @@ def test_the_round_goes_on_without_whose_training_has_failed() -> None:
 
 def test_a_neighbour_whose_training_has_failed_mixes_all_the_same() -> None:
     """Its own part is the model that it had: the oracle is D-PSGD in which it trains with a rate of zero."""
-    course, settings, family, n = COURSES["dpsgd"]
+    course, settings, family, n = ALGORITHMS["dpsgd"]
     played = stricken("dpsgd", {round: MemoryError() for round in range(3)}).play()
 
     @dataclass
@@ -212,7 +212,7 @@ def test_a_node_that_has_never_trained_says_so_in_the_end(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "pushsum"])
 def test_who_is_slow_is_late_and_who_is_gone_is_lost(name: str) -> None:
-    course, settings, family, n = COURSES[name]
+    course, settings, family, n = ALGORITHMS[name]
     hasty = replace(settings, deadline_seconds=5.0, rejoin_seconds=0.0)
 
     def recast(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
@@ -237,7 +237,7 @@ def test_who_is_slow_is_late_and_who_is_gone_is_lost(name: str) -> None:
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "adpsgd"])
 def test_what_cannot_be_used_is_said_to_be_so(name: str) -> None:
     """A model that diverges: a rate of learning that is far too high."""
-    course, settings, family, n = COURSES[name]
+    course, settings, family, n = ALGORITHMS[name]
 
     def recast(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
         if seat == SICK:
@@ -328,10 +328,10 @@ def keep(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
 # -- F21: clocks -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", COURSES)
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_been(name: str) -> None:
     """The loop of all of them stands still: nobody blames anybody for the silence, and nothing is lost."""
-    course, settings, family, n = COURSES[name]
+    course, settings, family, n = ALGORITHMS[name]
 
     def play(*weather: Coroutine[Any, Any, None]) -> Played:
         played = Played(course, settings, build(family, n), devices=DeviceSpec(20.0))
@@ -359,7 +359,7 @@ def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_
 @pytest.mark.parametrize("name", ["fedavg", "elected", "dpsgd", "adpsgd", "pushsum"])
 def test_one_host_that_sleeps_for_ten_minutes_is_done_without_and_welcome_afterwards(name: str) -> None:
     """To the others it falls silent; what was under way arrives when it is awake, over links that they have ended."""
-    course, settings, family, n = COURSES[name]
+    course, settings, family, n = ALGORITHMS[name]
     lasting = replace(settings, rounds=50, evaluate_every=50)  # rounds of 20 s
     played = Played(course, lasting, build(family, n), devices=DeviceSpec(1.8))
     played.world.settings = LIVELY

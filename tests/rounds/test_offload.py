@@ -17,7 +17,7 @@ from p2pfl.journal import journal
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model
 from p2pfl.rounds import learner, payload
-from p2pfl.rounds import offload as aside
+from p2pfl.rounds import offload as offload
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip import synchronous
 from p2pfl.rounds.gossip.settings import DpsgdSettings
@@ -33,10 +33,10 @@ from tests.rounds.test_bfloat16 import course as halved
 
 
 async def test_only_what_is_huge_goes_to_another_thread() -> None:
-    assert await aside.aside(aside.HUGE - 1, threading.get_ident) == threading.get_ident()
-    assert await aside.aside(aside.HUGE, threading.get_ident) != threading.get_ident()
+    assert await offload.offload(offload.HUGE - 1, threading.get_ident) == threading.get_ident()
+    assert await offload.offload(offload.HUGE, threading.get_ident) != threading.get_ident()
     with pytest.raises(ZeroDivisionError):
-        await aside.aside(aside.HUGE, lambda: 1 / 0)
+        await offload.offload(offload.HUGE, lambda: 1 / 0)
 
 
 WORK = {
@@ -75,7 +75,7 @@ def test_the_loop_does_nothing_that_looks_at_a_whole_model(course: Any, monkeypa
     places = [*WORK[course.name], (journal, "dump")]
     for place, name in places:
         monkeypatch.setattr(place, name, noted(name, getattr(place, name)))
-    monkeypatch.setattr(aside, "HUGE", 0)
+    monkeypatch.setattr(offload, "HUGE", 0)
     monkeypatch.setattr(learner, "LARGE", 0)
     monkeypatch.setattr(journal, "HUGE_BYTES", 0)
     played.recast = journaled
@@ -97,7 +97,7 @@ def test_the_loop_neither_encodes_nor_decodes(name: str, settings: Any, monkeypa
     for place, names in ((payload, ("narrow", "widen", "round_into")), (compressed.Coded, ("encode", "_decoded"))):
         for each in names:
             monkeypatch.setattr(place, each, noted(getattr(place, each)))
-    for module, limit in ((aside, "HUGE"), (synchronous, "HUGE"), (compressed, "_LARGE")):
+    for module, limit in ((offload, "HUGE"), (synchronous, "HUGE"), (compressed, "_LARGE")):
         monkeypatch.setattr(module, limit, 0)
     assert simulated(setup) == before
     assert threads and threading.main_thread() not in threads
@@ -107,7 +107,7 @@ def test_the_loop_neither_encodes_nor_decodes(name: str, settings: Any, monkeypa
 def test_nodes_at_their_own_pace_encode_on_other_threads(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     setup, threads, narrow = halved(name, rounds=20), set(), payload.narrow
     monkeypatch.setattr(payload, "narrow", lambda vector: threads.add(threading.current_thread()) or narrow(vector))
-    monkeypatch.setattr(aside, "HUGE", 0)
+    monkeypatch.setattr(offload, "HUGE", 0)
     simulated(setup)
     assert threads and threading.main_thread() not in threads
 
@@ -119,7 +119,7 @@ async def test_whoever_is_cancelled_leaves_the_call_to_its_end() -> None:
         going.wait()
         ended.set()
 
-    work = asyncio.create_task(aside.aside(aside.HUGE, call))
+    work = asyncio.create_task(offload.offload(offload.HUGE, call))
     await asyncio.sleep(0)
     work.cancel()
     with pytest.raises(asyncio.CancelledError):

@@ -33,14 +33,14 @@ from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner, seed_of
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["ADPSGD", "AdpsgdSettings", "Pair", "Swap", "Swapped"]
+__all__ = ["ADPSGD", "AdpsgdNode", "AdpsgdSettings", "Swap", "Swapped"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class Swap(Request[Swapped], reveals=Reveals.OWN_MODEL):
     params: Tensors
 
 
-class Pair(OwnPace):
+class AdpsgdNode(OwnPace):
     """A node that averages with one neighbour after each training."""
 
     _settings: AdpsgdSettings
@@ -141,25 +141,25 @@ class Pair(OwnPace):
         await self._move(lambda now: now + (theirs - sent) / 2)
         self.exchanges += 1
         due = self._settings.is_due(self._learner.seat, round)
-        return await aside(len(sent), consensus_distance, sent, [theirs]) if due else None
+        return await offload(len(sent), consensus_distance, sent, [theirs]) if due else None
 
     async def _move(self, change: Callable[[Tensor], Tensor]) -> Tensor:
         """Replace our model by a changed one, while no other change is made. Returns the one from before."""
         async with self._moving:
             before = self.params
-            self.params = await aside(len(before), change, before)
+            self.params = await offload(len(before), change, before)
         return before
 
     @Swap.handler
-    async def swap(self, ask: Swap, peer: Peer) -> Swapped:
+    async def swap(self, request: Swap, peer: Peer) -> Swapped:
         require_seat(peer, *self._neighbors)
-        theirs = await self._learner.decoded(ask.params)
+        theirs = await self._learner.decoded(request.params)
         mine = await self._move(lambda now: now + (theirs - now) / 2)
         return Swapped(await self._learner.encoded(mine))
 
 
-def _play(place: SeatContext) -> tuple[object, ...]:
-    return (Pair(place.learner, place.settings, place.topology, place.stop, place.journal),)
+def _play(context: SeatContext) -> tuple[object, ...]:
+    return (AdpsgdNode(context.learner, context.settings, context.topology, context.stop, context.journal),)
 
 
 def _needs(topology: Topology) -> str | None:
@@ -171,7 +171,7 @@ def _needs(topology: Topology) -> str | None:
 ADPSGD = Algorithm(
     "adpsgd",
     AdpsgdSettings,
-    (Pair,),
+    (AdpsgdNode,),
     _play,
     lambda topology: tuple(range(topology.n)),
     "ring",

@@ -33,7 +33,7 @@ from p2pfl.learn.compression.entropy import ByteCount, codec
 from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import OWN_FORMAT, mixing, symmetric
+from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, symmetric
 from p2pfl.rounds.gossip.consensus_step import step_of_differences
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -114,13 +114,15 @@ class Replicated(Adapt):
         self._codec = {name.removeprefix(_CODEC): state[name] for name in state if name.startswith(_CODEC)}
 
 
-def _steps(place: SeatContext) -> Replicated:
-    settings, up = place.settings, place.compress.up
+def _steps(context: SeatContext) -> Replicated:
+    settings, up = context.settings, context.compress.up
     require(
-        place.topology.period == 1,
-        f"topology: choco cannot run on {place.topology!r}, which changes; choose a family that does not",
+        context.topology.period == 1,
+        f"topology: choco cannot run on {context.topology!r}, which changes; choose a family that does not",
     )
-    return Replicated(place.learner, up, settings.gamma or step_of_differences(up), settings.restart_every, place.tally)
+    return Replicated(
+        context.learner, up, settings.gamma or step_of_differences(up), settings.restart_every, context.tally
+    )
 
 
 _UP = Requirement({}, {"compress.down": UNSET}, "there is no server that sends models down; set compress.up")
@@ -131,5 +133,5 @@ _TRAITS = Traits(
         _UP,
     ),
 )
-CHOCO = mixing("choco", ChocoSettings, _steps, symmetric, compresses=True, traits=_TRAITS)
+CHOCO = gossip_algorithm("choco", ChocoSettings, _steps, symmetric, compresses=True, traits=_TRAITS)
 """Sends compressed differences. https://arxiv.org/abs/1902.00340"""

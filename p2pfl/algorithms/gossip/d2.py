@@ -29,7 +29,7 @@ from torch import Tensor
 from p2pfl.errors import require
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
-from p2pfl.rounds.gossip.assemble import mixing, symmetric
+from p2pfl.rounds.gossip.assemble import gossip_algorithm, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -100,20 +100,20 @@ class Corrected(Adapt):
         self._correction = as_tensor(state["correction"]) if "correction" in state else None
 
 
-def _steps(place: SeatContext) -> Corrected:
-    settings = place.settings
+def _steps(context: SeatContext) -> Corrected:
+    settings = context.settings
     require(
-        place.topology.period == 1,
-        f"topology: d2 cannot run on {place.topology!r}, which changes; choose a family that does not, or gradtrack",
+        context.topology.period == 1,
+        f"topology: d2 cannot run on {context.topology!r}, which changes; choose a family that does not, or gradtrack",
     )
     if not settings.lazy:
-        least = _least_eigenvalue(place.topology.union)
+        least = _least_eigenvalue(context.topology.union)
         require(
             least > _LEAST + _ROUNDING,
-            f"course.lazy is false, and the mixing matrix of {place.topology!r} has the eigenvalue {least:.3f}, where "
-            "all must be above -1/3; set it to true",
+            f"course.lazy is false, and the mixing matrix of {context.topology!r} has the eigenvalue {least:.3f}, "
+            "where all must be above -1/3; set it to true",
         )
-    return Corrected(place.learner.parts, lazy=settings.lazy, restart_every=settings.restart_every)
+    return Corrected(context.learner.parts, lazy=settings.lazy, restart_every=settings.restart_every)
 
 
 @lru_cache(maxsize=4)  # cached, because all nodes of a process need the same value, and it takes n³ steps
@@ -125,5 +125,5 @@ def _least_eigenvalue(graph: Topology) -> float:
     return float(np.linalg.eigvalsh(mixing_matrix(graph))[0])
 
 
-D2 = mixing("d2", D2Settings, _steps, symmetric)
+D2 = gossip_algorithm("d2", D2Settings, _steps, symmetric)
 """Corrects for different data at the nodes. https://arxiv.org/abs/1803.07068"""

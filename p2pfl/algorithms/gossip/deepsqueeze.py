@@ -30,7 +30,7 @@ from p2pfl.learn.compression.entropy import ByteCount, codec
 from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits
-from p2pfl.rounds.gossip.assemble import OWN_FORMAT, WITH_FEEDBACK, mixing
+from p2pfl.rounds.gossip.assemble import OWN_FORMAT, WITH_FEEDBACK, gossip_algorithm
 from p2pfl.rounds.gossip.consensus_step import step_of_models
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -98,11 +98,11 @@ class Squeezing(Adapt):
         self._withheld = {name.removeprefix(_WITHHELD): state[name] for name in state if name.startswith(_WITHHELD)}
 
 
-def _steps(place: SeatContext) -> Squeezing:
-    gamma = place.settings.gamma or step_of_models(place.compress.up)
-    return Squeezing(place.learner, place.compress.up, gamma, place.tally)
+def _steps(context: SeatContext) -> Squeezing:
+    gamma = context.settings.gamma or step_of_models(context.compress.up)
+    return Squeezing(context.learner, context.compress.up, gamma, context.tally)
 
 
 _TRAITS = Traits(splits=False, requires=(OWN_FORMAT, *WITH_FEEDBACK))
-DEEPSQUEEZE = mixing("deepsqueeze", DeepSqueezeSettings, _steps, compresses=True, traits=_TRAITS)
+DEEPSQUEEZE = gossip_algorithm("deepsqueeze", DeepSqueezeSettings, _steps, compresses=True, traits=_TRAITS)
 """Sends compressed models. https://arxiv.org/abs/1907.07346"""

@@ -18,7 +18,7 @@ from torch import Tensor
 from p2pfl.errors import require
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import SeatContext, Traits
-from p2pfl.rounds.gossip.assemble import mixing
+from p2pfl.rounds.gossip.assemble import gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -52,15 +52,15 @@ class Rolling(Adapt):
         return await learner.fit(params, round, train=replace(learner.train, momentum=self._momentum))
 
 
-def _steps(place: SeatContext) -> Rolling:
-    train, momentum = place.learner.train, place.settings.momentum
+def _steps(context: SeatContext) -> Rolling:
+    train, momentum = context.learner.train, context.settings.momentum
     require(
         train.momentum in (0, momentum),
         f"train.momentum is {train.momentum}, and course.momentum {momentum}; leave the first out",
     )
-    return Rolling(place.learner.parts, momentum)
+    return Rolling(context.learner.parts, momentum)
 
 
 _SGD = Requirement({}, {"train.optimizer": only("sgd")}, "its momentum is that of SGD")
-DFEDAVGM = mixing("dfedavgm", DfedavgmSettings, _steps, traits=Traits(requires=(_SGD,)))
+DFEDAVGM = gossip_algorithm("dfedavgm", DfedavgmSettings, _steps, traits=Traits(requires=(_SGD,)))
 """Momentum within each node. https://arxiv.org/abs/2104.11375"""

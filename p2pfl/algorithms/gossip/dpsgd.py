@@ -34,34 +34,36 @@ from p2pfl.rounds.secure_settings import HOOD
 __all__ = ["DPSGD"]
 
 
-def _strategy(place: SeatContext) -> tuple[MixingStrategy, Pairing | None]:
+def _strategy(context: SeatContext) -> tuple[MixingStrategy, Pairing | None]:
     """The mixing strategy, and the role that agrees on noise with neighbours. Raises ConfigError."""
-    settings, pairing = place.settings, None
+    settings, pairing = context.settings, None
     kind = Adapt if settings.order == "adapt" else CombineThenAdapt
-    steps: MixingStrategy = kind(place.learner.parts, settings.missing)
-    check_seat(place, DPSGD, DPSGD.traits)
-    if not place.privacy.plain:
-        steps, pairing = noisy(place)
+    steps: MixingStrategy = kind(context.learner.parts, settings.missing)
+    check_seat(context, DPSGD, DPSGD.traits)
+    if not context.privacy.plain:
+        steps, pairing = noisy(context)
     if not settings.robust.plain:
         from p2pfl.rounds.gossip.robust import check_robust_gossip  # noqa: PLC0415 - loads what few need
 
-        check_robust_gossip(place)
-    return keeping(steps, place), pairing
+        check_robust_gossip(context)
+    return keeping(steps, context), pairing
 
 
-def _check(place: SeatContext) -> None:
-    _strategy(place)
-    if place.settings.privacy != "plain":
-        check_sums(place)
+def _check(context: SeatContext) -> None:
+    _strategy(context)
+    if context.settings.privacy != "plain":
+        check_sums(context)
 
 
-def _play(place: SeatContext) -> tuple[object, ...]:
-    steps, pairing = _strategy(place)
-    neighbors = neighborhood(place.topology, place.seat)
-    watch = EquivocationMonitor(place.seat, neighbors, place.journal) if place.settings.signed else None
-    if place.settings.privacy != "plain":
-        return (SummingMixer(place, steps),)
-    mixer = mixer_of(place)(place.learner, place.settings, place.topology, place.stop, place.journal, watch, steps)
+def _play(context: SeatContext) -> tuple[object, ...]:
+    steps, pairing = _strategy(context)
+    neighbors = neighborhood(context.topology, context.seat)
+    watch = EquivocationMonitor(context.seat, neighbors, context.journal) if context.settings.signed else None
+    if context.settings.privacy != "plain":
+        return (SummingMixer(context, steps),)
+    mixer = mixer_of(context)(
+        context.learner, context.settings, context.topology, context.stop, context.journal, watch, steps
+    )
     return tuple(role for role in (mixer, watch, pairing) if role is not None)
 
 

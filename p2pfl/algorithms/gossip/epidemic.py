@@ -28,14 +28,14 @@ from p2pfl.learn.params import is_finite
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.gossip.asynchronous import AsyncGossip, paced
+from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 
-__all__ = ["EPIDEMIC", "EpidemicSettings", "Spreader"]
+__all__ = ["EPIDEMIC", "EpidemicNode", "EpidemicSettings"]
 
 _ROUNDS_AHEAD = 8  # models that are further ahead are dropped
 
@@ -59,7 +59,7 @@ class EpidemicSettings(GossipSettings):
         require(self.enough >= 0, f"course.enough is {self.enough}; it must not be negative")
 
 
-class Spreader(AsyncGossip):
+class EpidemicNode(AsyncGossip):
     """A node that sends its model to random neighbours."""
 
     _settings: EpidemicSettings
@@ -95,14 +95,14 @@ class Spreader(AsyncGossip):
 
     async def _mean(self, node: Node, round: int, trained: Tensor, heard: dict[int, Tensor]) -> Tensor:
         """The mean of our own model and all finite ones, added in the order of seats."""
-        mean, count = await aside(len(trained), trained.clone), 1
+        mean, count = await offload(len(trained), trained.clone), 1
         for seat, model in sorted(heard.items()):
-            if await aside(len(model), is_finite, model):
-                mean, count = await aside(len(model), mean.add_, model), count + 1
+            if await offload(len(model), is_finite, model):
+                mean, count = await offload(len(model), mean.add_, model), count + 1
             else:
                 reason = "its model has NaN or infinite numbers"
                 node.emit(UpdateMissing(round + 1, f"seat {seat}", reason, "unusable"))
-        return await aside(len(mean), mean.div_, count)
+        return await offload(len(mean), mean.div_, count)
 
     def _follow(self, lead: Lead) -> None:
         super()._follow(lead)
@@ -116,8 +116,8 @@ class Spreader(AsyncGossip):
         if self._round <= message.round < self._round + _ROUNDS_AHEAD:
             self._mailbox[message.round][seat] = vector
             if len(self._mailbox[message.round]) == self._settings.enough:
-                peer.node.stir()
+                peer.node.notify_change()
 
 
-EPIDEMIC = paced("epidemic", EpidemicSettings, Spreader)
+EPIDEMIC = async_gossip_algorithm("epidemic", EpidemicSettings, EpidemicNode)
 """In each round, a node sends its model to a few random others. https://arxiv.org/abs/2310.01972"""

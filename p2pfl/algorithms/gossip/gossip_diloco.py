@@ -34,7 +34,7 @@ from p2pfl.errors import require
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import OWN_FORMAT, WITH_FEEDBACK, connected, everybody, mixing
+from p2pfl.rounds.gossip.assemble import OWN_FORMAT, WITH_FEEDBACK, connected, everybody, gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -122,27 +122,27 @@ class Outer(Adapt):
         self._descent.resume({"v": state["v"]} if "v" in state else {})
 
 
-def _steps(place: SeatContext) -> Outer:
-    return Outer(place.learner, place.settings)
+def _steps(context: SeatContext) -> Outer:
+    return Outer(context.learner, context.settings)
 
 
-def _fragments(place: SeatContext) -> Fragments | None:
+def _fragments(context: SeatContext) -> Fragments | None:
     """The fragments of the model if nodes stream. Raises ConfigError if they cannot."""
-    if place.compress.plain and place.settings.fragments == 1:
+    if context.compress.plain and context.settings.fragments == 1:
         return None
     one_way = "the topology has one-way links, but nodes that stream fetch changes from each other"
-    require(place.topology.union.is_symmetric, f"{one_way}; take a family such as full, ring or random-matching")
-    return Fragments(place.learner.model, place.settings.fragments, place.compress.up)
+    require(context.topology.union.is_symmetric, f"{one_way}; take a family such as full, ring or random-matching")
+    return Fragments(context.learner.model, context.settings.fragments, context.compress.up)
 
 
-def _play(place: SeatContext) -> tuple[object, ...]:
-    settings, fragments = place.settings, _fragments(place)
+def _play(context: SeatContext) -> tuple[object, ...]:
+    settings, fragments = context.settings, _fragments(context)
     if fragments is None:
-        return _MIXING.play(place)
+        return _MIXING.play(context)
     common = CommonModel.initial(fragments, settings.gain)
-    exchange = ChangeExchange(common, place.topology, place.seat, settings.rounds, settings.history)
-    work = LocalWork(place.learner, fragments, settings.retain, carry=settings.carry)
-    return Streamer(place, exchange, work), exchange
+    exchange = ChangeExchange(common, context.topology, context.seat, settings.rounds, settings.history)
+    work = LocalWork(context.learner, fragments, settings.retain, carry=settings.carry)
+    return Streamer(context, exchange, work), exchange
 
 
 _NEEDS = {
@@ -159,9 +159,12 @@ _REQUIRES = (
     *WITH_FEEDBACK,
     Requirement({}, {"compress.up.select": only("all", "top-k", "random-k")}, "a fragment has no matrices"),
 )
-_MIXING = mixing("gossip-diloco", GossipDilocoSettings, _steps, compresses=True, traits=Traits(requires=_REQUIRES))
+_MIXING = gossip_algorithm(
+    "gossip-diloco", GossipDilocoSettings, _steps, compresses=True, traits=Traits(requires=_REQUIRES)
+)
 GOSSIP_DILOCO = Algorithm(
     "gossip-diloco", GossipDilocoSettings, (*_MIXING.roles, Streamer, ChangeExchange), _play, everybody, "ring",
-    connected, compresses=True, traits=_MIXING.traits, check=lambda place: _fragments(place) or _MIXING.check(place),
+    connected, compresses=True, traits=_MIXING.traits,
+    check=lambda context: _fragments(context) or _MIXING.check(context),
 )  # fmt: skip
 """`diloco` between neighbours, also with compression for slow links. https://arxiv.org/abs/2506.10911"""

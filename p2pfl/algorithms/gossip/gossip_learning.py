@@ -42,19 +42,19 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState
-from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, paced
+from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, async_gossip_algorithm
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.gossip.token_account import Generalized, Proactive, Randomized, Simple, TokenAccount, TokenStrategy
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["GOSSIP_LEARNING", "AgedModel", "Forwarder", "GossipLearningSettings", "merged"]
 
 _ACCOUNTS = ("proactive", "simple", "generalized", "randomized")
-_MOST_STEPS = 1 << 53  # keeps an age in the range that every node can read, whatever a neighbour claims
+_MAX_STEPS = 1 << 53  # keeps an age in the range that every node can read, whatever a neighbour claims
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,8 +103,8 @@ class AgedModel(Model, reveals=Reveals.OWN_MODEL):
     age: int
 
     def __post_init__(self) -> None:
-        if not 0 <= self.age <= _MOST_STEPS:
-            raise ImpossibleValue(f"age is {self.age}; it must lie in 0 to {_MOST_STEPS}")
+        if not 0 <= self.age <= _MAX_STEPS:
+            raise ImpossibleValue(f"age is {self.age}; it must lie in 0 to {_MAX_STEPS}")
 
 
 def merged(own: Tensor, age: int, other: Tensor, others_age: int, limit: float = math.inf) -> tuple[Tensor, int]:
@@ -185,14 +185,14 @@ class Forwarder(AsyncGossip):
         limit = self._settings.merge_limit
         most = math.inf if limit < 0 else limit
         ours, theirs = self.params, letter.params
-        self.params, self.age = await aside(len(ours), merged, ours, self.age, theirs, letter.age, most)
+        self.params, self.age = await offload(len(ours), merged, ours, self.age, theirs, letter.age, most)
 
     async def _update(self, node: Node, round: int, number: int) -> FitResult | None:
         """Train our model. None if it fails. `number`: the number of this training within the round."""
         training = self._learner.fit(self.params, round, use=self._training.use(f"fit {number}"))
         fitted = await self._training.attempt(node, round, training)
         if fitted is not None:
-            self.params, self.age = fitted.params, min(self.age + fitted.steps, _MOST_STEPS)
+            self.params, self.age = fitted.params, min(self.age + fitted.steps, _MAX_STEPS)
         return fitted
 
     async def _send(self, node: Node, many: int, draw: Random) -> int:
@@ -208,8 +208,8 @@ class Forwarder(AsyncGossip):
         seat = self._sender(message, peer)
         if (vector := self._sound(message, peer)) is not None:
             self._mail[seat] = Letter(vector, self._round, message.age)
-            peer.node.stir()
+            peer.node.notify_change()
 
 
-GOSSIP_LEARNING = paced("gossip-learning", GossipLearningSettings, Forwarder)
+GOSSIP_LEARNING = async_gossip_algorithm("gossip-learning", GossipLearningSettings, Forwarder)
 """Models walk from node to node. For many nodes with little data. https://doi.org/10.1002/cpe.2858"""

@@ -26,7 +26,7 @@ from torch import Tensor
 from p2pfl.errors import require
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
-from p2pfl.rounds.gossip.assemble import mixing, symmetric
+from p2pfl.rounds.gossip.assemble import gossip_algorithm, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -85,10 +85,10 @@ class Tracked(Adapt):
         self._others = as_tensor(state["others"]) if "others" in state else None
 
 
-def _steps(place: SeatContext) -> Tracked:
-    model = place.learner.model
-    return Tracked(Payload(model, step=model.layout.numel), restart_every=place.settings.restart_every)
+def _steps(context: SeatContext) -> Tracked:
+    model = context.learner.model
+    return Tracked(Payload(model, step=model.layout.numel), restart_every=context.settings.restart_every)
 
 
-GRADTRACK = mixing("gradtrack", GradtrackSettings, _steps, symmetric)
+GRADTRACK = gossip_algorithm("gradtrack", GradtrackSettings, _steps, symmetric)
 """Follows the mean gradient of all nodes. Also works on changing graphs. https://arxiv.org/abs/1607.03218"""

@@ -32,7 +32,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.params import as_buffer, from_buffer, is_finite
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import OWN_FORMAT, mixing
+from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner, seed_of
@@ -41,7 +41,7 @@ from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = ["JWINS", "JwinsSettings", "JwinsStrategy"]
 
-_MOST_LEVELS = 16
+_MAX_LEVELS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +61,8 @@ class JwinsSettings(MixingSettings):
             bool(self.fractions) and fit,
             f"course.fractions is {list(self.fractions)}; give one share or more, each in (0, 1]",
         )
-        fit = 0 <= self.levels <= _MOST_LEVELS
-        require(fit, f"course.levels is {self.levels}; it must lie between 0 and {_MOST_LEVELS}")
+        fit = 0 <= self.levels <= _MAX_LEVELS
+        require(fit, f"course.levels is {self.levels}; it must lie between 0 and {_MAX_LEVELS}")
 
 
 class _Chosen(Payload):
@@ -165,9 +165,9 @@ class JwinsStrategy(Adapt):
         return parts["params"] + (1 - parts["chosen"]) * self._own
 
 
-def _steps(place: SeatContext) -> JwinsStrategy:
-    return JwinsStrategy(place.learner, place.settings)
+def _steps(context: SeatContext) -> JwinsStrategy:
+    return JwinsStrategy(context.learner, context.settings)
 
 
-JWINS = mixing("jwins", JwinsSettings, _steps, traits=Traits(splits=False, requires=(OWN_FORMAT,)))
+JWINS = gossip_algorithm("jwins", JwinsSettings, _steps, traits=Traits(splits=False, requires=(OWN_FORMAT,)))
 """Sends only what has changed most. https://arxiv.org/abs/2306.04377"""

@@ -28,7 +28,7 @@ from p2pfl.algorithms.gossip.d2 import Corrected
 from p2pfl.errors import require
 from p2pfl.learn.training.train import FitResult, learning_rate
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits
-from p2pfl.rounds.gossip.assemble import mixing, symmetric
+from p2pfl.rounds.gossip.assemble import gossip_algorithm, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
@@ -83,14 +83,14 @@ class Steered(Corrected):
         self._length = float(state["length"])
 
 
-def _steps(place: SeatContext) -> Steered:
+def _steps(context: SeatContext) -> Steered:
     require(
-        place.topology.period == 1,
-        f"topology: led cannot run on {place.topology!r}, which changes; choose a family that does not, or gradtrack",
+        context.topology.period == 1,
+        f"topology: led cannot run on {context.topology!r}, which changes; choose a family that does not, or gradtrack",
     )
-    return Steered(place.learner.parts, restart_every=place.settings.restart_every)
+    return Steered(context.learner.parts, restart_every=context.settings.restart_every)
 
 
 _PLAIN = Requirement({}, {"train.optimizer": only("sgd"), "train.momentum": only(0)}, "it is for plain SGD")
-LED = mixing("led", LedSettings, _steps, symmetric, traits=Traits(requires=(_PLAIN,)))
+LED = gossip_algorithm("led", LedSettings, _steps, symmetric, traits=Traits(requires=(_PLAIN,)))
 """Corrects for different data, with several local steps in a round. https://arxiv.org/abs/2302.00620"""

@@ -34,13 +34,13 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState
-from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, paced
+from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, async_gossip_algorithm
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 
-__all__ = ["PENS", "ComparisonCount", "PensSettings", "Seeker"]
+__all__ = ["PENS", "ComparisonCount", "PensNode", "PensSettings"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class ComparisonCount:
         return tally
 
 
-class Seeker(AsyncGossip):
+class PensNode(AsyncGossip):
     """A node that selects its neighbours among all that the topology gives it."""
 
     _settings: PensSettings
@@ -151,7 +151,7 @@ class Seeker(AsyncGossip):
         selects, chosen = round < self._settings.selection_rounds, self.chosen
         await self._exchange(node, round, trained, chosen)
         heard = await self._best() if selects else self._mail_of(chosen)
-        self.params = await aside(len(trained), lambda: torch.stack([trained, *heard]).mean(0))
+        self.params = await offload(len(trained), lambda: torch.stack([trained, *heard]).mean(0))
         await self._close(node, round, fitted, trained, heard, {} if selects else {"neighbors": len(chosen)})
 
     async def _exchange(self, node: Node, round: int, trained: Tensor, seats: Collection[int]) -> None:
@@ -193,5 +193,5 @@ class Seeker(AsyncGossip):
             self._mail[seat] = Letter(vector, self._round)
 
 
-PENS = paced("pens", PensSettings, Seeker)
+PENS = async_gossip_algorithm("pens", PensSettings, PensNode)
 """Nodes look for neighbours with similar data. https://arxiv.org/abs/2107.08517"""

@@ -25,7 +25,7 @@ from p2pfl.errors import require
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.gossip.activity_view import SharedView
-from p2pfl.rounds.gossip.sampled import Answer, Sampled, SamplingSettings, Trained, sampling
+from p2pfl.rounds.gossip.sampled import Answer, Sampled, SamplingSettings, Trained, sampled_gossip_algorithm
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -97,16 +97,16 @@ class Participant(Sampled):
         return answer is not None and answer.taken
 
     @Push.handler
-    async def push(self, ask: Push, peer: Peer) -> Accepted:
-        seat = self._check(ask.round, peer)
-        params = self._learner.vector(ask.params)
+    async def push(self, request: Push, peer: Peer) -> Accepted:
+        seat = self._check(request.round, peer)
+        params = self._learner.vector(request.params)
         await self._ready.wait()
-        self._learn(ask.seen, seat, peer.node)
+        self._learn(request.seen, seat, peer.node)
         there = self._learner.seat in self._view.active(0, 0)
         if there:
-            self._take_on(peer.node, ask.round, params, 0)
+            self._take_on(peer.node, request.round, params, 0)
         return Accepted(self._view.seen, there)
 
 
-PLEXUS = sampling("plexus", PlexusSettings, Participant)
+PLEXUS = sampled_gossip_algorithm("plexus", PlexusSettings, Participant)
 """A few nodes train in each round; the others rest. https://arxiv.org/abs/2302.13837"""

@@ -37,7 +37,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import OWN_FORMAT, mixing, symmetric
+from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner, seed_of
@@ -196,15 +196,15 @@ class Iterated(Adapt):
             at = end
 
 
-def _steps(place: SeatContext) -> Iterated:
+def _steps(context: SeatContext) -> Iterated:
     require(
-        place.topology.period == 1,
-        f"topology: powergossip cannot run on {place.topology!r}, which changes; choose a family that does not",
+        context.topology.period == 1,
+        f"topology: powergossip cannot run on {context.topology!r}, which changes; choose a family that does not",
     )
-    return Iterated(place.learner, place.settings.rank)
+    return Iterated(context.learner, context.settings.rank)
 
 
-POWERGOSSIP = mixing(
+POWERGOSSIP = gossip_algorithm(
     "powergossip", PowerGossipSettings, _steps, symmetric, traits=Traits(splits=False, requires=(OWN_FORMAT,))
 )
 """Sends differences as small matrices. https://arxiv.org/abs/2008.01425"""

@@ -47,13 +47,13 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["PUSHSUM", "Give", "MassLost", "OfferResult", "Pusher", "PushsumSettings", "Receipt"]
+__all__ = ["PUSHSUM", "Give", "MassLost", "OfferResult", "PushSumNode", "PushsumSettings", "Receipt"]
 
 _PURSE = "purse"
 _LEAST_WEIGHT = 1e-3  # with less weight, x / w is meaningless, and a step would move it by a multiple of itself
 _ROUNDING = 1e-6
 _ROUNDS_KEPT = 8  # shares that are at most so many rounds ahead wait for their round; others count at once
-_MOST_SHARES = 1 << 53  # per sender; nodes at their own pace may repeat the last round often
+_MAX_SHARES = 1 << 53  # per sender; nodes at their own pace may repeat the last round often
 _HAND_OVER_SECONDS = 10.0  # time for a leaving node to give away its mass
 
 
@@ -117,7 +117,7 @@ class MassLost(Trouble):
         return f"round {self.round}: a mass of {self.weight:.3f} is lost: {self.reason}"
 
 
-class Pusher(OwnPace):
+class PushSumNode(OwnPace):
     """A node of push-sum. It has finished when it neither sends nor accepts shares."""
 
     _settings: PushsumSettings
@@ -265,8 +265,8 @@ class Pusher(OwnPace):
                 continue
             known, offered = share is offered or self._resumed, share
             try:
-                ask = Give(share.round, self._played, share.weight, self._learner.tensors(share.value))
-                outcome = (await peer.ask(ask)).outcome
+                request = Give(share.round, self._played, share.weight, self._learner.tensors(share.value))
+                outcome = (await peer.ask(request)).outcome
             except LinkError:
                 continue  # unclear whether the share arrived; ask again
             except RemoteError:
@@ -279,7 +279,7 @@ class Pusher(OwnPace):
                 self.purse.take_back(receiver)
                 if outcome is OfferResult.REFUSED:
                     self._closed.add(receiver)
-            node.stir()
+            node.notify_change()
 
     async def _gather(self, node: Node, round: int, senders: Collection[int]) -> None:
         """Wait until all neighbours that we hear have sent us their shares and answered ours."""
@@ -387,21 +387,21 @@ class Pusher(OwnPace):
     # -- handlers --------------------------------------------------------------------------------------------------
 
     @Give.handler
-    async def give(self, ask: Give, peer: Peer) -> Receipt:
+    async def give(self, request: Give, peer: Peer) -> Receipt:
         sender = require_seat(peer, *self._schedule.union.senders(self._learner.seat))
-        if ask.round >= (_MOST_SHARES if self._settings.pace == "free" else self._settings.rounds):
+        if request.round >= (_MAX_SHARES if self._settings.pace == "free" else self._settings.rounds):
             raise RemoteProtocolError(
-                f"received a share of round {ask.round + 1}; the course has {self._settings.rounds} rounds"
+                f"received a share of round {request.round + 1}; the course has {self._settings.rounds} rounds"
             )
-        share = MassShare(ask.round, ask.weight, self._learner.vector(ask.params))
-        self._pace.note(sender, max(ask.round, ask.now - 1))  # it sends nothing more for earlier rounds
-        self._weights[sender] = ask.weight
+        share = MassShare(request.round, request.weight, self._learner.vector(request.params))
+        self._pace.note(sender, max(request.round, request.now - 1))  # it sends nothing more for earlier rounds
+        self._weights[sender] = request.weight
         self._closed.discard(sender)
         if self._through.is_set():
-            known = ask.round <= self.purse.seen.get(sender, -1)
+            known = request.round <= self.purse.seen.get(sender, -1)
             return Receipt(OfferResult.AGAIN if known else OfferResult.REFUSED)
         taken = self.purse.take(sender, share)
-        if taken and (self._settings.pace == "free" or ask.round > self._round + _ROUNDS_KEPT):
+        if taken and (self._settings.pace == "free" or request.round > self._round + _ROUNDS_KEPT):
             self.purse.merge()
             self._heard[sender] = share
         if self._durable.journal is not None:  # otherwise we might forget a share that its sender has already given up
@@ -411,11 +411,11 @@ class Pusher(OwnPace):
 
     def _wake(self) -> None:
         if self._node is not None:
-            self._node.stir()
+            self._node.notify_change()
 
 
-def _play(place: SeatContext) -> tuple[object, ...]:
-    return (Pusher(place.learner, place.settings, place.topology, place.stop, place.journal),)
+def _play(context: SeatContext) -> tuple[object, ...]:
+    return (PushSumNode(context.learner, context.settings, context.topology, context.stop, context.journal),)
 
 
 def _needs(topology: Topology) -> str | None:
@@ -425,7 +425,7 @@ def _needs(topology: Topology) -> str | None:
 PUSHSUM = Algorithm(
     "pushsum",
     PushsumSettings,
-    (Pusher,),
+    (PushSumNode,),
     _play,
     lambda topology: tuple(range(topology.n)),
     "ring",

@@ -21,7 +21,7 @@ from torch import Tensor
 from p2pfl.errors import require
 from p2pfl.learn.training.train import FitResult, learning_rate
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import mixing
+from p2pfl.rounds.gossip.assemble import gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -76,12 +76,12 @@ class Heavy(Adapt):
         self._buffer = as_tensor(state["buffer"]) if "buffer" in state else None
 
 
-def _steps(place: SeatContext) -> Heavy:
-    return Heavy(place.learner.parts, place.settings.momentum)
+def _steps(context: SeatContext) -> Heavy:
+    return Heavy(context.learner.parts, context.settings.momentum)
 
 
 _PLAIN = Requirement(
     {}, {"train.optimizer": only("sgd"), "train.momentum": only(0)}, "it has a momentum of its own, course.momentum"
 )
-QGM = mixing("qgm", QgmSettings, _steps, traits=Traits(requires=(_PLAIN,)))
+QGM = gossip_algorithm("qgm", QgmSettings, _steps, traits=Traits(requires=(_PLAIN,)))
 """Momentum that follows all nodes, without more traffic. https://arxiv.org/abs/2102.04761"""

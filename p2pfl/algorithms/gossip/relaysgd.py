@@ -32,7 +32,7 @@ from p2pfl.learn.params import is_finite
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import mixing
+from p2pfl.rounds.gossip.assemble import gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -112,15 +112,15 @@ class Relayed(Adapt):
             self.restart()
 
 
-def _steps(place: SeatContext) -> Relayed:
+def _steps(context: SeatContext) -> Relayed:
     require(
-        place.topology.period == 1,
-        f"topology: relaysgd cannot run on {place.topology!r}, which changes; choose one tree",
+        context.topology.period == 1,
+        f"topology: relaysgd cannot run on {context.topology!r}, which changes; choose one tree",
     )
-    tree = place.topology.union
-    corrects = tree.family == _FAMILY and place.learner.train.lr == TrainSpec().lr
+    tree = context.topology.union
+    corrects = tree.family == _FAMILY and context.learner.train.lr == TrainSpec().lr
     factor = slowness(tree) if corrects else 1.0
-    return Relayed(Payload(place.learner.model, count=1), tree.n, tree.neighbors(place.seat), factor)
+    return Relayed(Payload(context.learner.model, count=1), tree.n, tree.neighbors(context.seat), factor)
 
 
 @lru_cache(maxsize=4)  # all nodes of a process need the same value
@@ -142,5 +142,5 @@ def _needs(topology: Topology) -> str | None:
     return None if topology.is_tree else "the graph must be a tree, such as a chain, a star or a hierarchy"
 
 
-RELAYSGD = mixing("relaysgd", RelaysgdSettings, _steps, _needs, _FAMILY, traits=Traits(splits=False))
+RELAYSGD = gossip_algorithm("relaysgd", RelaysgdSettings, _steps, _needs, _FAMILY, traits=Traits(splits=False))
 """Passes models on along a tree, so each node's data count alike. https://arxiv.org/abs/2110.04175"""

@@ -38,11 +38,11 @@ from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.staleness import Staleness
 from p2pfl.topology.weights import own_weight, topology_weights
 
-__all__ = ["SWIFT", "Poster", "SwiftSettings"]
+__all__ = ["SWIFT", "SwiftNode", "SwiftSettings"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class SwiftSettings(GossipSettings):
         return Staleness(self.discount, self.discount_a, self.discount_b)
 
 
-class Poster(AsyncGossip):
+class SwiftNode(AsyncGossip):
     """A node that averages with the last models of its neighbours."""
 
     _settings: SwiftSettings
@@ -108,9 +108,9 @@ class Poster(AsyncGossip):
         fitted = await self._training.fit(node, self._learner, before, round)
         there = [seat for seat in sorted(self._mail) if seat not in self._ended and node.hears(seat)]
         letters = {seat: self._mail[seat] for seat in there}
-        averaged = await aside(len(before), self._average, before, self._played, letters)
+        averaged = await offload(len(before), self._average, before, self._played, letters)
         if fitted is not None:
-            await aside(len(before), lambda: averaged.add_(fitted.params).sub_(before))
+            await offload(len(before), lambda: averaged.add_(fitted.params).sub_(before))
         self.params = averaged
         await self._close(node, round, fitted, before, [letter.params for letter in letters.values()])
 
@@ -147,15 +147,15 @@ class Poster(AsyncGossip):
             self._mail[seat] = Letter(vector, self._played)
 
 
-def _play(place: SeatContext) -> tuple[object, ...]:
-    row = topology_weights(place.topology.union, place.seat)
-    return (Poster(place.learner, place.settings, row, place.stop, place.journal),)
+def _play(context: SeatContext) -> tuple[object, ...]:
+    row = topology_weights(context.topology.union, context.seat)
+    return (SwiftNode(context.learner, context.settings, row, context.stop, context.journal),)
 
 
 SWIFT = Algorithm(
     "swift",
     SwiftSettings,
-    (Poster,),
+    (SwiftNode,),
     _play,
     lambda topology: range(topology.n),
     "ring",

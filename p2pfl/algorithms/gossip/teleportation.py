@@ -25,7 +25,7 @@ from torch import Tensor
 
 from p2pfl.errors import require
 from p2pfl.node.node import Node
-from p2pfl.rounds.gossip.sampled import Sampled, SamplingSettings, Trained, sampling
+from p2pfl.rounds.gossip.sampled import Sampled, SamplingSettings, Trained, sampled_gossip_algorithm
 
 __all__ = ["TELEPORTATION", "TeleportationSettings", "TeleportingNode", "circle"]
 
@@ -94,5 +94,5 @@ class TeleportingNode(Sampled):
         self._take_on(node, round, params, position)
 
 
-TELEPORTATION = sampling("teleportation", TeleportationSettings, TeleportingNode)
+TELEPORTATION = sampled_gossip_algorithm("teleportation", TeleportationSettings, TeleportingNode)
 """A few models move through the network. For many nodes. https://arxiv.org/abs/2501.15259"""

@@ -28,7 +28,7 @@ from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import mean_loss
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import BY_BATCH, by_batch, step_on_a_batch
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -109,5 +109,5 @@ def _apfl(learner: Learner, settings: ApflSettings) -> Strategy:
     return Strategy(learner.parts, learner.parts, Averaging, local)
 
 
-APFL = starred("apfl", ApflSettings, _apfl, remembers=True, traits=Traits(requires=BY_BATCH))
+APFL = server_algorithm("apfl", ApflSettings, _apfl, remembers=True, traits=Traits(requires=BY_BATCH))
 """Mixes the common model with one of the client's own. https://arxiv.org/abs/2003.13461"""

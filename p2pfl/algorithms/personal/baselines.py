@@ -16,13 +16,13 @@ from torch import Tensor
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import require
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, only
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Averaging, Owning, Strategy, Trained, Training
+from p2pfl.rounds.server.strategy import Averaging, PersonalModelTraining, Strategy, Trained, Training
 from p2pfl.rounds.server.wrappers.finetuned import fit_newcomer
 
 __all__ = ["LOCAL", "POOLED", "LocalSettings", "PooledSettings"]
@@ -48,7 +48,7 @@ class Holding(Averaging):
         return params
 
 
-class Alone(Owning):
+class Alone(PersonalModelTraining):
     """The client's half of `local`: continues from its own model, and sends nothing."""
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
@@ -100,7 +100,7 @@ def _pool(shard: Shard) -> Shard:
     return everything
 
 
-LOCAL = starred("local", LocalSettings, _local, remembers=True, traits=Traits(whole=False, alike=False))
+LOCAL = server_algorithm("local", LocalSettings, _local, remembers=True, traits=Traits(whole=False, alike=False))
 """To compare with: each client trains alone."""
 _REQUIRES = (
     Requirement({}, {"partition.holdout": only(0)}, "it would train on what clients hold out"),
@@ -108,5 +108,5 @@ _REQUIRES = (
     Requirement({}, {"course.privacy": only("plain")}, "each round has the update of one client"),
     Requirement({"course.robust": SET}, {"course.robust.byzantine": UNSET}, "each round has the update of one client"),
 )
-POOLED = starred("pooled", PooledSettings, _pooled, traits=Traits(requires=_REQUIRES))
+POOLED = server_algorithm("pooled", PooledSettings, _pooled, traits=Traits(requires=_REQUIRES))
 """To compare with: all data are in one place."""

@@ -12,10 +12,10 @@ from torch import Tensor
 
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Averaging, Owning, Strategy, Trained
+from p2pfl.rounds.server.strategy import Averaging, PersonalModelTraining, Strategy, Trained
 
 __all__ = ["DITTO", "Ditto", "DittoSettings"]
 
@@ -37,7 +37,7 @@ class DittoSettings(FedAvgSettings):
             require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
 
 
-class Ditto(Owning):
+class Ditto(PersonalModelTraining):
     """The client's half.
 
     Its own model starts as the initial model. Before its first training, it uses the global model.
@@ -65,5 +65,5 @@ def _ditto(learner: Learner, settings: DittoSettings) -> Strategy:
     return Strategy(learner.parts, learner.parts, Averaging, lambda: Ditto(train))
 
 
-DITTO = starred("ditto", DittoSettings, _ditto, remembers=True)
+DITTO = server_algorithm("ditto", DittoSettings, _ditto, remembers=True)
 """Each client also trains its own model, pulled towards the common one. https://arxiv.org/abs/2012.04221"""

@@ -16,7 +16,7 @@ from p2pfl.algorithms.personal.fedper import FedPerSettings, last_layers
 from p2pfl.algorithms.personal.fedrep import fit_frozen
 from p2pfl.learn.subset import Frozen, Pieces, frozen
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
@@ -65,5 +65,5 @@ def _fedbabu(learner: Learner, settings: FedBabuSettings) -> Strategy:
     )
 
 
-FEDBABU = starred("fedbabu", FedBabuSettings, _fedbabu, traits=Traits(whole=False))
+FEDBABU = server_algorithm("fedbabu", FedBabuSettings, _fedbabu, traits=Traits(whole=False))
 """Trains everything but the last layer. Clients tune the whole model at the end. https://arxiv.org/abs/2106.06042"""

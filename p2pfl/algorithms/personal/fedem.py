@@ -40,7 +40,7 @@ from p2pfl.learn.mixture import WEIGHTS, Mixture, mixture
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import frozen
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import Requirement, only
@@ -153,7 +153,7 @@ def _fedem(learner: Learner, settings: FedEmSettings) -> Strategy:
 _LAST = Requirement(
     {}, {"course.keep": only("last"), "course.finetune_epochs": only(0)}, "it has many models at a time"
 )
-FEDEM = starred("fedem", FedEmSettings, _fedem, remembers=True, traits=Traits(whole=False, requires=(_LAST,)))
+FEDEM = server_algorithm("fedem", FedEmSettings, _fedem, remembers=True, traits=Traits(whole=False, requires=(_LAST,)))
 """Each client mixes several common models. For clients that call equal examples by different classes.
 https://arxiv.org/abs/2108.10252
 """

@@ -26,7 +26,7 @@ from p2pfl.errors import require
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -105,9 +105,9 @@ def _lgfedavg(learner: Learner, settings: LgFedAvgSettings) -> Strategy:
     )
 
 
-FEDBN = starred("fedbn", FedBnSettings, _fedbn, remembers=True, traits=Traits(whole=False))
+FEDBN = server_algorithm("fedbn", FedBnSettings, _fedbn, remembers=True, traits=Traits(whole=False))
 """Normalisation layers stay at the client. Helps if features have different scales. https://arxiv.org/abs/2102.07623"""
-FEDPER = starred("fedper", FedPerSettings, _fedper, remembers=True, traits=Traits(whole=False))
+FEDPER = server_algorithm("fedper", FedPerSettings, _fedper, remembers=True, traits=Traits(whole=False))
 """The last layers stay at the client. https://arxiv.org/abs/1912.00818"""
-LGFEDAVG = starred("lgfedavg", LgFedAvgSettings, _lgfedavg, remembers=True, traits=Traits(whole=False))
+LGFEDAVG = server_algorithm("lgfedavg", LgFedAvgSettings, _lgfedavg, remembers=True, traits=Traits(whole=False))
 """The first layers stay at the client. https://arxiv.org/abs/2001.01523"""

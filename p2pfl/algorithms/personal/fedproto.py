@@ -24,11 +24,11 @@ from p2pfl.errors import require
 from p2pfl.learn.prototypes import Prototyped, prototyped
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Averaging, Owning, Strategy, Trained
+from p2pfl.rounds.server.strategy import Averaging, PersonalModelTraining, Strategy, Trained
 from p2pfl.rounds.server.wrappers.finetuned import fit_newcomer
 
 __all__ = ["FEDPROTO", "FedProtoSettings"]
@@ -73,7 +73,7 @@ class Meeting(Averaging):
         self._prototypes, self._known = as_tensor(state["prototypes"]), as_tensor(state["known"])
 
 
-class Showing(Owning):
+class Showing(PersonalModelTraining):
     """The client's half.
 
     It sends the sum and the number of examples of each class, both divided by the number of all examples.
@@ -116,7 +116,7 @@ def _fedproto(learner: Learner, settings: FedProtoSettings) -> Strategy:
     return Strategy(parts, parts, lambda: Meeting(model.classes, model.width), lambda: Showing(model), comparable=False)
 
 
-FEDPROTO = starred(
+FEDPROTO = server_algorithm(
     "fedproto", FedProtoSettings, _fedproto, remembers=True, traits=Traits(more=True, whole=False, alike=False)
 )
 """Clients keep their models, and share what the classes look like to them. https://arxiv.org/abs/2105.00243"""

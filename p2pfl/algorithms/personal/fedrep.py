@@ -20,7 +20,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import Frozen, frozen
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.strategy import Strategy, Trained, Training
@@ -76,7 +76,7 @@ def _fedrep(learner: Learner, settings: FedRepSettings) -> Strategy:
     return shared(model, private, lambda: HeadThenBody(body, head, train))
 
 
-FEDREP = starred("fedrep", FedRepSettings, _fedrep, remembers=True, traits=Traits(whole=False))
+FEDREP = server_algorithm("fedrep", FedRepSettings, _fedrep, remembers=True, traits=Traits(whole=False))
 """The last layers stay at the client, and are trained first. For many clients with few classes each.
 https://arxiv.org/abs/2102.07078
 """

@@ -18,7 +18,7 @@ from torch import Tensor
 from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.model import Model
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import Requirement, only
@@ -142,5 +142,5 @@ def _ifca(learner: Learner, settings: IfcaSettings) -> Strategy:
 
 _LAST = Requirement({}, {"course.keep": only("last")}, "it has many models at a time")
 _TRAITS = Traits(more=True, alike=False, requires=(_LAST,))
-IFCA = starred("ifca", IfcaSettings, _ifca, compresses=False, traits=_TRAITS)
+IFCA = server_algorithm("ifca", IfcaSettings, _ifca, compresses=False, traits=_TRAITS)
 """Finds groups of clients, and trains a model for each. https://arxiv.org/abs/2006.04088"""

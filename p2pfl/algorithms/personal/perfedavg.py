@@ -25,7 +25,7 @@ from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import learning_rate, mean_loss
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import BY_BATCH, by_batch, step_on_a_batch
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -101,5 +101,5 @@ def _perfedavg(learner: Learner, settings: PerFedAvgSettings) -> Strategy:
     )
 
 
-PERFEDAVG = starred("perfedavg", PerFedAvgSettings, _perfedavg, traits=Traits(requires=BY_BATCH))
+PERFEDAVG = server_algorithm("perfedavg", PerFedAvgSettings, _perfedavg, traits=Traits(requires=BY_BATCH))
 """Trains a common model that a single step adapts to a client. https://arxiv.org/abs/2002.07948"""

@@ -27,7 +27,7 @@ from torch import Tensor
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import PLAIN_SGD
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import UNSET, Requirement
@@ -108,5 +108,5 @@ def _pfedme(learner: Learner, settings: PFedMeSettings) -> Strategy:
 
 
 _REQUIRES = (PLAIN_SGD, Requirement({}, {"train.function": UNSET}, "it trains two models as one"))
-PFEDME = starred("pfedme", PFedMeSettings, _pfedme, remembers=True, traits=Traits(requires=_REQUIRES))
+PFEDME = server_algorithm("pfedme", PFedMeSettings, _pfedme, remembers=True, traits=Traits(requires=_REQUIRES))
 """Each client trains its own model, and the common one follows these. https://arxiv.org/abs/2006.08848"""

@@ -22,9 +22,9 @@ from dataclasses import dataclass
 from p2pfl.algorithms.server.fedopt import PARTIAL, FedAvgMSettings, descending, momentum_sgd
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.strategy import Carrying, Strategy, Training
+from p2pfl.rounds.server.strategy import PersistentOptimizerTraining, Strategy, Training
 
 __all__ = ["DILOCO", "DilocoSettings"]
 
@@ -54,11 +54,11 @@ class DilocoSettings(FedAvgMSettings):
 
 def _rule(learner: Learner, settings: DilocoSettings) -> Strategy:
     outer = momentum_sgd(settings.server_momentum, nesterov=settings.server_nesterov)
-    inner = Carrying if settings.carry and is_mindful(learner.train) else Training
+    inner = PersistentOptimizerTraining if settings.carry and is_mindful(learner.train) else Training
     return descending(learner, settings, outer, inner)
 
 
-DILOCO = starred("diloco", DilocoSettings, _rule, remembers=True, traits=Traits(requires=(PARTIAL,)))
+DILOCO = server_algorithm("diloco", DilocoSettings, _rule, remembers=True, traits=Traits(requires=(PARTIAL,)))
 """Clients take many steps, the server uses momentum. For large models and slow links.
 https://arxiv.org/abs/2311.08105
 """

@@ -26,7 +26,7 @@ from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import learning_rate, mean_loss
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import BY_BATCH, by_batch, step_on_a_batch
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -90,5 +90,5 @@ def _entropysgd(learner: Learner, settings: EntropySgdSettings) -> Strategy:
     return Strategy(learner.parts, learner.parts, Averaging, lambda: Wandering(step, settings))
 
 
-ENTROPYSGD = starred("entropysgd", EntropySgdSettings, _entropysgd, traits=Traits(requires=BY_BATCH))
+ENTROPYSGD = server_algorithm("entropysgd", EntropySgdSettings, _entropysgd, traits=Traits(requires=BY_BATCH))
 """Looks for wide minima, where nearby models are good, too. https://arxiv.org/abs/1611.01838"""

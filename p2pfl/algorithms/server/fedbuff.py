@@ -35,7 +35,7 @@ from torch import Tensor
 
 from p2pfl.errors import require
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, UNSET, Requirement
 from p2pfl.rounds.server.asynchronous import OF_ROUNDS, AsyncRoundEnd, AsyncServer, AsyncSettings
@@ -135,13 +135,13 @@ _ALONE = (
     Requirement({}, {"course.diagnose": UNSET}, "each round has a single update"),
     Requirement({"course.robust": SET}, {"course.robust.byzantine": UNSET}, "each round has a single update"),
 )
-FEDBUFF = starred(
+FEDBUFF = server_algorithm(
     "fedbuff", FedBuffSettings, _additions, server=Buffering, traits=Traits(difference=True, requires=OF_ROUNDS)
 )
 """Asynchronous: makes a new model as soon as some updates are there. For devices of different speed.
 https://arxiv.org/abs/2106.06639
 """
-FEDASYNC = starred(
+FEDASYNC = server_algorithm(
     "fedasync", FedAsyncSettings, _models, server=FedAsyncServer, traits=Traits(requires=(*OF_ROUNDS, *_ALONE))
 )
 """Asynchronous: each single update makes a new model. For clients with similar data.

@@ -26,7 +26,7 @@ from p2pfl.algorithms.server.fedprox import proximal
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -109,5 +109,5 @@ def _rule(learner: Learner, settings: FedDynSettings) -> Strategy:
 
 
 _PULL = Requirement({}, {"train.proximal": only(0)}, "course.alpha is the pull of this algorithm")
-FEDDYN = starred("feddyn", FedDynSettings, _rule, remembers=True, traits=Traits(requires=(_PULL,)))
+FEDDYN = server_algorithm("feddyn", FedDynSettings, _rule, remembers=True, traits=Traits(requires=(_PULL,)))
 """Adjusts the loss of each client. Helps if clients have different data. https://arxiv.org/abs/2111.04263"""

@@ -35,7 +35,7 @@ from torch import Tensor
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -159,5 +159,5 @@ def _fedex(learner: Learner, settings: FedExSettings) -> Strategy:
     return Strategy(down, up, lambda: Learning(down, up, configurations), lambda: Exploring(down, up, trains))
 
 
-FEDEX = starred("fedex", FedExSettings, _fedex, compresses=False, traits=Traits(more=True))
+FEDEX = server_algorithm("fedex", FedExSettings, _fedex, compresses=False, traits=Traits(more=True))
 """Tries several training settings during the course, and learns which are good. https://arxiv.org/abs/2106.04502"""

@@ -29,7 +29,7 @@ from p2pfl.learn.memory import duplicate
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import Requirement, only
@@ -99,5 +99,7 @@ def _fednova(learner: Learner, settings: FedNovaSettings) -> Strategy:
 
 
 _SGD = Requirement({}, {"train.optimizer": only("sgd")}, "it cannot count the steps of other optimizers")
-FEDNOVA = starred("fednova", FedNovaSettings, _fednova, traits=Traits(difference=True, more=True, requires=(_SGD,)))
+FEDNOVA = server_algorithm(
+    "fednova", FedNovaSettings, _fednova, traits=Traits(difference=True, more=True, requires=(_SGD,))
+)
 """Makes up for clients that take different numbers of steps. https://arxiv.org/abs/2007.07481"""

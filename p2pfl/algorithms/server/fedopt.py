@@ -29,7 +29,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import Pieces
 from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, Requirement, only
@@ -265,7 +265,7 @@ PARTIAL = Requirement(
     {"course.private": SET}, {"course.evaluate": only("clients", "none")}, "the server does not have the whole model"
 )
 _NESTEROV = Requirement({"course.server_nesterov": SET}, {"course.server_optimizer": only("sgd")}, "others have none")
-FEDOPT = starred("fedopt", FedOptSettings, _fedopt, traits=Traits(requires=(PARTIAL, _NESTEROV)))
+FEDOPT = server_algorithm("fedopt", FedOptSettings, _fedopt, traits=Traits(requires=(PARTIAL, _NESTEROV)))
 """The server uses Adam, Yogi, Adagrad or SGD. Often the fastest on skewed data. https://arxiv.org/abs/2003.00295"""
-FEDAVGM = starred("fedavgm", FedAvgMSettings, _fedavgm, traits=Traits(requires=(PARTIAL,)))
+FEDAVGM = server_algorithm("fedavgm", FedAvgMSettings, _fedavgm, traits=Traits(requires=(PARTIAL,)))
 """The server uses momentum. https://arxiv.org/abs/1909.06335"""

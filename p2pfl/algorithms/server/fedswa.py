@@ -22,7 +22,7 @@ from torch import Tensor
 
 from p2pfl.errors import require
 from p2pfl.rounds.algorithm import RoleState, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Training
@@ -87,5 +87,5 @@ def _fedswa(learner: Learner, settings: FedSwaSettings) -> Strategy:
     return Strategy(learner.parts, learner.parts, lambda: RunningAverage(settings), Training)
 
 
-FEDSWA = starred("fedswa", FedSwaSettings, _fedswa)
+FEDSWA = server_algorithm("fedswa", FedSwaSettings, _fedswa)
 """Averages the models of the last rounds. Helps once training has settled. https://arxiv.org/abs/2203.11834"""

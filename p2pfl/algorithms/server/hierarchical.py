@@ -22,7 +22,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import check_robust
 from p2pfl.rounds.compatibility import check_seat
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update
 from p2pfl.rounds.requirement import Requirement, only
@@ -75,7 +75,7 @@ class Edge:
         self._edge_rounds = settings.edge_rounds
         self._clients = Clients(clients, replace(settings.rules, min_clients=0), learner)  # that counts edges
         self.server = server
-        self._durable = Durable(journal)
+        self._durable = RoundStore(journal)
         self._rounds = 0  # set when the course is over
         self._node: Node | None = None
         self._ready = asyncio.Event()
@@ -114,34 +114,34 @@ class Edge:
         return self._node
 
     @Train.handler
-    async def train(self, ask: Train, peer: Peer) -> Update:
+    async def train(self, request: Train, peer: Peer) -> Update:
         node = await self._obey(peer)
-        params: Tensor = await self._learner.decoded(ask.params)
+        params: Tensor = await self._learner.decoded(request.params)
         for edge_round in range(self._edge_rounds):
-            round = ask.round * self._edge_rounds + edge_round
+            round = request.round * self._edge_rounds + edge_round
             cohort = await self._clients.cohort(node, round, self._learner.seat)
             step = Train(round, await self._learner.encoded(params))
             collected = await self._clients.train(node, cohort, step)
-            while collected.spoilt:
+            while collected.must_repeat:
                 cohort = await self._clients.cohort(node, round, self._learner.seat)
                 collected = await self._clients.train(node, cohort, step)
             if collected.mean is None:
                 raise CourseError("no client of this edge sent an update")
             params = collected.mean
-        return Update(ask.round, await self._learner.encoded(params), collected.num_examples, collected.loss)
+        return Update(request.round, await self._learner.encoded(params), collected.num_examples, collected.loss)
 
     @Evaluate.handler
-    async def evaluate(self, ask: Evaluate, peer: Peer) -> Score:
-        scores = await self._clients.evaluate(await self._obey(peer), ask)
-        return scores.merged(each=ask.each)
+    async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
+        scores = await self._clients.evaluate(await self._obey(peer), request)
+        return scores.merged(each=request.each)
 
     @Finish.handler
-    async def finish(self, ask: Finish, peer: Peer) -> Finished:
+    async def finish(self, request: Finish, peer: Peer) -> Finished:
         node = await self._obey(peer)
         if not self._over.is_set():
-            served = await self._learner.decoded(ask.params)
-            result: RoleState = {"params": served, "rounds": ask.rounds}
-            await self._durable.conclude(node, ask.rounds, result, lambda: self._end(served, ask.rounds))
+            served = await self._learner.decoded(request.params)
+            result: RoleState = {"params": served, "rounds": request.rounds}
+            await self._durable.conclude(node, request.rounds, result, lambda: self._end(served, request.rounds))
         await self._passed_on.wait()  # our server may leave after this, and it may relay the links to our clients
         return Finished()
 
@@ -150,33 +150,33 @@ class Edge:
         self._over.set()
 
 
-def _play(place: SeatContext) -> tuple[object, ...]:
-    tree: Topology = place.topology.union
-    children, parent = tree.children(place.seat), tree.parent(place.seat)
+def _play(context: SeatContext) -> tuple[object, ...]:
+    tree: Topology = context.topology.union
+    children, parent = tree.children(context.seat), tree.parent(context.seat)
     if parent is not None and not children:
-        rule = tuned(averaging(place.learner), place.settings.finetuning(place.learner.train))
-        each = place.settings.edge_rounds ** _edges_above(tree, place.seat)
-        return (Trainer(place.learner, parent, place.journal, rule, duties_of(place, each)),)
-    rounds = _rounds_below(tree, place.seat, place.settings.edge_rounds)
+        strategy = tuned(averaging(context.learner), context.settings.finetuning(context.learner.train))
+        each = context.settings.edge_rounds ** _edges_above(tree, context.seat)
+        return (Trainer(context.learner, parent, context.journal, strategy, duties_of(context, each)),)
+    rounds = _rounds_below(tree, context.seat, context.settings.edge_rounds)
     # an edge reports the examples of all its clients together
     together = max(_leaves_below(tree, child) for child in children)
     settings = replace(
-        place.settings,
-        deadline_seconds=place.settings.deadline_seconds * rounds,
-        most_examples=place.settings.most_examples * together,
+        context.settings,
+        deadline_seconds=context.settings.deadline_seconds * rounds,
+        most_examples=context.settings.most_examples * together,
     )
     if parent is None:
-        _check(place)
-        return (Server(place.learner, settings, children, place.stop, place.journal),)
-    return (Edge(place.learner, settings, children, parent, place.journal),)
+        _check(context)
+        return (Server(context.learner, settings, children, context.stop, context.journal),)
+    return (Edge(context.learner, settings, children, parent, context.journal),)
 
 
-def _check(place: SeatContext) -> None:
+def _check(context: SeatContext) -> None:
     """Raises ConfigError where options do not work together, or a group of clients is too small for them."""
-    check_seat(place, HIERARCHICAL, HIERARCHICAL.traits)
-    tree: Topology = place.topology.union
+    check_seat(context, HIERARCHICAL, HIERARCHICAL.traits)
+    tree: Topology = context.topology.union
     fewest = min(len(below) for seat in range(tree.n) if (below := tree.children(seat)))
-    check_robust(place, averaging(place.learner), place.settings.enough(fewest))
+    check_robust(context, averaging(context.learner), context.settings.enough(fewest))
 
 
 def _edges_above(tree: Topology, seat: int) -> int:

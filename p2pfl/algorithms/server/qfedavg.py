@@ -27,7 +27,7 @@ from p2pfl.errors import ComputeError, require
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import Traits
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -100,5 +100,5 @@ def _qfedavg(learner: Learner, settings: QFedAvgSettings) -> Strategy:
     )
 
 
-QFEDAVG = starred("qfedavg", QFedAvgSettings, _qfedavg, traits=Traits(difference=True, more=True))
+QFEDAVG = server_algorithm("qfedavg", QFedAvgSettings, _qfedavg, traits=Traits(difference=True, more=True))
 """Gives clients with a high loss more weight, for a fairer result. https://arxiv.org/abs/1905.10497"""

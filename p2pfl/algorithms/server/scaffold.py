@@ -27,7 +27,7 @@ from torch.nn import functional
 from p2pfl.errors import require
 from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import starred
+from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import ABOVE_ZERO, Requirement, Values, only
@@ -131,5 +131,7 @@ _REQUIRES = (
         "scaffold divides by the learning rate",
     ),
 )
-SCAFFOLD = starred("scaffold", ScaffoldSettings, _rule, remembers=True, traits=Traits(more=True, requires=_REQUIRES))
+SCAFFOLD = server_algorithm(
+    "scaffold", ScaffoldSettings, _rule, remembers=True, traits=Traits(more=True, requires=_REQUIRES)
+)
 """Corrects the direction of each client. Helps if clients have different data. https://arxiv.org/abs/1910.06378"""

@@ -53,7 +53,7 @@ __all__ = ["VERTICAL_BOOST", "BoostGuest", "BoostHost", "BoostSettings"]
 
 _GROWING = "growing"  # the name under which a host saves the splits of an incomplete tree
 _FRACTION_BITS = 24  # precision of a derivative
-_MOST_DEPTH = 10
+_MAX_DEPTH = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class BoostSettings(VerticalSettings):
 
     def __post_init__(self) -> None:
         VerticalSettings.__post_init__(self)
-        require(1 <= self.depth <= _MOST_DEPTH, f"course.depth is {self.depth}; it must be 1 to {_MOST_DEPTH}")
+        require(1 <= self.depth <= _MAX_DEPTH, f"course.depth is {self.depth}; it must be 1 to {_MAX_DEPTH}")
         require(2 <= self.bins <= 256, f"course.bins is {self.bins}; it must be 2 to 256")
         require(0 < self.lr <= 1, f"course.lr is {self.lr}; it must lie in (0, 1]")
         for name in ("l2", "min_child_weight"):
@@ -194,10 +194,10 @@ class _Grove:
 class BoostHost(Host):
     """A party without labels: adds up encrypted derivatives, and answers for its splits."""
 
-    def __init__(self, place: SeatContext) -> None:
-        super().__init__(place)
-        self._bins, self._least = place.settings.bins, place.settings.min_rows
-        self._grove = _Grove(self.table, place.settings, self._least)
+    def __init__(self, context: SeatContext) -> None:
+        super().__init__(context)
+        self._bins, self._least = context.settings.bins, context.settings.min_rows
+        self._grove = _Grove(self.table, context.settings, self._least)
         self._rows: Integers = np.zeros(0, np.int64)  # the training rows that this tree uses
         self._derivatives: list[int] = []  # their derivatives, encrypted
         self._recall()
@@ -226,21 +226,21 @@ class BoostHost(Host):
             self._grove.resume(as_tensor(kept["params"]))
 
     @Grow.handler
-    async def grow(self, ask: Grow, peer: Peer) -> Noted:
-        self.expect(peer, ask.round)
-        self._rows = self.drawn(ask.rows)
-        content = array_of(ask.derivatives, np.uint8, rows=len(self._rows))
+    async def grow(self, request: Grow, peer: Peer) -> Noted:
+        self.expect(peer, request.round)
+        self._rows = self.drawn(request.rows)
+        content = array_of(request.derivatives, np.uint8, rows=len(self._rows))
         self._derivatives = await asyncio.to_thread(from_bytes, self.public, content.tobytes())
-        self._grove.clear(ask.round)
+        self._grove.clear(request.round)
         return Noted()
 
     @Tally.handler
-    async def tally(self, ask: Tally, peer: Peer) -> Tallied:
-        self.expect(peer, ask.round)
-        nodes = array_of(ask.nodes, np.int64, rows=len(self._rows))
-        if not self._derivatives or not nodes.max() < ask.many <= self._grove.inner:
-            raise RemoteProtocolError(f"sums for {ask.many} nodes were requested, but this tree has fewer")
-        sums = await asyncio.to_thread(self._tally, nodes, ask.many)
+    async def tally(self, request: Tally, peer: Peer) -> Tallied:
+        self.expect(peer, request.round)
+        nodes = array_of(request.nodes, np.int64, rows=len(self._rows))
+        if not self._derivatives or not nodes.max() < request.many <= self._grove.inner:
+            raise RemoteProtocolError(f"sums for {request.many} nodes were requested, but this tree has fewer")
+        sums = await asyncio.to_thread(self._tally, nodes, request.many)
         return Tallied(self._grove.codes.shape[1], tensor_of(sums))
 
     def _tally(self, nodes: Integers, many: int) -> npt.NDArray[np.uint8]:
@@ -255,28 +255,28 @@ class BoostHost(Host):
         return rows_of(to_bytes(public, map(public.refresh, sums)), len(sums))
 
     @SplitNodes.handler
-    async def split(self, ask: SplitNodes, peer: Peer) -> Sides:
-        self.expect(peer, ask.round)
-        choices, places = array_of(ask.choices, np.int64), array_of(ask.places, np.int64, rows=len(self.rows))
+    async def split(self, request: SplitNodes, peer: Peer) -> Sides:
+        self.expect(peer, request.round)
+        choices, places = array_of(request.choices, np.int64), array_of(request.places, np.int64, rows=len(self.rows))
         limits = (self._grove.inner, self._grove.codes.shape[1], self._bins - 1)
         if choices.shape[1:] != (3,) or (choices < 0).any() or (choices >= limits).any():
             raise RemoteProtocolError("an impossible split was requested")
-        right = self._grove.split(ask.round, choices, places)
+        right = self._grove.split(request.round, choices, places)
         trained = places[: self.training]
         for place in choices[:, 0].tolist():
             sides = np.bincount(right[: self.training][trained == place], minlength=2)
             if sides.min() < self._least:
-                self._grove.forget(ask.round, place)
+                self._grove.forget(request.round, place)
                 raise RemoteProtocolError(f"a split with fewer than {self._least} rows on one side was requested")
         # from now on, the guest relies on these splits
         await self._durable.keep(peer.node, _GROWING, {"params": self.params})
         return Sides(tensor_of(right))
 
     @Keep.handler
-    async def keep(self, ask: Keep, peer: Peer) -> Noted:
+    async def keep(self, request: Keep, peer: Peer) -> Noted:
         """Complete the tree. If the guest did not get our answer, it asks again and gets the same answer."""
-        if ask.round != self.round - 1:
-            self.expect(peer, ask.round)
+        if request.round != self.round - 1:
+            self.expect(peer, request.round)
             self.round += 1
             await self.committed(peer.node)
         return Noted()
@@ -289,10 +289,10 @@ Sums = dict[int, dict[int, Integers]]
 class BoostGuest(Guest):
     """The party with the labels: grows the trees."""
 
-    def __init__(self, place: SeatContext) -> None:
-        super().__init__(place)
-        self._rules: BoostSettings = place.settings
-        self._grove = _Grove(self.table, place.settings)
+    def __init__(self, context: SeatContext) -> None:
+        super().__init__(context)
+        self._rules: BoostSettings = context.settings
+        self._grove = _Grove(self.table, context.settings)
         self._rows: Integers = np.zeros(0, np.int64)  # the training rows that this tree uses
         self._z: Floats = np.zeros(0)  # the prediction of the trees so far, for each row of the course
 
@@ -462,8 +462,8 @@ def _sum_bits(rows: int) -> int:
     return 2 * _low_bits(rows) + 1
 
 
-def _play(place: SeatContext) -> tuple[object, ...]:
-    return (BoostHost(place) if place.seat else BoostGuest(place),)
+def _play(context: SeatContext) -> tuple[object, ...]:
+    return (BoostHost(context) if context.seat else BoostGuest(context),)
 
 
 def _part(settings: BoostSettings) -> ModelSpec:

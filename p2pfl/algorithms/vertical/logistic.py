@@ -206,13 +206,13 @@ def _found(state: RoleState, prefix: str = "") -> Coefficients:
 class LogisticHost(Host):
     """A party without labels: computes its gradient under encryption."""
 
-    def __init__(self, place: SeatContext) -> None:
-        self._rows_per_column: int = place.settings.rows_per_column  # needed by the constructor below
-        super().__init__(place)
-        self._l2, self._parties = place.settings.l2, place.topology.n
-        columns, per_score = self.table.x.flatten(1).shape[1], place.settings.columns_per_score
+    def __init__(self, context: SeatContext) -> None:
+        self._rows_per_column: int = context.settings.rows_per_column  # needed by the constructor below
+        super().__init__(context)
+        self._l2, self._parties = context.settings.l2, context.topology.n
+        columns, per_score = self.table.x.flatten(1).shape[1], context.settings.columns_per_score
         self._part = _Part(columns)
-        self._most_shown = max(1, columns // per_score) if per_score else columns
+        self._max_shown = max(1, columns // per_score) if per_score else columns
         # orthonormal directions of the coefficients that scores have revealed
         self._shown: Floats = np.zeros((columns, 0))
         self._before = self._part.at  # our coefficients before the last step
@@ -252,15 +252,15 @@ class LogisticHost(Host):
             self._show(self._part.at.ahead)
 
     @GiveScores.handler
-    async def score(self, ask: GiveScores, peer: Peer) -> Scores:
-        self.expect(peer, ask.round)
+    async def score(self, request: GiveScores, peer: Peer) -> Scores:
+        self.expect(peer, request.round)
         return Scores(tensor_of(self._part.scores))
 
     @Weigh.handler
-    async def weigh(self, ask: Weigh, peer: Peer) -> Weighed:
-        self.expect(peer, ask.round)
-        rows, draw = self.drawn(ask.rows), signer_of(peer.node).draw
-        residuals, self._seen = array_of(ask.residuals, np.uint8, rows=len(rows)), len(rows)
+    async def weigh(self, request: Weigh, peer: Peer) -> Weighed:
+        self.expect(peer, request.round)
+        rows, draw = self.drawn(request.rows), signer_of(peer.node).draw
+        residuals, self._seen = array_of(request.residuals, np.uint8, rows=len(rows)), len(rows)
         sums, self._masks = await asyncio.to_thread(self._weigh, rows, residuals, draw)
         return Weighed(len(self._factors), tensor_of(rows_of(sums, len(self._masks))))
 
@@ -274,14 +274,14 @@ class LogisticHost(Host):
         return to_bytes(public, masked), masks
 
     @Step.handler
-    async def step(self, ask: Step, peer: Peer) -> Scores:
+    async def step(self, request: Step, peer: Peer) -> Scores:
         """Make a step. If the guest did not get our answer, it asks again and gets the same answer."""
-        if ask.round != self.round - 1 or not self.training:
-            self.expect(peer, ask.round)
-            numbers = array_of(ask.sums, np.uint8, rows=len(self._masks))
+        if request.round != self.round - 1 or not self.training:
+            self.expect(peer, request.round)
+            numbers = array_of(request.sums, np.uint8, rows=len(self._masks))
             gradient = self._unmasked([int.from_bytes(row.tobytes(), "big") for row in numbers])
             self._before = self._part.at
-            self._step(gradient * (self.training / self._seen), ask.momentum)
+            self._step(gradient * (self.training / self._seen), request.momentum)
             self.round += 1
             await self.committed(peer.node)
         return Scores(tensor_of(self._part.scores))
@@ -291,7 +291,7 @@ class LogisticHost(Host):
 
         After that, move only along these directions.
         """
-        if self._shown.shape[1] < self._most_shown or self._most_shown == len(self._shown):
+        if self._shown.shape[1] < self._max_shown or self._max_shown == len(self._shown):
             self._part.step(gradient, momentum)
             self._show(self._part.at.ahead)
         else:
@@ -316,10 +316,10 @@ class LogisticHost(Host):
 class LogisticGuest(Guest):
     """The party with the labels: computes the residuals."""
 
-    def __init__(self, place: SeatContext) -> None:
-        super().__init__(place)
-        self._l2, self._parties, self._rounds = place.settings.l2, place.topology.n, place.settings.rounds
-        self._rows_per_column: int = place.settings.rows_per_column
+    def __init__(self, context: SeatContext) -> None:
+        super().__init__(context)
+        self._l2, self._parties, self._rounds = context.settings.l2, context.topology.n, context.settings.rounds
+        self._rows_per_column: int = context.settings.rows_per_column
         self._part = _Part(self.table.x.flatten(1).shape[1], intercept=True)
         self._scores: dict[int, Floats] = {}  # the last scores of each host
 
@@ -406,8 +406,8 @@ def _mask(public: PublicKey, draw: Draw) -> int:
     return drawn % public.n - public.n // 2
 
 
-def _play(place: SeatContext) -> tuple[object, ...]:
-    return (LogisticHost(place) if place.seat else LogisticGuest(place),)
+def _play(context: SeatContext) -> tuple[object, ...]:
+    return (LogisticHost(context) if context.seat else LogisticGuest(context),)
 
 
 VERTICAL_LOGISTIC = Algorithm(

@@ -17,9 +17,9 @@ import msgspec
 from p2pfl.app.course.identity import differences
 from p2pfl.app.host.joining import take_seat
 from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text
-from p2pfl.app.host.play import play, report, retell
+from p2pfl.app.host.play import play, print_saved_report, report
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join
-from p2pfl.app.host.resume import Kept, begin, begun, concluded, go_on
+from p2pfl.app.host.resume import OpenRun, begin, begun, concluded, resume_run
 from p2pfl.app.host.service.process import NodeProcess, SiteOptions
 from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
@@ -34,7 +34,7 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.node.node import Node
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
 
@@ -101,7 +101,7 @@ class ArrayClient:
         """Play the course to its end. Returns the run folder."""
         with ExitStack() as held:
             async with self._station.up() as node:
-                if (told := retell(self._options, node.id, self._display)) is not None:
+                if (told := print_saved_report(self._options, node.id, self._display)) is not None:
                     return told
                 over = await asyncio.to_thread(self._conclude)
                 course, kept = over or await self._join(node)
@@ -119,15 +119,15 @@ class ArrayClient:
                 raise CourseError(f"training failed on this node in every round; the last error: {trainer.failure}")
         return kept.folder
 
-    def _conclude(self) -> tuple[CourseText, Kept] | None:
+    def _conclude(self) -> tuple[CourseText, OpenRun] | None:
         """Resume a run that had finished its last round before this node was killed."""
         before = concluded(self._options, self.node.id)
         course = None if before is None else stored_text(before.journal)
         if before is None or course is None:
             return None
-        return course, go_on(self._display, before)
+        return course, resume_run(self._display, before)
 
-    async def _join(self, node: Node) -> tuple[CourseText, Kept]:
+    async def _join(self, node: Node) -> tuple[CourseText, OpenRun]:
         """Ask a peer for the course, and the run's first node for a seat. A restarted client keeps its seat."""
         options = self._options
         course = await course_to_play(node, options, self._display.line, begun(options, node.id))
@@ -148,7 +148,7 @@ class ArrayClient:
             self._check(course)
         if before is not None:  # an earlier release may have stored another hash of the course
             before = before._replace(mark=replace(before.mark, course=course.hash))
-            kept = await aside(ArrayLayout(course.layout).numel, go_on, self._display, before)
+            kept = await offload(ArrayLayout(course.layout).numel, resume_run, self._display, before)
         else:
             wish = Join(course.hash, node.name, options.seat)
             own = await take_seat(node, course.registrar, course.run, wish)
@@ -161,7 +161,7 @@ class ArrayClient:
         columns = columns_of(course.columns, self._options)
         return SiteFacts(seat=seat, own_code=True, rows=rows, columns=columns)
 
-    def _trainer(self, course: CourseText, kept: Kept) -> ArrayTrainer:
+    def _trainer(self, course: CourseText, kept: OpenRun) -> ArrayTrainer:
         layout, tables = ArrayLayout(course.layout), checked_tables(course)
         train, nodes = (
             msgspec.convert(tables["train"], TrainSpec),

@@ -15,7 +15,7 @@ import tyro
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse
 from p2pfl.app.client.flower import FlowerApp
 from p2pfl.app.course.options import last_value, parse
-from p2pfl.app.host.service.process import Player, Preview, SiteOptions, run_player
+from p2pfl.app.host.service.process import HostProgram, Preview, SiteOptions, run_program
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
@@ -73,11 +73,11 @@ def client_command(arguments: list[str]) -> int:
         score = load_callable("--score", options.score) if options.score else None
         make = partial(ArrayClient, fit=load_callable("--fit", options.fit), score=score, path=options.fit)
 
-    def player(node: SiteOptions) -> Player:
+    def program(node: SiteOptions) -> HostProgram:
         client = make(node)
         return Preview(client.node, client.preview) if node.dry_run else client
 
-    return run_player(options.node, player)
+    return run_program(options.node, program)
 
 
 def _entering(app: FlowerApp) -> Callable[[JoinedCourse], None]:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, is_course_file, load_config
 from p2pfl.app.course.options import add_code
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
@@ -48,8 +48,8 @@ _SEATS = {
     "full": 5,
 }  # seats by family, if --topologies gives no number
 _SOME_SEATS = 6
-_MOST_SEATS = 32  # for the topology of a course file: thousands would take hours, and find no more
-_MOST_LINES = 40  # of a failure's history to print
+_MAX_SEATS = 32  # for the topology of a course file: thousands would take hours, and find no more
+_MAX_LINES = 40  # of a failure's history to print
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ def try_seed(trial: Trial, kinds: Sequence[str], seed: int) -> Failure | None:
     few = shrink(faults, fails)
     found, history = trial.violations(seed, few)
     culprits = [entry for violation in found for entry in violation.entries]
-    shown = tuple(str(entry) for entry in history.around(culprits, _MOST_LINES))
+    shown = tuple(str(entry) for entry in history.around(culprits, _MAX_LINES))
     return Failure(seed, tuple(found), few, len(faults), shown)
 
 
@@ -151,17 +151,17 @@ def _course(name: str, code: Sequence[str] = ()) -> tuple[Algorithm, Config[Any]
     if is_course_file(name):
         config = load_config(Path(name), code=code)
         refuse_code_from_elsewhere(Path(name), config, code)
-        course, spec = COURSES[config.course.name], config.topology
+        course, spec = ALGORITHMS[config.course.name], config.topology
         if spec.file:
             return course, config, loads(spec.text).schedule
-        return course, config, build(spec.family or course.family, min(spec.n, _MOST_SEATS), **spec.parameters)
-    course = COURSES[name] if name in COURSES else _course_of_module(name)
+        return course, config, build(spec.family or course.family, min(spec.n, _MAX_SEATS), **spec.parameters)
+    course = ALGORITHMS[name] if name in ALGORITHMS else _course_of_module(name)
     return course, Config(course.settings()), _topology(course.family)
 
 
 def _course_of_module(name: str) -> Algorithm:
     values = vars(load_module(name, _PREFIX)).values()
-    courses = [value for value in values if isinstance(value, Algorithm) and value not in COURSES.values()]
+    courses = [value for value in values if isinstance(value, Algorithm) and value not in ALGORITHMS.values()]
     if len(courses) != 1:
         raise ConfigError(f"{name} defines {len(courses)} algorithms; give a module that defines exactly one Algorithm")
     return courses[0]

@@ -13,7 +13,7 @@ import numpy.typing as npt
 from p2pfl.app.course.options import add_code, parse
 from p2pfl.app.course.run_files import is_of_hosts
 from p2pfl.app.host.joint_prediction import predict_jointly
-from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_parts
 from p2pfl.app.inference.new_examples import new_examples
 from p2pfl.app.inference.predictions import outputs_of, predictions, write_table
@@ -104,7 +104,7 @@ def _of_parties(options: argparse.Namespace, rest: list[str]) -> tuple[int, Foun
     leads = mark is not None and mark.seat == 0
     require(leads or options.to is None, "--to is for seat 0, which gets the predictions; leave it out here")
     require(not leads or options.to is not None, "--to is missing; name the file for the predictions of all rows")
-    station = parse(StationOptions, rest, "p2pfl predict RUN DATA")
+    station = parse(ProcessOptions, rest, "p2pfl predict RUN DATA")
     code, found = predict_jointly(station, options.run, options.data, options.code)
     return code, None if found is None else (found.cells, predictions(found.scores, found.classes), found.whole)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from p2pfl.app.course.build import Setup, attack_notes, data_notes, prepare, privacy_notes
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import is_course_file, load_config, with_topology
 from p2pfl.app.course.options import add_code
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
@@ -108,7 +108,7 @@ def check_command(arguments: list[str]) -> int:
         refuse_code_from_elsewhere(Path(options.course), config, options.code)
     if config is not None and config.partition.scheme != "own":  # "own": the files are on other hosts
         prepare(config)
-    flow = _flow(options.course) if config is None else check_course(COURSES[config.course.name], config.course)
+    flow = _flow(options.course) if config is None else check_course(ALGORITHMS[config.course.name], config.course)
     for line in flow.lines():
         sys.stdout.write(f"{line}\n")
     if options.to is not None:
@@ -127,6 +127,6 @@ def check_command(arguments: list[str]) -> int:
 
 
 def _flow(name: str) -> Flow:
-    if name in COURSES:
-        return check_course(COURSES[name])
+    if name in ALGORITHMS:
+        return check_course(ALGORITHMS[name])
     return check_module(name)

@@ -64,8 +64,8 @@ SettingsT = TypeVar("SettingsT")
 
 _SHOWN = (UpdateMissing, IdsDiffer, ColumnsRefused)
 """Events that are printed for every seat."""
-_MOST_NAMED = 5  # failed seats to list by number
-_MOST_BYTES = 1 << 28  # of the seats' own models that a run folder has
+_MAX_NAMED = 5  # failed seats to list by number
+_MAX_BYTES = 1 << 28  # of the seats' own models that a run folder has
 _SHOWN_OF_FIRST = (CourseEnded, RowsMatched)
 """Events that are equal for all seats, and printed for seat 0 only."""
 
@@ -190,10 +190,10 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
     _show_end(display, outcome, figures, folder)
     if (privacy := setup.report()) is not None:
         display.line(str(privacy))
-    for seat, reason in islice(outcome.hopeless.items(), _MOST_NAMED):
+    for seat, reason in islice(outcome.hopeless.items(), _MAX_NAMED):
         display.line(f"FAILED: training failed on seat {seat} in every round; the last error: {reason}")
-    if len(outcome.hopeless) > _MOST_NAMED:
-        display.line(f"FAILED: so did training on {len(outcome.hopeless) - _MOST_NAMED} more seats")
+    if len(outcome.hopeless) > _MAX_NAMED:
+        display.line(f"FAILED: so did training on {len(outcome.hopeless) - _MAX_NAMED} more seats")
     unbalanced = outcome.balance is not None and outcome.balance.broken
     return Exit.FAILED if unbalanced or outcome.hopeless else Exit.DONE
 
@@ -229,7 +229,7 @@ def _keep_models(display: Display, folder: RunFolder, setup: Setup, outcome: Out
     if _can_go_on(setup, outcome.end):
         outcome.end.save(folder.path)
     size = sum(4 * each.numel() for each in outcome.own.values())  # float32
-    if size > _MOST_BYTES:
+    if size > _MAX_BYTES:
         display.line(f"note: the models of {len(outcome.own)} nodes have {size / 1e6:.0f} MB, and are not stored")
     elif outcome.own:
         folder.seats(setup.layout, {seat: each.numpy() for seat, each in outcome.own.items()})
@@ -244,7 +244,7 @@ def _can_go_on(setup: Setup, end: Checkpoint) -> bool:
         for value in state.values()
         if isinstance(value, Tensor)
     )
-    if setup.parts or not setup.config.privacy.plain or size > _MOST_BYTES:
+    if setup.parts or not setup.config.privacy.plain or size > _MAX_BYTES:
         return False
     try:
         check_config(setup.config, checkpoints=True)

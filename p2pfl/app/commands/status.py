@@ -38,7 +38,7 @@ Statuses = AsyncGenerator[NodeStatus, None]
 
 _EVERY_SECONDS = 1.0
 _SILENT_SECONDS = 15.0
-_MOST_BYTES = 16 << 20  # of one status
+_MAX_BYTES = 16 << 20  # of one status
 _ENDED = ("finished", "stopped")
 _REFUSALS: dict[int, str] = {
     HTTPStatus.UNAUTHORIZED: "needs its token; copy the node's token file, and name it with --live-token FILE",
@@ -133,7 +133,7 @@ async def _of_node(options: argparse.Namespace) -> Statuses:
         connector=aiohttp.TCPConnector(ssl=tls),
         headers={"Authorization": f"Bearer {token}"} if token else {},
         timeout=aiohttp.ClientTimeout(connect=_SILENT_SECONDS, sock_read=_SILENT_SECONDS),
-        read_bufsize=_MOST_BYTES,
+        read_bufsize=_MAX_BYTES,
     ) as session:
         while True:
             try:

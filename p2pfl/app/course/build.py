@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.aggregators.spec import RobustSpec
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, TopologySpec, check_config
 from p2pfl.app.course.own_data import load_examples
 from p2pfl.app.course.seat_data import SeatData, dealt, hides_figures, of_files
@@ -72,7 +72,7 @@ class Setup:
     """A prepared course. `shards` has the training examples by seat, without seats that have none."""
 
     config: Config[Any]
-    course: Algorithm
+    course: Algorithm  # the released name of `algorithm`
     topology: Schedule
     dataset: Dataset
     model: Model
@@ -92,24 +92,29 @@ class Setup:
     def __post_init__(self) -> None:
         config, adversary = self.config, None
         if config.attack.name:
-            seats = self.course.learners(self.topology.union)
+            seats = self.algorithm.learners(self.topology.union)
             adversary = Adversary(config.attack, config.seed, seats, self._honest)
         object.__setattr__(self, "trains", TrainSpecs.of(config.train, config.nodes, config.metrics.groups))
         object.__setattr__(self, "adversary", adversary)
+
+    @property
+    def algorithm(self) -> Algorithm:
+        """The algorithm that the course names."""
+        return self.course
 
     @property
     def sleepers(self) -> Collection[int]:
         """Seats whose nodes a simulation creates only while they are needed."""
         if self.config.compress.up.stateful or not self.config.privacy.plain:
             return ()
-        asleep = self.course.sleepers(self.topology.union, self.config.course)
+        asleep = self.algorithm.sleepers(self.topology.union, self.config.course)
         return asleep if len(asleep) > _ALL_AWAKE else ()
 
     @property
     def tier(self) -> Tier:
         """The training backend of the model, and the reason why it is not a faster one."""
         if self.parts:
-            return Tier("own", f"{self.course.name} takes its own steps")
+            return Tier("own", f"{self.algorithm.name} takes its own steps")
         return tier_of(self.model, self.config.train)
 
     @property
@@ -128,7 +133,7 @@ class Setup:
         """
         if self.adversary is not None:
             return ()
-        seat = next(iter(self.course.learners(self.topology.union)))
+        seat = next(iter(self.algorithm.learners(self.topology.union)))
         match self.roles(seat, Inline()):
             case (Trainer(only_trains=True, server=0),):
                 return self.model.layout.schema
@@ -167,7 +172,7 @@ class Setup:
 
         With a journal, the roles save their rounds there, and resume after the last committed one.
         """
-        roles = self.course.play(self.context(seat, compute, stop, journal, floors))
+        roles = self.algorithm.play(self.context(seat, compute, stop, journal, floors))
         if journal is not None and (last := journal.last()) is not None:
             (role,) = (role for role in roles if isinstance(role, Resumes))
             role.resume(last.state)
@@ -177,7 +182,7 @@ class Setup:
         """Raise ConfigError if the settings do not suit the model, the data or the topology. This creates no role."""
         name = self.config.course.name
         try:
-            self.course.check(self.context(0, Inline()))
+            self.algorithm.check(self.context(0, Inline()))
         except P2pflError:
             raise
         except Exception as error:
@@ -312,7 +317,7 @@ def prepare(
     check_config(config)
     if data is not None:
         config = replace(config, data=replace(config.data, source="in memory"))
-    course = COURSES[config.course.name]
+    course = ALGORITHMS[config.course.name]
     topology = build_topology(config.topology, course)
     seats = course.learners(topology.union)
     _check_groups(config, seats)

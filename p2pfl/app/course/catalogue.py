@@ -14,7 +14,7 @@ from p2pfl.learn.import_path import load_instance
 if TYPE_CHECKING:
     from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["COURSES", "MODULES"]
+__all__ = ["ALGORITHMS", "COURSES", "MODULES"]
 
 MODULES = {
     "fedavg": "server.fedavg",
@@ -99,4 +99,5 @@ class _Catalogue(Mapping[str, "Algorithm"]):
         return len(MODULES)
 
 
-COURSES: Mapping[str, Algorithm] = _Catalogue()
+ALGORITHMS: Mapping[str, Algorithm] = _Catalogue()
+COURSES = ALGORITHMS  # the released name

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 import tyro
 
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.identity import agreed_hash
 from p2pfl.app.course.references import (
     advice_for_programs,
@@ -107,7 +107,7 @@ class Config(Generic[SettingsT]):
 
 def is_course_file(name: str) -> bool:
     """Whether a name is that of a course file or run folder, and not of an algorithm or module."""
-    example = name in included() and name not in COURSES
+    example = name in included() and name not in ALGORITHMS
     return example or name.endswith((".toml", ".json")) or (Path(name) / "course.json").exists()
 
 
@@ -218,14 +218,14 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
     if not isinstance(course, Mapping) or not isinstance(course.get("name"), str):
         if not course and (meant := difflib.get_close_matches("course", given, 1)):
             raise ConfigError(f"{meant[0]} is not known; did you mean course?")
-        raise ConfigError(f'course.name is missing; write [course] and name = "..." (one of {", ".join(COURSES)})')
+        raise ConfigError(f'course.name is missing; write [course] and name = "..." (one of {", ".join(ALGORITHMS)})')
     name = course["name"]
-    if name not in COURSES:
-        raise ConfigError(f"course.name is {name!r}, which is not an algorithm{_nearest(name, COURSES)}")
+    if name not in ALGORITHMS:
+        raise ConfigError(f"course.name is {name!r}, which is not an algorithm{_nearest(name, ALGORITHMS)}")
     reader = _Reader({})
-    tables = reader.tables(_with_profile(given), typing.get_type_hints(Config) | {"course": COURSES[name].settings})
+    tables = reader.tables(_with_profile(given), typing.get_type_hints(Config) | {"course": ALGORITHMS[name].settings})
     try:
-        config = Config(**{"course": COURSES[name].settings(), **tables})
+        config = Config(**{"course": ALGORITHMS[name].settings(), **tables})
         _check_nodes(config)
     except ConfigError as error:
         raise ConfigError("\n".join((*reader.mistakes.values(), str(error)))) from error
@@ -252,7 +252,7 @@ def _conflicts(config: Config[Any], *, checkpoints: bool = False) -> list[Confli
     """All conflicts, with each way in which a seat trains."""
     tables = {each.name: getattr(config, each.name) for each in dataclasses.fields(config)} | {CHECKPOINTS: checkpoints}
     trains = TrainSpecs.of(config.train, config.nodes, config.metrics.groups).different
-    algorithm = COURSES[config.course.name]
+    algorithm = ALGORITHMS[config.course.name]
     return [each for train in trains for each in conflicts(algorithm, {**tables, "train": train})]
 
 
@@ -369,7 +369,7 @@ def course_text(config: Config[Any]) -> str:
     rounds = 9
     <BLANKLINE>
     """
-    usual = to_mapping(Config(COURSES[config.course.name].settings()))
+    usual = to_mapping(Config(ALGORITHMS[config.course.name].settings()))
     scalars, tables = [], []
     for section, value in to_mapping(config).items():
         if not isinstance(value, Mapping):

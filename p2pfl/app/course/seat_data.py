@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.own_data import OwnDataError, load_examples, load_of_seat, names_function, own_places, takes_seat
 from p2pfl.data.dataset import Dataset, Shard
@@ -130,7 +130,7 @@ def why_without_data(config: Config[Any], holders: Sequence[int], seat: int, *, 
         return ""
     why = "--without-data is given" if chosen else f"{_source_of(config.data, seat)} does not exist on this host"
     trains = f"{why}, but seat {seat} of the course trains; give this node examples with --data.source"
-    require(seat not in holders and COURSES[config.course.name].part is None, trains)
+    require(seat not in holders and ALGORITHMS[config.course.name].part is None, trains)
     evaluate = getattr(config.course, "evaluate", "none")
     tests = f"{why}, but course.evaluate is {evaluate!r}, which tests the model on this node; set it to 'clients'"
     require(evaluate in ("clients", "none"), f"{tests}, or give this node examples with --data.source")

@@ -75,7 +75,7 @@ def _unsent(setup: Setup, *, started: bool) -> str:
 
     `started`: whether the course starts from existing weights. A server sends these to clients that train them all.
     """
-    frozen, traits = frozen_hash(setup.model.module), setup.course.traits
+    frozen, traits = frozen_hash(setup.model.module), setup.algorithm.traits
     if not started or (traits is not None and traits.server and traits.whole):
         return frozen
     return f"{frozen}{model_hash(setup.model.initial)}"

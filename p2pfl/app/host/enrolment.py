@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pfl.app.course.build import Setup, build_topology, topology_notes
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, from_mapping, stored_course, to_mapping
 from p2pfl.app.course.identity import differences
 from p2pfl.app.course.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
@@ -27,7 +27,7 @@ from p2pfl.app.host.joining import OwnSeat, ask_registrar, fetch_course, take_se
 from p2pfl.app.host.offers import course_to_play, store_course, stored_text, vouched
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
-from p2pfl.app.host.resume import Begun, Kept, begin, begun, concluded, go_on, left_behind
+from p2pfl.app.host.resume import OpenRun, StoredRun, begin, begun, concluded, left_behind, resume_run
 from p2pfl.app.host.service.network_access import by_ip_address, directions, offer
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, different_sources, sources_of
@@ -59,7 +59,7 @@ class Enrolled:
 
     setup: Setup
     courier: CourseServer
-    kept: Kept
+    kept: OpenRun
 
     def close(self) -> None:
         """Close the run folder and the privacy ledgers."""
@@ -111,7 +111,7 @@ class Enrolment:
             self.display.row("warning", text=sentence)
         own = self.first_seat(config) if before is None else OwnSeat(before.mark.seat, before.mark.grant)
         config, like = _as_begun(config, before)
-        seats = build_topology(config.topology, COURSES[config.course.name]).n
+        seats = build_topology(config.topology, ALGORITHMS[config.course.name]).n
         if not 0 <= own.seat < seats:
             raise ConfigError(f"--seat is {own.seat}; the course has seats 0 to {seats - 1}")
         setup, blank = None, self.site.is_absent(config, own.seat)
@@ -132,7 +132,9 @@ class Enrolment:
         self._receive(config, course, own, enrolled.kept.journal)
         return enrolled
 
-    async def _found_without_data(self, config: Config[Any], run: str, own: OwnSeat, before: Begun | None) -> Enrolled:
+    async def _found_without_data(
+        self, config: Config[Any], run: str, own: OwnSeat, before: StoredRun | None
+    ) -> Enrolled:
         """Be the first node and give seats before there is a model. The model needs a client's description of data."""
         kept = await self._folder(config, run, own, before)
         registrar = self.node.id if own.grant is None else own.grant.registrar
@@ -164,7 +166,7 @@ class Enrolment:
         """Give seats to others, if this node began the run, and print the command with which others join."""
         kept = _kept_seats(config)
         named, ids = {member.name: member.seat for member in kept}, {each.seat: each.id for each in kept if each.id}
-        seats = build_topology(config.topology, COURSES[config.course.name]).n
+        seats = build_topology(config.topology, ALGORITHMS[config.course.name]).n
         signing = None if own.grant is None else self.node.transport.signer  # None: an older p2pfl began the run
         registrar = Registrar(
             course.hash, seats, own.seat, named, self.node.members, journal, self.options.gone, ids, course.run, signing
@@ -236,7 +238,7 @@ class Enrolment:
                 return await self._join_draft(course, config, own, before)
             return await self._opened(await self._fitted(course, own.seat), course, own, before, received=True)
 
-    async def _vet(self, config: Config[Any], course: CourseText, before: Begun | None) -> None:
+    async def _vet(self, config: Config[Any], course: CourseText, before: StoredRun | None) -> None:
         """Check all that can be known without a seat. Raises PolicyError."""
         terms, seat = terms_of(config), self.options.seat if before is None else before.mark.seat
         self.vetting.check_change(terms, course)
@@ -261,7 +263,9 @@ class Enrolment:
         await asyncio.to_thread(check_model, setup, course)
         return setup
 
-    async def _join_draft(self, draft: CourseText, config: Config[Any], own: OwnSeat, before: Begun | None) -> Enrolled:
+    async def _join_draft(
+        self, draft: CourseText, config: Config[Any], own: OwnSeat, before: StoredRun | None
+    ) -> Enrolled:
         """Join a course whose hub has no data. The first seat that trains describes its own.
 
         Raises RunReplaced if the hub has another course by then.
@@ -297,7 +301,7 @@ class Enrolment:
         """The hash of this host's own course file, if it has one."""
         return None if self.config is None else course_hash(self.config)
 
-    def _resumable(self, before: Begun | None) -> Begun | None:
+    def _resumable(self, before: StoredRun | None) -> StoredRun | None:
         """The unfinished run of this node, if it can resume even though no peer offers its course.
 
         The others may have finished, or be lost for good. With a fixed server, only the server has committed rounds.
@@ -314,7 +318,7 @@ class Enrolment:
         own = OwnSeat(mark.seat, mark.grant)
         return await self._opened(setup, await self._told(setup, mark.run, own, before), own, before)
 
-    async def _told(self, setup: Setup, run: str, own: OwnSeat, before: Begun | None = None) -> CourseText:
+    async def _told(self, setup: Setup, run: str, own: OwnSeat, before: StoredRun | None = None) -> CourseText:
         """The course as this node sends it to peers: the hub's own text, if this node has stored it."""
         if before is not None and (stored := stored_text(before.journal)) is not None:
             return stored
@@ -346,7 +350,7 @@ class Enrolment:
         self.display.line(f"course {config.course.name} {course.hash[:8]}: {said or 'all settings at their defaults'}")
         self.display.row("course", hash=course.hash, run=course.run, course=to_mapping(config))
 
-    def _stored(self, before: Begun) -> Config[Any]:
+    def _stored(self, before: StoredRun) -> Config[Any]:
         """The course of this host's stored run. It may come from a peer, so it needs the same permission again."""
         if self.config is not None:
             return self.config
@@ -362,7 +366,7 @@ class Enrolment:
             raise ConfigError(f"cannot resume {before.path}: {error}; or start a new run with --fresh") from error
 
     async def _opened(
-        self, setup: Setup, course: CourseText, own: OwnSeat, before: Begun | None, *, received: bool = False
+        self, setup: Setup, course: CourseText, own: OwnSeat, before: StoredRun | None, *, received: bool = False
     ) -> Enrolled:
         """Open the folder of a new or resumed run; see `_enrolled`."""
         setup = await self._bounded(setup, own.seat, course.run)
@@ -373,7 +377,7 @@ class Enrolment:
             raise
         return await self._enrolled(setup, course, kept, received=received)
 
-    async def _enrolled(self, setup: Setup, course: CourseText, kept: Kept, *, received: bool) -> Enrolled:
+    async def _enrolled(self, setup: Setup, course: CourseText, kept: OpenRun, *, received: bool) -> Enrolled:
         """Store the hosts' agreement about their data. `received`: the course is the hub's, and is stored too."""
         enrolled, kind = Enrolled(setup, CourseServer(course), kept), course.kind
         if not setup.parts:  # with this host's own values in place of withheld ones
@@ -387,12 +391,12 @@ class Enrolment:
             raise
         return enrolled
 
-    async def _folder(self, config: Config[Any], run: str, own: OwnSeat, before: Begun | None) -> Kept:
+    async def _folder(self, config: Config[Any], run: str, own: OwnSeat, before: StoredRun | None) -> OpenRun:
         """Open the folder of a resumed run, or make a new one."""
 
-        def opened() -> Kept:
+        def opened() -> OpenRun:
             if before is not None:
-                return go_on(self.display, before)
+                return resume_run(self.display, before)
             mark = RunMark(run, course_hash(config), self.node.id, own.seat, grant=own.grant)
             kept = begin(self.options, mark, to_mapping(config))
             if self.config is not None:
@@ -437,7 +441,7 @@ async def _unless_cancelled(work: Callable[[], OpenT], close: Callable[[OpenT], 
         raise
 
 
-def _as_begun(config: Config[Any], before: Begun | None) -> tuple[Config[Any], Likeness | None]:
+def _as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any], Likeness | None]:
     """The course with the hosts' agreement from the start of the run, and the description of their data, if known."""
     if before is None:
         return config, None

@@ -7,22 +7,22 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
 from p2pfl.app.course.identity import FORMER, differences
 from p2pfl.app.course.references import NeedsPermission
-from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
 
-__all__ = ["as_begun"]
+__all__ = ["with_stored_defaults"]
 
 log = logging.getLogger("p2pfl.app")
 
 
-def as_begun(
-    options: StationOptions, peer: str, config: Config[Any] | None, display: Display, code: Collection[str] = ()
+def with_stored_defaults(
+    options: ProcessOptions, peer: str, config: Config[Any] | None, display: Display, code: Collection[str] = ()
 ) -> Config[Any] | None:
     """Return the course as the node `peer` began it, if it has an unfinished run of it; otherwise `config` itself.
 
@@ -57,7 +57,7 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
     name = config.course.name
     if stored.course.name != name:
         return config
-    usual = COURSES[name].settings()
+    usual = ALGORITHMS[name].settings()
     return replace(config, course=_restored(config.course, stored.course, usual, FORMER.get(name, {})))
 
 

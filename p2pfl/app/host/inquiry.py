@@ -47,18 +47,18 @@ class Inquiry:
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @FetchDraft.handler
-    async def fetch(self, ask: FetchDraft, peer: Peer) -> CourseText:
-        return (self._whole or self.draft).for_peer(placeholders=ask.placeholders)
+    async def fetch(self, request: FetchDraft, peer: Peer) -> CourseText:
+        return (self._whole or self.draft).for_peer(placeholders=request.placeholders)
 
     @DescribeData.handler
-    async def describe(self, ask: DescribeData, peer: Peer) -> CourseText:
+    async def describe(self, request: DescribeData, peer: Peer) -> CourseText:
         async with self._turn:
             if self._whole is None:
                 if not self.describes(peer.id):
                     raise CourseError("only the node in the first seat that trains describes its data")
                 try:
-                    ask.kind.check()
-                    self._whole = await self.adopt(ask.kind)
+                    request.kind.check()
+                    self._whole = await self.adopt(request.kind)
                 except ConfigError as error:
                     raise CourseError(
                         f"the course cannot begin with the data that this client described: {error}"

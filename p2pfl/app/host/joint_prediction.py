@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.build import build_topology
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import to_mapping
-from p2pfl.app.host.service.process import NodeProcess, SiteOptions, StationOptions, run_player
+from p2pfl.app.host.service.process import NodeProcess, ProcessOptions, SiteOptions, run_program
 from p2pfl.app.inference.joint_model import JointModel, open_parts
 from p2pfl.app.inference.new_rows import read_rows
 from p2pfl.app.inference.trained_model import scaled
@@ -52,7 +52,7 @@ class JointPrediction:
 
 
 def predict_jointly(
-    options: StationOptions, folder: Path, data: str, code: Collection[str]
+    options: ProcessOptions, folder: Path, data: str, code: Collection[str]
 ) -> tuple[int, JointPrediction | None]:
     """Predict together with the other parties, which do the same. `data`: this party's table of new rows.
 
@@ -67,13 +67,13 @@ def predict_jointly(
     refuse(breaches(policy, Terms(to_mapping(model.config)), SiteFacts(seat=mark.seat)))
     party = _Party(options, mark, model, Path(data).expanduser())
     with party.sent.written_to(folder):
-        return run_player(options, lambda _: party), party.found
+        return run_program(options, lambda _: party), party.found
 
 
 class _Party:
     """One party of a joint prediction."""
 
-    def __init__(self, options: StationOptions, mark: RunMark, model: JointModel, data: Path) -> None:
+    def __init__(self, options: ProcessOptions, mark: RunMark, model: JointModel, data: Path) -> None:
         """Raises UserError for data that do not fit, and for another identity than that of the training."""
         self.found: JointPrediction | None = None
         self._mark = mark
@@ -130,7 +130,7 @@ class _Party:
 
     def _guest(self) -> PredictingGuest:
         config, part = self._model.config, self._model.parts[self._mark.seat]
-        hosts = range(1, build_topology(config.topology, COURSES[config.course.name]).n)
+        hosts = range(1, build_topology(config.topology, ALGORITHMS[config.course.name]).n)
 
         async def together(common: Integers, ask: Ask) -> Floats:
             x = self._x[self._kept[common]]

@@ -16,8 +16,8 @@ import orjson
 from p2pfl.app.course.identity import agreed_hash, check_names
 from p2pfl.app.host.joining import fetch_course, fetch_from_hub
 from p2pfl.app.host.registrar import CourseText
-from p2pfl.app.host.resume import Begun, begun
-from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.host.resume import StoredRun, begun
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
@@ -28,7 +28,7 @@ _JOINED = "joined"  # the journal entry with the course that this node has accep
 
 
 async def course_to_play(
-    node: Node, options: StationOptions, say: Callable[[str], None], left: Begun | None, *, drafts: bool = False
+    node: Node, options: ProcessOptions, say: Callable[[str], None], left: StoredRun | None, *, drafts: bool = False
 ) -> CourseText:
     """Wait until a peer offers a course. `left`: this node's unfinished run; `drafts`: see `fetch_course`.
 

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 
 from p2pfl.app.host.replaced_runs import following
-from p2pfl.app.host.resume import Kept, begun, go_on
+from p2pfl.app.host.resume import OpenRun, begun, resume_run
 from p2pfl.app.host.service.contact import remember
-from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.divergence import diverging
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.terminal.console import Display
@@ -24,7 +24,7 @@ from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 
-__all__ = ["Played", "play", "report", "retell"]
+__all__ = ["Played", "play", "print_saved_report", "report"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Played:
     statistics: NodeStatistics
 
 
-async def play(node: Node, kept: Kept, display: Display, roles: Iterable[object], classes: int = 0) -> Played:
+async def play(node: Node, kept: OpenRun, display: Display, roles: Iterable[object], classes: int = 0) -> Played:
     """Run these roles to their end, in this node's seat. `classes`: the number of classes in the data, if any.
 
     Raises RunReplaced if the server of this client begins another run.
@@ -61,7 +61,9 @@ async def play(node: Node, kept: Kept, display: Display, roles: Iterable[object]
     return Played(recording.metrics, time.monotonic() - began, node.statistics())
 
 
-def report(kept: Kept, display: Display, played: Played, layout: ArrayLayout, params: Floats, **more: object) -> None:
+def report(
+    kept: OpenRun, display: Display, played: Played, layout: ArrayLayout, params: Floats, **more: object
+) -> None:
     """Write the final model and report.json. Call this when no other node waits for this one any more."""
     mark, folder = kept.mark, kept.folder
     figures: dict[str, object] = {
@@ -80,7 +82,9 @@ def report(kept: Kept, display: Display, played: Played, layout: ArrayLayout, pa
     _tell(display, folder, figures)
 
 
-def retell(options: StationOptions, peer: str, display: Display, course: str | None = None) -> RunFolder | None:
+def print_saved_report(
+    options: ProcessOptions, peer: str, display: Display, course: str | None = None
+) -> RunFolder | None:
     """Print the result of a run again that already had its report when this node was killed; None if there is none.
 
     Such a run needs no other nodes. `course`: consider only a course with this hash.
@@ -88,7 +92,7 @@ def retell(options: StationOptions, peer: str, display: Display, course: str | N
     before = begun(options, peer, course)
     if before is None or not (figures := before.figures):
         return None
-    with go_on(display, before).folder as folder:
+    with resume_run(display, before).folder as folder:
         _tell(display, folder, figures)
     return folder
 

@@ -32,8 +32,8 @@ __all__ = [
     "next_number",
 ]
 
-_MOST_NAMED = 3
-_MOST_QUOTED = 200  # characters of a peer
+_MAX_NAMED = 3
+_MAX_QUOTED = 200  # characters of a peer
 _SEATS = "seats"
 _LAST = "last"  # the key of the last grant's number among the seats
 
@@ -149,8 +149,8 @@ class CourseServer:
         self._course = course
 
     @FetchCourse.handler
-    async def fetch(self, ask: FetchCourse, peer: Peer) -> CourseText:
-        return self._course.for_peer(placeholders=ask.placeholders)
+    async def fetch(self, request: FetchCourse, peer: Peer) -> CourseText:
+        return self._course.for_peer(placeholders=request.placeholders)
 
 
 @dataclass
@@ -185,30 +185,30 @@ class Registrar:
         self._holders[self.own_seat] = "this node"
 
     @Join.handler
-    async def join(self, ask: Join, peer: Peer) -> Seated:
-        if ask.hash != self.hash:
+    async def join(self, request: Join, peer: Peer) -> Seated:
+        if request.hash != self.hash:
             return _refused(
-                f"this node's course has the hash {ask.hash[:8]}, but the peers' course has {self.hash[:8]}; leave "
+                f"this node's course has the hash {request.hash[:8]}, but the peers' course has {self.hash[:8]}; leave "
                 "--course out to use theirs"
             )
-        seat = self._seat_for(ask, peer.id)
+        seat = self._seat_for(request, peer.id)
         if seat is None:
-            hint = self._hint(ask.name)
+            hint = self._hint(request.name)
             return _refused(f"all {self.n} seats are taken; raise topology.n, or use the --name of a member{hint}")
         if not 0 <= seat < self.n:
             return _refused(f"--seat is {seat}; the course has seats 0 to {self.n - 1}")
-        if refusal := self._why_not(seat, ask.name, peer.id):
-            return _refused(refusal if seat in self.named.values() else refusal + self._hint(ask.name, seat))
+        if refusal := self._why_not(seat, request.name, peer.id):
+            return _refused(refusal if seat in self.named.values() else refusal + self._hint(request.name, seat))
         self._holders[seat] = peer.id
         grant = self._grant(seat, peer.id)
         await self._save()
         return Seated(seat, grant=grant)
 
     @Decline.handler
-    async def decline(self, ask: Decline, peer: Peer) -> Declined:
+    async def decline(self, request: Decline, peer: Peer) -> Declined:
         if (ending := peer.line_ending()) is not None:
-            peer.node.emit(SiteDeclined(peer.name, ", ".join(ask.rules)[:_MOST_QUOTED] + ending))
-        if ask.frees_seat and peer.seat is None and peer.id in self._holders.values():
+            peer.node.emit(SiteDeclined(peer.name, ", ".join(request.rules)[:_MAX_QUOTED] + ending))
+        if request.frees_seat and peer.seat is None and peer.id in self._holders.values():
             self._holders = {seat: holder for seat, holder in self._holders.items() if holder != peer.id}
             await self._save()
         return Declined()
@@ -235,7 +235,7 @@ class Registrar:
                 away.append((called != name, f"--gone {holder[:10]} for seat {seat}{called and f' ({called})'}"))
         if not away and wanted is not None:
             return ""
-        choices = ", or ".join(words for _, words in sorted(away)[:_MOST_NAMED]) or "--gone and its old id"
+        choices = ", or ".join(words for _, words in sorted(away)[:_MAX_NAMED]) or "--gone and its old id"
         return f"; if this node has lost its key, start the node that gives the seats again with {choices}"
 
     def _grant(self, seat: int, holder: str) -> Grant | None:
@@ -269,14 +269,14 @@ class Registrar:
             f"another --name; if its key is lost, start the node that gives the seats again with --gone {holder[:10]}"
         )
 
-    def _seat_for(self, ask: Join, peer_id: str) -> int | None:
+    def _seat_for(self, request: Join, peer_id: str) -> int | None:
         known = (seat for seat, holder in (*self._holders.items(), *self.ids.items()) if holder == peer_id)
         if (had := next(known, None)) is not None:
             return had
-        if ask.seat is not None:
-            return ask.seat
-        if ask.name in self.named:
-            return self.named[ask.name]
+        if request.seat is not None:
+            return request.seat
+        if request.name in self.named:
+            return self.named[request.name]
         kept = set(self._holders) | set(self.named.values())
         free = (seat for seat in range(self.n) if seat not in kept)
         # Another node may have given seats before us. Members' own claims only set the order: else one could claim all.

@@ -11,7 +11,7 @@ import orjson
 
 from p2pfl.app.course.identity import agreed_hash, differences
 from p2pfl.app.course.run_files import REPORT
-from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import (
     RunFolder,
     RunMark,
@@ -28,10 +28,10 @@ from p2pfl.journal.json_lines import object_of
 from p2pfl.journal.ledger import Ledger
 from p2pfl.rounds.server.update_cache import UPDATE
 
-__all__ = ["Begun", "Kept", "begin", "begun", "concluded", "go_on", "interrupted", "left_behind"]
+__all__ = ["OpenRun", "StoredRun", "begin", "begun", "concluded", "interrupted", "left_behind", "resume_run"]
 
 
-class Begun(NamedTuple):
+class StoredRun(NamedTuple):
     """An unfinished run of this node: its folder and its mark."""
 
     path: Path
@@ -53,7 +53,7 @@ class Begun(NamedTuple):
         return Journal(Folder(self.path), self.mark.run)
 
 
-class Kept(NamedTuple):
+class OpenRun(NamedTuple):
     """The files of a run on a host's disk, opened for writing."""
 
     mark: RunMark
@@ -61,7 +61,7 @@ class Kept(NamedTuple):
     journal: Journal
 
 
-def begun(options: StationOptions, peer: str, course: str | None = None, run: str | None = None) -> Begun | None:
+def begun(options: ProcessOptions, peer: str, course: str | None = None, run: str | None = None) -> StoredRun | None:
     """The unfinished run of the node `peer`; None if there is none, or with --fresh.
 
     Unless `run` names it, a run that began with other addresses than --peers does not count.
@@ -70,17 +70,17 @@ def begun(options: StationOptions, peer: str, course: str | None = None, run: st
         return None
     peers = options.peers if run is None else ()
     found = unfinished(options.runs, peer, course=course, run=run, name=options.run, peers=peers)
-    return None if found is None else Begun(*found)
+    return None if found is None else StoredRun(*found)
 
 
-def concluded(options: StationOptions, peer: str, course: str | None = None) -> Begun | None:
+def concluded(options: ProcessOptions, peer: str, course: str | None = None) -> StoredRun | None:
     """The unfinished run of the node `peer` if it had played its last round. Such a run needs no other nodes to end."""
     found = begun(options, peer, course)
     last = None if found is None else found.journal.last()
     return None if last is None or not last.final else found
 
 
-def interrupted(options: StationOptions, peer: str) -> Begun | None:
+def interrupted(options: ProcessOptions, peer: str) -> StoredRun | None:
     """The unfinished run of the node `peer`, unless the node has finished another one since."""
     found = begun(options, peer)
     if found is None:
@@ -90,12 +90,12 @@ def interrupted(options: StationOptions, peer: str) -> Begun | None:
     return None if any(mark is not None and mark.peer == peer for mark in later) else found
 
 
-def left_behind(options: StationOptions, peer: str, course: Mapping[str, Any]) -> str:
+def left_behind(options: ProcessOptions, peer: str, course: Mapping[str, Any]) -> str:
     """A warning about the unfinished run that a first node abandons by a new run; empty if there is none.
 
     `course`: the course of the new run, as nested tables.
     """
-    runs = [Begun(*found) for found in all_unfinished(options.runs, None, options.run)]
+    runs = [StoredRun(*found) for found in all_unfinished(options.runs, None, options.run)]
     ours = [each for each in runs if each.mark.peer == peer] or [each for each in runs if each.mark.is_first]
     if not ours:
         return ""
@@ -121,7 +121,7 @@ def left_behind(options: StationOptions, peer: str, course: Mapping[str, Any]) -
     )
 
 
-def begin(options: StationOptions, mark: RunMark, course: Mapping[str, Any]) -> Kept:
+def begin(options: ProcessOptions, mark: RunMark, course: Mapping[str, Any]) -> OpenRun:
     """Make the folder for a new run of a course, given as nested tables.
 
     If an unfinished run of any node has the folder that --run names, its folder is renamed first.
@@ -132,10 +132,10 @@ def begin(options: StationOptions, mark: RunMark, course: Mapping[str, Any]) -> 
     mark = replace(mark, peers=options.peers)
     folder = RunFolder(options.runs, course, options.run)
     folder.mark(mark)
-    return Kept(mark, folder, Journal(Folder(folder.path), mark.run, Ledger(folder.path)))
+    return OpenRun(mark, folder, Journal(Folder(folder.path), mark.run, Ledger(folder.path)))
 
 
-def go_on(display: Display, before: Begun) -> Kept:
+def resume_run(display: Display, before: StoredRun) -> OpenRun:
     """Open an unfinished run after its last committed round, and print a warning for each damaged file.
 
     Clients commit no rounds. They go on after the last round for which they have saved an update.
@@ -159,7 +159,7 @@ def go_on(display: Display, before: Begun) -> Kept:
         display.line(f"WARNING: {sentence}")
         display.row("damage", text=sentence)
         folder.log(sentence)
-    return Kept(mark, folder, journal)
+    return OpenRun(mark, folder, journal)
 
 
 def _restore_metrics(folder: RunFolder, last: Commit) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.app.course.build import Setup, build_topology, prepare
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, to_mapping
 from p2pfl.app.course.seat_data import settled, told_kind, why_without_data
 from p2pfl.app.host.options import LocalData, NodeOptions
@@ -38,7 +38,7 @@ def terms_of(config: Config[Any]) -> Terms:
 
 def holders_of(config: Config[Any]) -> Sequence[int]:
     """The seats that have examples."""
-    course = COURSES[config.course.name]
+    course = ALGORITHMS[config.course.name]
     return course.learners(build_topology(config.topology, course).union)
 
 

@@ -42,7 +42,7 @@ class SourceServer:
         self._sources = Sources(dict(hashes))
 
     @FetchSources.handler
-    async def fetch(self, ask: FetchSources, peer: Peer) -> Sources:
+    async def fetch(self, request: FetchSources, peer: Peer) -> Sources:
         return self._sources
 
 

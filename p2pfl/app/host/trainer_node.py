@@ -22,10 +22,10 @@ from p2pfl.app.course.config import Config, course_hash
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
-from p2pfl.app.host.former_defaults import as_begun
+from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.host.options import LocalData, NodeOptions, host_command
-from p2pfl.app.host.play import Played, play, report, retell
-from p2pfl.app.host.service.process import NodeProcess, Player, Preview, run_player
+from p2pfl.app.host.play import Played, play, print_saved_report, report
+from p2pfl.app.host.service.process import HostProgram, NodeProcess, Preview, run_program
 from p2pfl.app.host.service.supervisor import supervise
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.vetting import Vetting
@@ -47,7 +47,7 @@ from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.rounds.durable import CheckpointFound, RoundCommitted
-from p2pfl.rounds.offload import HUGE, aside
+from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.rounds.secure_settings import stranger_notes
 
 __all__ = ["TrainerNode", "run_host"]
@@ -98,9 +98,11 @@ class TrainerNode:
         with ExitStack() as held:
             try:
                 async with self._station.up() as node:
-                    config = as_begun(self._options, node.id, self._config, self._display, self._options.code)
+                    config = with_stored_defaults(
+                        self._options, node.id, self._config, self._display, self._options.code
+                    )
                     course = None if config is None else course_hash(config)
-                    if (told := retell(self._options, node.id, self._display, course)) is not None:
+                    if (told := print_saved_report(self._options, node.id, self._display, course)) is not None:
                         return told
                     enrolled = await self._enrolment(config).enrol()
                     held.callback(enrolled.close)
@@ -108,7 +110,7 @@ class TrainerNode:
                     enrolled.kept.folder.inputs(inputs_of(enrolled.setup))
                     if enrolled.setup.model.layout.numel >= HUGE:
                         await asyncio.to_thread(enrolled.setup.model.move_to_disk, enrolled.kept.folder.path)
-                    roles = await aside(enrolled.setup.model.layout.numel, self._roles, enrolled)  # reads their state
+                    roles = await offload(enrolled.setup.model.layout.numel, self._roles, enrolled)  # reads their state
                     self._keep_models(enrolled, roles)
                     self._begin_status(enrolled, roles)
                     playing, classes = (enrolled.courier, *roles), len(enrolled.setup.dataset.classes)
@@ -117,7 +119,7 @@ class TrainerNode:
                 await self._compute.close()
             for role in roles:
                 if isinstance(role, HoldsModel):
-                    await aside(len(role.params), self._report, enrolled, played, role.params)
+                    await offload(len(role.params), self._report, enrolled, played, role.params)
         for reason in self._attempts.hopeless.values():
             at_last(enrolled.kept.folder.end)
             raise CourseError(f"training failed on this node in every round; the last error: {reason}")
@@ -197,7 +199,7 @@ def run_host(arguments: list[str]) -> int:
     options, config, data = host_command(arguments)
     make_reproducible()
 
-    def make(given: NodeOptions) -> Player:
+    def make(given: NodeOptions) -> HostProgram:
         nonlocal death
         if death is not None:
             log.warning("%s; it starts again", death)
@@ -205,4 +207,4 @@ def run_host(arguments: list[str]) -> int:
         host = TrainerNode(given, config, data)
         return Preview(host.node, host.preview) if given.dry_run else host
 
-    return run_player(options, make, supervised=options.restarts > 0)
+    return run_program(options, make, supervised=options.restarts > 0)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, stored_course
 from p2pfl.app.course.run_files import MODEL, is_of_hosts
 from p2pfl.app.inference.new_rows import NewRows, read_rows
@@ -88,13 +88,13 @@ class JointExamples:
 def is_joint(folder: Path, code: Collection[str] = ()) -> bool:
     """Whether a run folder has the parts of several parties. Raises ConfigError if its algorithm needs permission."""
     course = folder / "course.json"
-    return course.is_file() and COURSES[stored_course(folder, code).course.name].part is not None
+    return course.is_file() and ALGORITHMS[stored_course(folder, code).course.name].part is not None
 
 
 def open_parts(folder: Path, code: Collection[str] = ()) -> JointModel:
     """Open the parts of a vertical course: all of them from a simulation, or that of one host. Raises ConfigError."""
     config = course_of(folder, code)
-    make = COURSES[config.course.name].part
+    make = ALGORITHMS[config.course.name].part
     assert make is not None, "checked by the caller"
     inputs = {int(seat): each for seat, each in inputs_in(folder, config).items()}
     parts: dict[int, nn.Module] = {}

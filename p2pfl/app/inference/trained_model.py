@@ -17,7 +17,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.app.course.build import Setup, build_topology, prepare
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, stored_course
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.references import advice_for_programs
@@ -94,7 +94,7 @@ def open_run(folder: Path, code: Collection[str] = (), seat: int | None = None) 
     Raises ConfigError if there is no model, if it does not fit its course, or if the course needs permission.
     """
     config = course_of(folder, code)
-    vertical = COURSES[config.course.name].part is not None
+    vertical = ALGORITHMS[config.course.name].part is not None
     require(not vertical, f"{folder} has a model whose parts belong to several parties; use p2pfl predict")
     inputs = inputs_in(folder, config)[WHOLE]
     unscaled = config.data.standardise is True and inputs.standardised is None
@@ -119,7 +119,7 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
 
     Raises ConfigError if the seat has no model here, and if the final model is a server's that is trained in part.
     """
-    mark, algorithm = read_mark(folder), COURSES[config.course.name]
+    mark, algorithm = read_mark(folder), ALGORITHMS[config.course.name]
     topology = build_topology(config.topology, algorithm)
     alone = f"--seat is {seat}, but {folder} has only the model of seat {mark.seat if mark else 0}; leave --seat out"
     require(mark is None or seat in (None, mark.seat), alone)
@@ -137,7 +137,7 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
 
 def trains_in_part(config: Config[Any]) -> bool:
     """Whether a part of the model stays at each client, so that the model of the server lacks it."""
-    traits = COURSES[config.course.name].traits
+    traits = ALGORITHMS[config.course.name].traits
     private = bool(getattr(config.course, "private", ()))
     return traits is not None and traits.server and (private or not traits.whole)
 

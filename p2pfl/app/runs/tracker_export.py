@@ -34,8 +34,8 @@ __all__ = ["ENDED", "follow", "params_of", "points_of"]
 ENDED = "ended"
 
 _LOOK_SECONDS, _RETRY_SECONDS = 1.0, 30.0
-_MOST_SECONDS = 600.0  # after the end of the run; what a tracker has not taken by then is lost
-_MOST_METRICS, _MOST_PARAMS = 1000, 100  # in a request to MLflow
+_MAX_SECONDS = 600.0  # after the end of the run; what a tracker has not taken by then is lost
+_MAX_METRICS, _MAX_PARAMS = 1000, 100  # in a request to MLflow
 _QUIET = {
     "MLFLOW_DISABLE_TELEMETRY": "true",
     "MLFLOW_EXPERIMENT_NAME": "p2pfl",
@@ -105,7 +105,7 @@ class _MLflow:
         self.where = f"run {folder.name} in {mlflow.get_tracking_uri()}; mlflow ui shows it"
         if not known:
             settings = ((_for_mlflow(name), value) for name, value in params_of(course).items())
-            while some := dict(islice(settings, _MOST_PARAMS)):
+            while some := dict(islice(settings, _MAX_PARAMS)):
                 mlflow.log_params(some)
             mlflow.set_tags({"mlflow.source.name": "p2pfl", **_host_of(folder)})
 
@@ -114,7 +114,7 @@ class _MLflow:
         every = (
             metric(_for_mlflow(name), value, now, round) for round, figures in points for name, value in figures.items()
         )
-        while some := list(islice(every, _MOST_METRICS)):
+        while some := list(islice(every, _MAX_METRICS)):
             client.log_batch(self.id, metrics=some)
 
     def end(self, figures: Mapping[str, Any]) -> None:
@@ -267,7 +267,7 @@ def follow(name: str, folder: Path) -> Iterator[tuple[str, str]]:
                 yield "warning", f"{name} does not take the metrics, and is tried again until the run ends: {error}"
             failing = True
         ended = bool(select.select([sys.stdin], [], [], _RETRY_SECONDS if failing else _LOOK_SECONDS)[0])
-    overdue = threading.Timer(_MOST_SECONDS, os._exit, (1,))
+    overdue = threading.Timer(_MAX_SECONDS, os._exit, (1,))
     overdue.daemon = True
     overdue.start()
     try:

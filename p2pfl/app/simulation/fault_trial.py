@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import nn
 
-from p2pfl.algorithms.gossip.pushsum import Pusher
+from p2pfl.algorithms.gossip.pushsum import PushSumNode
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.privacy_budgets import Budgets, budgets_of
 from p2pfl.compute.inline import Inline
@@ -29,7 +29,7 @@ from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
 from p2pfl.node.settings import NodeSettings
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.encoding import MOST_BITS
+from p2pfl.privacy.encoding import MAX_BITS
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm, HoldsModel, Resumes, SeatContext
 from p2pfl.rounds.compatibility import check_options
@@ -119,7 +119,7 @@ class Trial:
             )  # the layers of Layered have other names
         if _conceals(self.settings) and self.privacy.plain:
             weighed = {"most_examples": _EXAMPLES} if isinstance(self.settings.secagg, SecAggSpec) else {}
-            finest = replace(self.settings.secagg, bits=MOST_BITS, clip=1.0, **weighed)
+            finest = replace(self.settings.secagg, bits=MAX_BITS, clip=1.0, **weighed)
             object.__setattr__(
                 self, "settings", replace(self.settings, secagg=finest)
             )  # rounding would change the marks of the Tracer
@@ -193,13 +193,14 @@ class Trial:
         equal &= self.compress.plain  # compression rounds the shares
         evidence = Evidence(
             history, self._model.initial, self.leading, equal, self._plain,
-            central=self.privacy.mode == "cdp", rule=self._rule, clients=self._clients, keeps_mean=self._keeps_mean,
+            central=self.privacy.mode == "cdp", strategy=self._strategy, clients=self._clients,
+            keeps_mean=self._keeps_mean,
         )  # fmt: skip
         return check(evidence, self.invariants), history
 
     def play(self, seed: int, faults: Sequence[Fault]) -> History:
         """Run the course once. Equal arguments give equal histories."""
-        history = History(self.n, self.numel, None if self._rule is None else self._rule.up)
+        history = History(self.n, self.numel, None if self._strategy is None else self._strategy.up)
         with wall_clocks():
             run_virtual(self.haunted(self.world(seed, history), history, faults))
         return history
@@ -223,7 +224,7 @@ class Trial:
         return world
 
     @cached_property
-    def _rule(self) -> Strategy | None:
+    def _strategy(self) -> Strategy | None:
         """The strategy of a single server that sees the updates in plain; None if there is no such server."""
         if not self.leading or not self.privacy.plain or _conceals(self.settings):
             return None
@@ -231,7 +232,7 @@ class Trial:
             roles = self._roles(self.leading[0], Inline(), Journal(SimulatedDisk(Random(0)), _RUN), None)
         except ConfigError as error:
             raise _refused(error) from error
-        return next((role.rule for role in roles if isinstance(role, Server)), None)
+        return next((role.strategy for role in roles if isinstance(role, Server)), None)
 
     @property
     def _clients(self) -> int:
@@ -286,7 +287,7 @@ class Trial:
             raise error
         for number, seat in world.seats.items():
             for role in seat.roles:
-                if isinstance(role, Pusher):
+                if isinstance(role, PushSumNode):
                     history.purses[number] = role.purse
                 if isinstance(role, OwnPace):
                     history.repeats += role.repeats

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 __all__ = ["plot_rounds", "progress_line", "rounds_table"]
 
-_MOST_ROWS = 12
+_MAX_ROWS = 12
 
 
 def progress_line(rounds: int) -> Callable[[Round], None]:
@@ -38,8 +38,8 @@ def progress_line(rounds: int) -> Callable[[Round], None]:
 def rounds_table(rounds: Sequence[Round]) -> str:
     """The metrics of the rounds as an HTML table. It leaves out rounds in the middle if there are many."""
     names = sorted({name for done in rounds for name, _ in _brief(done)})
-    left_out = len(rounds) - _MOST_ROWS
-    shown = [*rounds[:3], *rounds[-(_MOST_ROWS - 3) :]] if left_out > 0 else rounds
+    left_out = len(rounds) - _MAX_ROWS
+    shown = [*rounds[:3], *rounds[-(_MAX_ROWS - 3) :]] if left_out > 0 else rounds
     head = "".join(f"<th>{escape(name)}</th>" for name in ("round", "virtual seconds", "MB", *names))
     rows = []
     for done in shown:

@@ -135,12 +135,12 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
 def _balance(setup: Setup, told: Observer, before: RunTotals) -> Balance | None:
     """The check that averaging keeps the mean of all models, or None if the course need not keep it."""
     config, settings = setup.config, setup.config.course
-    holds = checked(setup.course.name, settings, config.privacy, config.compress)
+    holds = checked(setup.algorithm.name, settings, config.privacy, config.compress)
     if getattr(settings, "privacy", "plain") != "plain" or not {"I12 in sum", "I12 of weights"}.intersection(holds):
         return None
     if setup.adversary is not None:  # an attacker changes the mean
         return None
-    if config.model.wire != "float32" and not (setup.course.traits and setup.course.traits.rounds):
+    if config.model.wire != "float32" and not (setup.algorithm.traits and setup.algorithm.traits.rounds):
         return None  # without common rounds, senders do not keep their rounding errors
     from p2pfl.sim.balance import Balance  # noqa: PLC0415 - loads courses of gossip
 
@@ -183,7 +183,7 @@ class _Stretch:
         setup, before, balance = self.setup, start.standing, self.balance
         meter = FlopMeter(before.flops)
         world = self._world(start, meter)
-        expected = 1 if self.coordinated or setup.course.rotates else setup.topology.n
+        expected = 1 if self.coordinated or setup.algorithm.rotates else setup.topology.n
         attackers, metrics = setup.config.attack.seats, setup.config.metrics
 
         def ended(done: Round) -> None:

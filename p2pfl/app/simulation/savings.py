@@ -21,7 +21,7 @@ def savings(setup: Setup, updates: int) -> dict[str, float]:
     returned no update are not counted. The further savings of entropy coding are counted at all receivers, since the
     run was started or resumed.
     """
-    if setup.config.compress.plain and not any(issubclass(role, Stepping) for role in setup.course.roles):
+    if setup.config.compress.plain and not any(issubclass(role, Stepping) for role in setup.algorithm.roles):
         return {}
     tally = setup.tally
     entropy: dict[str, float] = {}
@@ -32,7 +32,7 @@ def savings(setup: Setup, updates: int) -> dict[str, float]:
         ratio = _FLOAT_BYTES * setup.model.layout.numel / role.parts.nbytes
         return {"ratio": ratio, **entropy} if ratio > 1 else {}
     assert isinstance(role, Server), "only these kinds of algorithms compress"
-    down, up = role.rule.down, role.rule.up
+    down, up = role.strategy.down, role.strategy.up
     saved = sum(_FLOAT_BYTES * parts.numel - parts.nbytes for parts in (down, up))
     return {"down_ratio": _ratio(down), "up_ratio": _ratio(up), "bytes_saved": updates * saved, **entropy}
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["budget_answer", "budget_status", "spent_epsilon"]
 
-_MOST_STEPS = 60
+_MAX_STEPS = 60
 _ROUNDING = 1 + 1e-9
 
 
@@ -56,7 +56,7 @@ def budget_status(account: Account, round: int, rounds: int) -> BudgetStatus:
         limit=limit or None,
         earlier=earlier.epsilon(delta),
         round=round,
-        steps=[after(count) for count in range(total, 0, -math.ceil(total / _MOST_STEPS) or -1)][::-1],
+        steps=[after(count) for count in range(total, 0, -math.ceil(total / _MAX_STEPS) or -1)][::-1],
         rounds_left=left if left < ahead else None,
     )
 

@@ -18,7 +18,7 @@ from p2pfl.rounds.stopping import Goal
 
 __all__ = ["RunComparison", "comparison_of"]
 
-_MOST_POINTS = 400
+_MAX_POINTS = 400
 _DEFAULT_NAME = re.compile(r"-(?P<hash>[0-9a-f]{6})-\d{8}-(?P<time>\d{6}(-\d+)?)$")
 
 
@@ -152,7 +152,7 @@ def _run(name: str, folder: str, points: list[ComparedPoint], target: float, sig
     return ComparedRun(
         name=name,
         folder=folder,
-        points=points[: -1 : 1 + len(points) // _MOST_POINTS] + points[-1:],
+        points=points[: -1 : 1 + len(points) // _MAX_POINTS] + points[-1:],
         reached=next((point for point in points if point.round == round), None),
         best=-sign * loss if points else None,
         colour=place % COLOURS,

@@ -10,7 +10,7 @@ from p2pfl.app.status.status import CurvePoint
 __all__ = ["MetricCurve"]
 
 _PREFERRED = ("accuracy", "client_accuracy", "loss", "client_loss", "train_loss")
-_MOST_POINTS = 400
+_MAX_POINTS = 400
 
 
 class MetricCurve:
@@ -37,6 +37,6 @@ class MetricCurve:
         spread = f"client_{best.removeprefix('client_')}"
         low, high = found.get(f"{spread}_bottom10"), found.get(f"{spread}_top10")
         points.append(CurvePoint(round, found[best], *((high, low) if best.endswith("loss") else (low, high))))
-        if len(points) > _MOST_POINTS:
+        if len(points) > _MAX_POINTS:
             self.points = points[::2]
             self._gap = max(2, (round - points[0].round) // (len(self.points) - 1))

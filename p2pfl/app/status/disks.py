@@ -58,9 +58,9 @@ class DiskReports:
                     node.spawn(_tell(peer, NoteDisk(full)))
 
     @NoteDisk.handler
-    async def note(self, ask: NoteDisk, peer: Peer) -> DiskNoted:
+    async def note(self, request: NoteDisk, peer: Peer) -> DiskNoted:
         if peer.seat is not None and peer.seat in self._tracker.facts.below:
-            self._note(peer.seat, full=ask.full)
+            self._note(peer.seat, full=request.full)
         return DiskNoted()
 
     def _note(self, seat: int, *, full: bool) -> bool:
@@ -74,7 +74,7 @@ class DiskReports:
         return past.took_part[-1][1] if past is not None and past.took_part else self._tracker.round - 1
 
 
-async def _tell(peer: Peer, ask: NoteDisk) -> None:
+async def _tell(peer: Peer, request: NoteDisk) -> None:
     with suppress(P2pflError, TimeoutError):  # it may be gone, or run an older release; this node has warned already
         async with asyncio.timeout(_ANSWER_SECONDS):
-            await peer.ask(ask)
+            await peer.ask(request)

@@ -14,15 +14,15 @@ __all__ = ["facts_of"]
 
 def facts_of(setup: Setup, seat: int, roles: Iterable[object]) -> CourseFacts:
     """The facts at a seat that plays these roles."""
-    settings, traits, graph = setup.config.course, setup.course.traits, setup.topology.union
+    settings, traits, graph = setup.config.course, setup.algorithm.traits, setup.topology.union
     facts = CourseFacts(
         tables=to_mapping(setup.config),
         seat=seat,
         seats=graph.n,
-        learners=len(setup.course.learners(graph)),
+        learners=len(setup.algorithm.learners(graph)),
         rounds=settings.rounds,
-        in_step=(traits is None or traits.rounds) and not setup.course.rotates,
-        rotates=setup.course.rotates,
+        in_step=(traits is None or traits.rounds) and not setup.algorithm.rotates,
+        rotates=setup.algorithm.rotates,
         topology=setup.topology,
         rules=settings.rules if isinstance(settings, FedAvgSettings) else None,
         account=None if setup.budgets is None else setup.budgets.accounts.get(seat),

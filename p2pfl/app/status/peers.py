@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
 
-from p2pfl.app.status.rounds import MOST_MEMBERS, RoundTracker, SeatHistory
+from p2pfl.app.status.rounds import MAX_MEMBERS, RoundTracker, SeatHistory
 from p2pfl.app.status.status import MemberState, MemberStatus
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.node.events import Event, PeerJoined, PeerLost, PeerUnreached
@@ -44,7 +44,7 @@ class MemberTable:
                     member = self._tracker.node.members.get(peer) if change.loss else None
                     if member is not None and address in member.addresses:
                         change.loss = reason
-        if len(self.changes) > 2 * MOST_MEMBERS:
+        if len(self.changes) > 2 * MAX_MEMBERS:
             del self.changes[next(iter(self.changes))]
 
     def coordinator(self) -> MemberStatus | None:
@@ -62,10 +62,10 @@ class MemberTable:
         if facts.view == "none":
             return [self._member(peer.seat) for peer in tracker.node.peers if peer.seat is not None]
         if facts.view == "client":
-            seats = {*range(min(facts.seats, MOST_MEMBERS)), facts.seat} - {facts.above}
+            seats = {*range(min(facts.seats, MAX_MEMBERS)), facts.seat} - {facts.above}
             return [self._own() if seat == facts.seat else self._member(seat) for seat in sorted(seats)]
         absent, weights = set(tracker.absent()), facts.mixing_weights()
-        near = facts.below if len(facts.below) <= MOST_MEMBERS else [*islice(tracker.asked | absent, MOST_MEMBERS)]
+        near = facts.below if len(facts.below) <= MAX_MEMBERS else [*islice(tracker.asked | absent, MAX_MEMBERS)]
         found = {seat: self._member(seat) for seat in near}
         for seat, member in found.items():
             member.state = self._state(seat, absent=seat in absent)
@@ -82,7 +82,7 @@ class MemberTable:
         while circle:
             turns = deque((nearer, iter(senders(nearer.seat))) for nearer in circle)
             circle = []
-            while turns and len(found) < MOST_MEMBERS:  # taking turns makes the branches about equally large
+            while turns and len(found) < MAX_MEMBERS:  # taking turns makes the branches about equally large
                 nearer, seats = turns.popleft()
                 if (seat := next((each for each in seats if each not in found and each != own), None)) is not None:
                     member = found[seat] = self._member(seat)

@@ -32,8 +32,8 @@ from p2pfl.text import plain
 __all__ = ["CONTENT_TYPE", "NodeMetrics"]
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
-MOST_PEERS = 100  # peers with metrics of their own; the others count in the totals only
-MOST_WORDS = 30  # names of one kind that roles choose: metrics of a round, reasons to wait
+MAX_PEERS = 100  # peers with metrics of their own; the others count in the totals only
+MAX_WORDS = 30  # names of one kind that roles choose: metrics of a round, reasons to wait
 _ORDINARY_WAITS = ("the end of the course", "neighbours that have not finished", "nodes that have rounds to play")
 """Healthy nodes wait for these for hours."""
 
@@ -135,7 +135,7 @@ class NodeMetrics:
         rtt = GaugeMetricFamily("p2pfl_peer_rtt_seconds", "Round trip of the last ping.", labels=["peer"])
         named = GaugeMetricFamily("p2pfl_peer_info", "A linked peer's name.", labels=["peer", "name"])
         for peer in self._node.peers:
-            if peer.seat is None or not _admitted(self._peers, peer.id, MOST_PEERS):
+            if peer.seat is None or not _admitted(self._peers, peer.id, MAX_PEERS):
                 continue
             counts = peer.statistics()
             seat.add_metric([peer.id], peer.seat)
@@ -155,7 +155,7 @@ class NodeMetrics:
         )
         figures = GaugeMetricFamily("p2pfl_round_figure", "A figure of the last round, by name.", labels=["figure"])
         for name, value in progress.figures.items():
-            if _admitted(self._figures, name, MOST_WORDS):
+            if _admitted(self._figures, name, MAX_WORDS):
                 figures.add_metric([plain(name)], value)
         yield figures
         missing = CounterMetricFamily(
@@ -177,7 +177,7 @@ class NodeMetrics:
             if what in _ORDINARY_WAITS:
                 continue
             words = re.sub(r"\d+", "N", plain(what).partition(" from ")[0])
-            words = words if _admitted(self._waits, words, MOST_WORDS) else "something else"
+            words = words if _admitted(self._waits, words, MAX_WORDS) else "something else"
             longest[words] = max(longest.get(words, 0.0), now - since)
         return longest
 
@@ -210,7 +210,7 @@ def _of_status(board: StatusBoard) -> Iterator[Metric]:
         yield GaugeMetricFamily(f"p2pfl_{name}", documentation, value)
     lost = GaugeMetricFamily("p2pfl_member_lost_timestamp_seconds", "When a missing node was lost.", labels=["seat"])
     for member in gone:
-        if member.since is not None and member.seat <= MOST_PEERS:
+        if member.since is not None and member.seat <= MAX_PEERS:
             lost.add_metric([str(member.seat)], member.since)
     yield lost
 

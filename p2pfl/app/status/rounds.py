@@ -16,11 +16,11 @@ from p2pfl.node.node import Node
 from p2pfl.rounds.election.messages import LeaderElected
 from p2pfl.wire.packet import Body, Incoming
 
-__all__ = ["MOST_MEMBERS", "RoundTracker", "SeatHistory"]
+__all__ = ["MAX_MEMBERS", "RoundTracker", "SeatHistory"]
 
-MOST_MEMBERS = 2000
+MAX_MEMBERS = 2000
 """The most members in a status. Later seats have no history."""
-_MOST_RANGES = 50
+_MAX_RANGES = 50
 _ROUNDS_AHEAD = 64
 _ASKS = ("Train", "Enlist", "Weigh", "Grow")  # tags, because most of these types need torch
 _UPDATES = ("Update", "Masked", "Weighed", "Tallied")
@@ -39,7 +39,7 @@ class SeatHistory:
         ranges = self.took_part if came else self.missed
         if not ranges or ranges[-1][1] < round - 1:
             ranges.append((round, round))
-            del ranges[:-_MOST_RANGES]
+            del ranges[:-_MAX_RANGES]
         elif ranges[-1][1] < round:
             ranges[-1] = (ranges[-1][0], round)
 
@@ -190,7 +190,7 @@ class RoundTracker:
         self.arrived.add(seat)
         self._at_work.discard(seat)
         rules, examples = self.facts.rules, fields.get("num_examples")
-        if rules is not None and rules.by_examples and isinstance(examples, int) and seat <= MOST_MEMBERS:
+        if rules is not None and rules.by_examples and isinstance(examples, int) and seat <= MAX_MEMBERS:
             self.histories[seat].weight = min(examples, rules.most_examples)
         self.say(f"{short(self.name(seat))} sent its {self.facts.noun} of round {self.round}")
 
@@ -198,5 +198,5 @@ class RoundTracker:
         self.open, self.last_ended = False, time.time()
         awaited = self.asked if self.facts.in_step else self.failed
         for seat in {*awaited, *self.arrived, *self.absent()}:
-            if seat <= MOST_MEMBERS:
+            if seat <= MAX_MEMBERS:
                 self.histories[seat].note(self.round, came=seat in self.arrived)

@@ -27,7 +27,7 @@ __all__ = ["live_routes"]
 _EVERY_SECONDS = 1.0
 _WRITE_SECONDS = 30.0  # a reader that takes nothing for so long is dropped
 # A port counts streams among its connections without a link. These limits leave room for peers.
-_MOST_STREAMS, _MOST_STREAMS_OF_A_HOST = 16, 4
+_MAX_STREAMS, _MAX_STREAMS_OF_A_HOST = 16, 4
 _STORED = ("/live/runs", "/live/sent")
 _OTHER_USER = "only the user who runs p2pfl may read this; for others, start the node with --live-token FILE"
 _UNKNOWN_USER = (
@@ -154,8 +154,8 @@ class _Streams:
 
     async def follow(self, request: web.BaseRequest) -> web.StreamResponse:
         host = peer_host(request)
-        crowded = not is_loopback(host) and self.readers[host] >= _MOST_STREAMS_OF_A_HOST
-        if crowded or self.readers.total() >= _MOST_STREAMS:
+        crowded = not is_loopback(host) and self.readers[host] >= _MAX_STREAMS_OF_A_HOST
+        if crowded or self.readers.total() >= _MAX_STREAMS:
             return refusal(HTTPStatus.SERVICE_UNAVAILABLE, reason="too many live pages are open; close one")
         response = web.StreamResponse(headers={**_HEADERS, hdrs.CONTENT_TYPE: "text/event-stream"})
         response.force_close()

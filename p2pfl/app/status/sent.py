@@ -33,7 +33,7 @@ _NOUNS = {
     Reveals.METRICS.value: "evaluation",
     Reveals.DESCRIPTION.value: "description",
 }
-_LATEST, _PAGE, _NAMED, _MOST_RECIPIENTS = 20, 1000, 3, 10_000
+_LATEST, _PAGE, _NAMED, _MAX_RECIPIENTS = 20, 1000, 3, 10_000
 
 
 def kind_of(body: Body) -> str:
@@ -70,7 +70,7 @@ def _merge(items: dict[tuple[int, str], SentItem], line: SentItem) -> None:
     if (item := items.setdefault((line.round, line.what), line)) is not line:
         item.recipients += line.recipients
         item.bytes += line.bytes
-        item.to += line.to[: _MOST_RECIPIENTS - len(item.to)]
+        item.to += line.to[: _MAX_RECIPIENTS - len(item.to)]
 
 
 def _brief(item: SentItem) -> SentItem:
@@ -163,7 +163,7 @@ class SentRecord:
         self.count += 1
         self.since = self.since or item.time
         self._bytes += item.bytes
-        if item.round and len(self._recipients) < _MOST_RECIPIENTS:  # before, nodes may have no seat and no name
+        if item.round and len(self._recipients) < _MAX_RECIPIENTS:  # before, nodes may have no seat and no name
             self._recipients.update(item.to)
         if (noun := _NOUNS.get(item.what)) and self._last.get(noun) != item.round:
             self._last[noun] = item.round
@@ -175,7 +175,7 @@ class SentRecord:
             return PrivacyAnswer("No model yet")
         names = self._recipients or {name for item in self.latest for name in item.to}
         whom = listed(sorted(names)) if len(names) <= _NAMED else counted(len(names), "node")
-        detail = f"To {'at least ' * (len(names) >= _MOST_RECIPIENTS)}{whom}, {size(self._bytes)}"
+        detail = f"To {'at least ' * (len(names) >= _MAX_RECIPIENTS)}{whom}, {size(self._bytes)}"
         if not only_models:
             return PrivacyAnswer(counted(self.count, "message"), f"{detail}. They may tell of single examples.")
         things = " and ".join(counted(count, noun) for noun, count in self._rounds.items())

@@ -87,7 +87,7 @@ class LiveSimulation:
 
         def made(seat: Seat) -> None:
             if seat.node.seat != 0:
-                if setup.course.rotates:
+                if setup.algorithm.rotates:
                     seat.node.observe(self)
             elif self._board is None:
                 self._board = _PacedBoard(seat.node, partial(setattr, self, "status"), self._round_seconds)

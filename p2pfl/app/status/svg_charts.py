@@ -17,7 +17,7 @@ COLOURS = 8
 _DASHES = ("", "6 3", "2 3", "8 3 2 3")
 _WIDTH, _HEIGHT = 360, 250
 _LEFT, _RIGHT, _TOP, _BOTTOM = 48, 14, 14, 42  # margins of the plot
-_MOST_POINTS = 400  # per line: more would not be visible
+_MAX_POINTS = 400  # per line: more would not be visible
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ def _described(title: str, x_label: str, lines: Sequence[ChartLine]) -> str:
 
 
 def _thinned(points: Sequence[tuple[float, float]]) -> Iterator[tuple[float, float]]:
-    every = max(1, len(points) // _MOST_POINTS)
+    every = max(1, len(points) // _MAX_POINTS)
     for number, (x, y) in enumerate(points):
         if (number % every == 0 or number + 1 == len(points)) and math.isfinite(x) and math.isfinite(y):
             yield x, y

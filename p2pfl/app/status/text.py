@@ -11,7 +11,7 @@ from p2pfl.text import one_line
 __all__ = ["status_text"]
 
 _UNKNOWN = "not known"
-_MOST_MEMBERS = 24
+_MAX_MEMBERS = 24
 _MARKS = {"missing": "x", "warning": "!", "over": " "}
 
 
@@ -61,7 +61,7 @@ def _members(status: NodeStatus) -> list[str]:
     if not seen or status.state in ("finished", "stopped"):
         return []
     seen.sort(key=lambda member: (member.state != "missing", member.link != "relayed"))
-    rows = [_member(member, status) for member in seen[:_MOST_MEMBERS]]
+    rows = [_member(member, status) for member in seen[:_MAX_MEMBERS]]
     more = [f"and {len(seen) - len(rows):,} more; --json lists them"] if len(seen) > len(rows) else []
     return _aligned([("seat", "name", "id", "link", "since", "this round"), *rows]) + more
 

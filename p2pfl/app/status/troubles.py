@@ -18,7 +18,7 @@ from p2pfl.rounds.durable import NotDurable
 __all__ = ["TroubleList"]
 
 _SHOWN_SECONDS = 60.0  # for a trouble that has ended, and for a single event
-_MOST_ROWS = 4  # of one kind
+_MAX_ROWS = 4  # of one kind
 _FEW = 24  # with more members, some are always missing; they get rows only if the run waits for them
 _START = "Start it again with the same command. In its folder, this shows where it stopped:"
 _LOOK = "See whether it has power and network."
@@ -71,11 +71,11 @@ class TroubleList:
         rows: list[TroubleRow] = []
         if status.state == "waiting" or len(self._tracker.facts.partners) <= _FEW:
             lost = [member for member in gone if status.state != "starting" or member.since is not None]
-            rows += [self._gone(member, simulated=status.simulated) for member in lost[:_MOST_ROWS]]
-            if more := [member.name for member in lost[_MOST_ROWS:]]:
+            rows += [self._gone(member, simulated=status.simulated) for member in lost[:_MAX_ROWS]]
+            if more := [member.name for member in lost[_MAX_ROWS:]]:
                 rows.append(TroubleRow(key="gone", kind="missing", title=f"{len(more):,} more", meaning=listed(more)))
-            rows += [*self._back(status)][:_MOST_ROWS]
-        rows += [*_budget(status.privacy.budget), *[*self._disks()][:_MOST_ROWS], *self._warnings(status)]
+            rows += [*self._back(status)][:_MAX_ROWS]
+        rows += [*_budget(status.privacy.budget), *[*self._disks()][:_MAX_ROWS], *self._warnings(status)]
         return sorted(rows, key=lambda row: ("missing", "warning", "over").index(row.kind))
 
     def _gone(self, member: MemberStatus, *, simulated: bool) -> TroubleRow:

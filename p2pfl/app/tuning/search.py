@@ -22,7 +22,7 @@ from p2pfl.rounds.stopping import USUAL, Goal
 __all__ = ["SearchPlan", "TrialSearch"]
 
 _DRAWN = 10  # random trials before `tpe` begins to propose settings
-_MOST_ROWS = 20  # of the printed table; trials.jsonl has all trials
+_MAX_ROWS = 20  # of the printed table; trials.jsonl has all trials
 
 
 @dataclass(slots=True)
@@ -138,11 +138,11 @@ class TrialSearch:
             [str(finding.trial), str(finding.round)]
             + [f"{finding.metrics[name]:.4f}" if name in finding.metrics else "" for name in figures]
             + [str(finding.settings.get(name, "")) for name in settings]
-            for finding in ranked[:_MOST_ROWS]
+            for finding in ranked[:_MAX_ROWS]
         ]
         self.display.table(table("trials, best first", ["trial", "round", *figures, *settings], rows))
-        if len(ranked) > _MOST_ROWS:
-            self.display.line(f"and {len(ranked) - _MOST_ROWS} more, in {self.record.path / 'trials.jsonl'}")
+        if len(ranked) > _MAX_ROWS:
+            self.display.line(f"and {len(ranked) - _MAX_ROWS} more, in {self.record.path / 'trials.jsonl'}")
         with writing("--runs", path):
             write_owned(path, course_text(self.variants.config(best.settings)).encode())
         self.display.row("best", **asdict(best), course=str(path))

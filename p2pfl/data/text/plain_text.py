@@ -17,15 +17,15 @@ from p2pfl.text import decode_text
 __all__ = ["read_plain_text"]
 
 _OVERLAP = 16  # about so many training rows contain each byte
-_MOST_BYTES = 1 << 28
+_MAX_BYTES = 1 << 28
 
 
 def read_plain_text(spec: DataSpec) -> Dataset:
     """Rows of `spec.window` tokens, as views of the text. Its end is for testing, in rows that do not overlap."""
     path, window = Path(spec.source).expanduser(), spec.window
     try:
-        small = path.stat().st_size <= _MOST_BYTES
-        require(small, f"data.source {path} has more than {_MOST_BYTES >> 20} MiB; give each host a part of it")
+        small = path.stat().st_size <= _MAX_BYTES
+        require(small, f"data.source {path} has more than {_MAX_BYTES >> 20} MiB; give each host a part of it")
         text = decode_text(path.read_bytes()).replace("\r\n", "\n").replace("\r", "\n").encode()
     except (OSError, UnicodeError) as error:
         raise ConfigError(f"data.source {path} cannot be read ({error}); name a text file in UTF-8") from error

@@ -28,7 +28,7 @@ from p2pfl.learn.specs import OF_ANSWERS
 
 __all__ = ["check_language_metrics", "measure_answers"]
 
-_MOST_TOKENS = 4096  # in a batch of generated texts
+_MAX_TOKENS = 4096  # in a batch of generated texts
 
 
 class _Question(NamedTuple):
@@ -87,7 +87,7 @@ def _written(
     """The model's answer to each question, with the right one. It is cut off at about twice that one's length."""
     special = {number for number, token in tokenizer.get_added_tokens_decoder().items() if token.special}
     ends = module.ends | (special & {each.answer[-1] for each in questions})
-    size = max(1, min(batch_size, _MOST_TOKENS // window))
+    size = max(1, min(batch_size, _MAX_TOKENS // window))
     # Padding would come between learned tokens and the text, or could lead beyond the model's last position.
     pads = not module.virtual and 2 * window <= module.positions
     by_length = sorted(questions, key=lambda each: len(each.prompt))

@@ -23,7 +23,7 @@ from p2pfl.learn.specs import OF_ANSWERS, OF_TOKENS
 
 __all__ = ["Evaluation", "evaluate"]
 
-_MOST_LOGITS = 2**25  # in a batch: a language model has one for each token of the vocabulary, at each place
+_MAX_LOGITS = 2**25  # in a batch: a language model has one for each token of the vocabulary, at each place
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ def evaluate(params: Tensor, model: Model, shard: Shard, batch_size: int = 512, 
         return _of_language(params, model, shard, batch_size, own)
     shard = shard.shifted()
     if shard.dataset.vocabulary:
-        batch_size = max(1, min(batch_size, _MOST_LOGITS // (shard.dataset.vocabulary * shard.dataset.y.shape[1])))
+        batch_size = max(1, min(batch_size, _MAX_LOGITS // (shard.dataset.vocabulary * shard.dataset.y.shape[1])))
     kept: list[tuple[Any, Tensor]] = []
     losses: list[Tensor] = []  # read at the end, so that no batch waits for an accelerator
     counts: list[Tensor] = []  # of each batch: its weight, its correct classes, and its targets that are classes

@@ -40,7 +40,7 @@ from p2pfl.learn.training.user_function import fit_by_own, own_function
 
 __all__ = ["Tier", "Tiers", "fit_all", "fit_one", "gains_together", "tier_of"]
 
-_MOST_TIERS = 1000
+_MAX_TIERS = 1000
 _OWN_SETTINGS = frozenset({"epochs", "steps", "within_seconds", "limit_seconds", "optimizer_parameters"})
 """Settings that may differ between clients that train together: those for the amount of work, and those for torch's
 optimizers, with which no client trains together with others.
@@ -152,7 +152,7 @@ class Tiers:
 
     def _tier(self, work: Fit, settings: Hashable) -> str:
         if (work.model, settings) not in self._tiers:
-            if len(self._tiers) == _MOST_TIERS:  # some courses draw new settings for each client and round
+            if len(self._tiers) == _MAX_TIERS:  # some courses draw new settings for each client and round
                 self._tiers.clear()
             self._tiers[work.model, settings] = tier_of(work.model, work.spec).name
         return self._tiers[work.model, settings]

@@ -35,7 +35,7 @@ __all__ = ["stacked", "suits", "together", "width_of"]
 
 _CACHE_BYTES = 8 * 2**20  # a cohort stays in the cache from step to step; also the most memory that a result holds
 _APART_BYTES = 128 * 2**10  # vectors above this size are not split up
-_MOST_CLIENTS = 100  # more clients at once are not faster on a CPU
+_MAX_CLIENTS = 100  # more clients at once are not faster on a CPU
 _MANY_ROWS = 10  # from this many rows in a batch, W x' is faster than x W' for large W
 _PIECE = 256  # rows of a large weight that are multiplied at once, so that torch's copies of them stay in the cache
 _ALIGNED = 16  # float32 in a cache line: aligned matrices multiply faster, and with the same bits
@@ -89,7 +89,7 @@ def together(chain: LinearChain, fits: Sequence[Fit]) -> list[FitResult]:
 
 def _clients_at_once(chain: LinearChain, fit: Fit, width: int) -> int:
     numbers = fit.model.layout.numel * (2 if fit.spec.momentum else 1) + width * chain.widths
-    return max(1, min(_MOST_CLIENTS, _CACHE_BYTES // (4 * numbers)))
+    return max(1, min(_MAX_CLIENTS, _CACHE_BYTES // (4 * numbers)))
 
 
 def _train(chain: LinearChain, fits: Sequence[Fit], width: int) -> Fetch:

@@ -23,7 +23,7 @@ from p2pfl.learn.training.train import Fetch, Fit, FitResult, mean_loss, trainin
 
 __all__ = ["fit_functional"]
 
-_MOST_CLIENTS = 50  # more clients at once are hardly faster on a CPU, and take memory for activations
+_MAX_CLIENTS = 50  # more clients at once are hardly faster on a CPU, and take memory for activations
 _GROWTH = 100  # activations for each number of the input: a first guess, as for a small convolutional network
 
 
@@ -33,7 +33,7 @@ def fit_functional(fits: Sequence[Fit]) -> list[FitResult]:
     if first.accelerator is not None:
         inputs = min(first.spec.batch_size, len(first.shard)) * first.shard.dataset.x[0].numel()
         return fit_cohort_there(_train, fits, first.accelerator, _GROWTH * inputs)
-    groups = (fits[at : at + _MOST_CLIENTS] for at in range(0, len(fits), _MOST_CLIENTS))
+    groups = (fits[at : at + _MAX_CLIENTS] for at in range(0, len(fits), _MAX_CLIENTS))
     return [result for group in groups for result in _train(group)()]
 
 

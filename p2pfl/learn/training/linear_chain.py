@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from p2pfl.learn.module_state import Held
+from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import Layout
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.training.batched_activations import Activation, elu, gelu, leaky_relu, relu, sigmoid, silu, tanh
@@ -78,7 +78,7 @@ def _found(module: ref[nn.Module]) -> LinearChain | str:
         layout = Layout.of(traced)
         trace = _Trace(layout, {id(tensor): at for at, tensor in enumerate(layout.tensors(traced))}, [])
         before = _held(traced)
-        with seeded(0), Held(traced).kept(0), torch.enable_grad():
+        with seeded(0), ModuleState(traced).kept(0), torch.enable_grad():
             with _OnlySymbols():
                 end = traced(_Symbol(trace, 0))
             if not all(map(_unchanged, before, _held(traced))):

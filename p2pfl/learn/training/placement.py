@@ -22,7 +22,7 @@ from p2pfl.learn.training.user_function import takes_arrays
 __all__ = ["evaluate_there", "fit_cohort_there", "fit_there"]
 
 _EVALUATED = 512  # examples in a batch
-_MOST_CLIENTS = 1024  # in a group: with several groups, the host prepares one while the device trains another
+_MAX_CLIENTS = 1024  # in a group: with several groups, the host prepares one while the device trains another
 _GROUP_SHARE = 0.25  # of the free memory: two groups are on the device at once, and their size is an estimate
 
 
@@ -54,7 +54,7 @@ def fit_cohort_there(
     vectors = 3 + 2 * sum((first.spec.momentum > 0, first.spec.proximal > 0, first.drift is not None))
     with accelerator.busy():
         fitting = _GROUP_SHARE * accelerator.free_bytes / (4 * (vectors * first.model.layout.numel + activations))
-        most = max(1, int(min(len(fits), fitting, accelerator.cohorts.get(module, _MOST_CLIENTS))))
+        most = max(1, int(min(len(fits), fitting, accelerator.cohorts.get(module, _MAX_CLIENTS))))
         while True:
             try:
                 return _in_groups(begin, fits, accelerator, most)

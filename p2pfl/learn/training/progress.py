@@ -28,7 +28,7 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.state import State, dump, parse
 from p2pfl.journal.trainings import training_name
 from p2pfl.learn.model import Model
-from p2pfl.learn.module_state import Held
+from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import own_buffers
 from p2pfl.learn.specs import TrainSpec
 
@@ -112,7 +112,7 @@ class TrainingProgress:
 
     def _save(self, plan: Checkpoints) -> None:
         module = self._work.model.module
-        if _attributes(module) != self._attributes or Held(module).draws:
+        if _attributes(module) != self._attributes or ModuleState(module).draws:
             log.warning(
                 "this training cannot be continued after a crash, because %s keeps a state in its attributes; "
                 "register it as a buffer",

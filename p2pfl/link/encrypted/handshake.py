@@ -461,7 +461,7 @@ async def _in_time(socket: MessageSocket, limits: LinkLimits) -> AsyncIterator[N
 class TunnelLink(SealedLink):
     """A link without a WebSocket: through a relay, or through a hole in two NATs."""
 
-    _most_bytes = BATCH_BYTES  # small messages, because the relay stores whole ones
+    _max_bytes = BATCH_BYTES  # small messages, because the relay stores whole ones
 
     def __init__(
         self,

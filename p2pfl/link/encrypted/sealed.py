@@ -59,7 +59,7 @@ class SealedLink:
     peer.
     """
 
-    _most_bytes = _FAST_BATCH_BYTES  # the largest _batch size, however fast the link is
+    _max_bytes = _FAST_BATCH_BYTES  # the largest _batch size, however fast the link is
 
     def __init__(
         self,
@@ -235,9 +235,9 @@ class SealedLink:
 
     async def _write(self) -> None:
         with suppress(LinkError):  # the reading task reports why the connection ended
-            most_bytes, in_turn = BATCH_BYTES, 0
+            max_bytes, in_turn = BATCH_BYTES, 0
             while True:
-                if records := self._batch(most_bytes):
+                if records := self._batch(max_bytes):
                     message = self._channel.seal_message(records)
                     self.statistics.bytes_sent += len(message)
                     if (in_turn := in_turn + len(message)) >= _TURN_BYTES:
@@ -245,18 +245,18 @@ class SealedLink:
                         await asyncio.sleep(0)  # a socket that sends everything at once never suspends this task
                     began = self._loop.time()
                     await self._socket.send(message)
-                    most_bytes = self._most_bytes if self._loop.time() - began < _AT_ONCE else BATCH_BYTES
+                    max_bytes = self._max_bytes if self._loop.time() - began < _AT_ONCE else BATCH_BYTES
                     self._said_goodbye = self._outgoing.finished
                     self._room.set()
                 else:
                     self._ready.clear()
                     await self._ready.wait()
 
-    def _batch(self, most_bytes: int) -> list[Record]:
+    def _batch(self, max_bytes: int) -> list[Record]:
         records: list[Record] = []
         size, padding = 0, self._limits.padding
         most = MAX_RECORDS - 1 if padding else MAX_RECORDS
-        while len(records) < most and size < most_bytes and (record := self._outgoing.next_record()):
+        while len(records) < most and size < max_bytes and (record := self._outgoing.next_record()):
             records.append(record)
             size += sum(map(len, record))
         if padding and records:

@@ -26,7 +26,7 @@ PAUSE_SECONDS = 1.0
 RESERVED = 64  # file descriptors that connections do not get; at most a quarter of all
 _BACKLOG = 128
 _FAREWELL_SECONDS = 1.0  # time for a rejected host to read the answer
-_MOST_FAREWELLS = 64  # rejected connections at the same time
+_MAX_FAREWELLS = 64  # rejected connections at the same time
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
@@ -121,7 +121,7 @@ class Door:
             try:
                 self._keeper.enter(connection, host)
             except Turned as turned:
-                if self._tls is not None or len(self._leaving) >= _MOST_FAREWELLS:
+                if self._tls is not None or len(self._leaving) >= _MAX_FAREWELLS:
                     connection.close()
                 else:
                     self._accepted.add(connection)

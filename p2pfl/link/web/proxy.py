@@ -22,7 +22,7 @@ from p2pfl.link.web.pages import system_words
 
 __all__ = ["HttpProxy", "ProxyFailed", "proxy_for"]
 
-_MOST_ANSWER = 16 * 1024  # bytes
+_MAX_ANSWER = 16 * 1024  # bytes
 _STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})")
 
 
@@ -44,7 +44,7 @@ class HttpProxy:
         if self.login:
             lines.append(f"Proxy-Authorization: Basic {base64.b64encode(self.login.encode()).decode()}")
         try:
-            reader, writer = await asyncio.open_connection(self.address.host, self.address.port, limit=_MOST_ANSWER)
+            reader, writer = await asyncio.open_connection(self.address.host, self.address.port, limit=_MAX_ANSWER)
         except OSError as error:
             raise self.failure(target, f"cannot be reached ({system_words(error)})") from error
         try:

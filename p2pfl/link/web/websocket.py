@@ -67,7 +67,7 @@ from p2pfl.link.web.request_checks import HttpRefusal, Unwelcome, Visitor, check
 from p2pfl.link.web.shutdown import goodbye_at_shutdown
 from p2pfl.link.web.tls import TlsSettings
 from p2pfl.link.web.upgrade import PASS_UPGRADE, Upgrade, subprotocols
-from p2pfl.wire.frame import most_agreed
+from p2pfl.wire.frame import max_agreed
 
 __all__ = ["WebSocketListener", "WebSocketTransport"]
 
@@ -322,7 +322,7 @@ class WebSocketTransport:
 
     def check_size(self, size: int) -> None:
         """Raise ConfigError if a message with the course's model is too large for this host; see Bounded."""
-        if size > (most := most_agreed(self.limits)):
+        if size > (most := max_agreed(self.limits)):
             raise ConfigError(
                 f"a message with the course's model takes {size / 2**30:.3g} GiB, and this host accepts at most "
                 f"{most / 2**30:.3g} GiB, from the quarter of its memory that is reserved for messages; use a smaller "

@@ -20,7 +20,7 @@ from msgspec import Meta
 from p2pfl.errors import ImpossibleValue, LinkError
 from p2pfl.link.base import DialsBack
 from p2pfl.link.tcp.admission import TokenBucket
-from p2pfl.node.membership import MOST_CHARACTERS
+from p2pfl.node.membership import MAX_CHARACTERS
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -86,7 +86,7 @@ class Description(Message, tag="probe/description", reveals=Reveals.NODE):
 
     def __post_init__(self) -> None:
         for text in (*astuple(self.software), self.name, self.course, *self.addresses):
-            if len(text) > MOST_CHARACTERS or not text.isprintable():
+            if len(text) > MAX_CHARACTERS or not text.isprintable():
                 raise ImpossibleValue("a description has text that is too long or not printable")
 
 
@@ -155,24 +155,24 @@ class Probed:
         self._content = _random_parcel()
 
     @Describe.handler
-    async def describe(self, ask: Describe, peer: Peer) -> Description:
+    async def describe(self, request: Describe, peer: Peer) -> Description:
         own = self._node.members.own
         return Description(self._software, own.name, own.seat, own.addresses, self.course, self.model_bytes)
 
     @ReadClock.handler
-    async def read_clock(self, ask: ReadClock, peer: Peer) -> ClockRead:
+    async def read_clock(self, request: ReadClock, peer: Peer) -> ClockRead:
         return ClockRead(self._clock())
 
     @FetchParcel.handler
-    async def fetch_parcel(self, ask: FetchParcel, peer: Peer) -> Parcel:
+    async def fetch_parcel(self, request: FetchParcel, peer: Peer) -> Parcel:
         return Parcel(self._content if self._allowed(self._parcels) else None)
 
     @TakeParcel.handler
-    async def take_parcel(self, ask: TakeParcel, peer: Peer) -> ParcelTaken:
+    async def take_parcel(self, request: TakeParcel, peer: Peer) -> ParcelTaken:
         return ParcelTaken(self._allowed(self._parcels))
 
     @DialBack.handler
-    async def dial_back(self, ask: DialBack, peer: Peer) -> DialledBack:
+    async def dial_back(self, request: DialBack, peer: Peer) -> DialledBack:
         transport, link = self._node.transport, peer.connection().link
         # a host that this node dialled itself proves nothing
         if not isinstance(transport, DialsBack) or link.initiator:
@@ -181,7 +181,7 @@ class Probed:
             return DialledBack("busy")
         try:
             async with asyncio.timeout(_DIAL_SECONDS):
-                await transport.dial_back(link, ask.port)
+                await transport.dial_back(link, request.port)
         except (LinkError, TimeoutError):
             return DialledBack("unreached")
         return DialledBack("reached")
@@ -217,13 +217,13 @@ async def time_link(peer: Peer, clock: Callable[[], float] = time.time) -> Timin
 class Bandwidth:
     """Measures bytes per second from a peer (`down`) and to it (`up`). None: not measured."""
 
-    def __init__(self, peer: Peer, rtt_seconds: float, most_bytes: int) -> None:
-        """Sends at most `most_bytes` in each direction, but at least one parcel."""
+    def __init__(self, peer: Peer, rtt_seconds: float, max_bytes: int) -> None:
+        """Sends at most `max_bytes` in each direction, but at least one parcel."""
         self.down: float | None = None
         self.up: float | None = None
         self._peer = peer
         self._rtt = rtt_seconds
-        self._most = max(1, most_bytes // PARCEL_BYTES)
+        self._most = max(1, max_bytes // PARCEL_BYTES)
         self._content = _random_parcel()
 
     async def measure(self, seconds: float) -> None:

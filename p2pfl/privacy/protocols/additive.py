@@ -26,10 +26,10 @@ from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.protocols.unanimous import Collector, Party
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionStage, Verifies
 
-__all__ = ["MOST_CLIENTS", "RING", "Adder", "Splitter", "sealed_bytes"]
+__all__ = ["MAX_CLIENTS", "RING", "Adder", "Splitter", "sealed_bytes"]
 
 RING = Ring(64)
-MOST_CLIENTS = 16
+MAX_CLIENTS = 16
 """The largest number of clients in a session: its traffic grows with their square."""
 _DRAWN_BYTES = 1 << 20  # random bytes drawn at once
 
@@ -47,9 +47,9 @@ class Splitter(Party):
         self._held: Words | None = None  # our own share, later the sum of our shares
 
     def join(self, adverts: Sequence[AdvertisedKeys]) -> None:
-        if len(adverts) > MOST_CLIENTS:
+        if len(adverts) > MAX_CLIENTS:
             count = len(adverts)
-            raise AggregationAborted(f"the list has {count} clients; additive sharing allows at most {MOST_CLIENTS}")
+            raise AggregationAborted(f"the list has {count} clients; additive sharing allows at most {MAX_CLIENTS}")
         super().join(adverts)
 
     def splitting(self, words: Words) -> Iterator[bytes]:

@@ -33,7 +33,7 @@ Weights = npt.NDArray[np.float64]
 """Mixing weights (n, n): row i has the weights with which node i mixes all vectors."""
 _NEGLIGIBLE = 1e-9
 _LEAST_NEIGHBOURS = 3
-_MOST_COALITIONS = 50_000
+_MAX_COALITIONS = 50_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,9 +138,9 @@ def refuse_exposure(plan: Sequence[Weights], colluding: int, rounds: int = 1) ->
     windows = len(plan) - min(rounds, len(plan)) + 1
     coalitions = windows * sum(math.comb(len(plan[0]), size) for size in range(1, colluding + 1))
     require(
-        coalitions <= _MOST_COALITIONS,
+        coalitions <= _MAX_COALITIONS,
         f"{colluding} colluding nodes make {coalitions} coalitions in all rounds, but at most "
-        f"{_MOST_COALITIONS} can be checked; lower the number of colluding nodes, or use fewer nodes",
+        f"{_MAX_COALITIONS} can be checked; lower the number of colluding nodes, or use fewer nodes",
     )
     found = audit(plan, colluding, rounds)
     require(

@@ -21,44 +21,44 @@ from p2pfl.rounds.server.wrappers.compressed import compressed
 from p2pfl.rounds.server.wrappers.finetuned import tuned
 from p2pfl.topology.graph import Topology
 
-__all__ = ["check_robust", "clients_of", "other_roles", "sleepers_of", "star_needed", "starred"]
+__all__ = ["check_robust", "clients_of", "other_roles", "server_algorithm", "sleepers_of", "star_needed"]
 
 
-def _strategy(place: SeatContext, algorithm: Algorithm, plain: Strategy) -> Strategy:
+def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> Strategy:
     """Add fine-tuning and noise to the strategy of an algorithm, as the settings ask for.
 
     Raises ConfigError for settings that conflict.
     """
-    settings = place.settings
-    check_seat(place, algorithm, traits_of(plain, place.learner.model, algorithm.traits))
-    _check_members(place, settings.enough(len(place.topology.union.neighbors(0))))
-    plain = tuned(plain, settings.finetuning(place.learner.train))
-    if place.privacy.plain:
+    settings = context.settings
+    check_seat(context, algorithm, traits_of(plain, context.learner.model, algorithm.traits))
+    _check_members(context, settings.enough(len(context.topology.union.neighbors(0))))
+    plain = tuned(plain, settings.finetuning(context.learner.train))
+    if context.privacy.plain:
         return plain
     from p2pfl.rounds.server.wrappers.noisy import noised  # noqa: PLC0415 - loads what few courses need
 
-    return noised(plain, place)
+    return noised(plain, context)
 
 
-def _cast(place: SeatContext, strategy: Strategy, server: type[Server]) -> tuple[object, ...]:
+def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tuple[object, ...]:
     """The server, or a client."""
-    settings = place.settings
+    settings = context.settings
     if settings.privacy != "plain":
         from p2pfl.rounds.assembly.summing import secret_role  # noqa: PLC0415 - loads what few courses need
 
-        return (secret_role(place, strategy),)
-    strategy = compressed(strategy, place.learner, place.compress, place.tally)
-    if place.seat:
-        return (Trainer(place.learner, 0, place.journal, strategy, duties_of(place)),)
-    clients = place.topology.union.neighbors(0)
-    return (server(place.learner, settings, clients, place.stop, place.journal, strategy),)
+        return (secret_role(context, strategy),)
+    strategy = compressed(strategy, context.learner, context.compress, context.tally)
+    if context.seat:
+        return (Trainer(context.learner, 0, context.journal, strategy, duties_of(context)),)
+    clients = context.topology.union.neighbors(0)
+    return (server(context.learner, settings, clients, context.stop, context.journal, strategy),)
 
 
-def _elected(place: SeatContext) -> tuple[object, ...]:
+def _elected(context: SeatContext) -> tuple[object, ...]:
     """The roles of a seat that may become the coordinator."""
     from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - loads what few courses need
 
-    candidate = Candidate(place, clients_of(place.topology.union))
+    candidate = Candidate(context, clients_of(context.topology.union))
     return candidate.council, candidate
 
 
@@ -75,18 +75,18 @@ def traits_of(strategy: Strategy, model: Model, declared: Traits | None = None) 
     )
 
 
-def check_robust(place: SeatContext, rule: Strategy, updates: int) -> None:
+def check_robust(context: SeatContext, strategy: Strategy, updates: int) -> None:
     """Raise ConfigError if the robust rule conflicts with other settings.
 
     `updates`: the number of updates that end a round.
     """
-    check_seat(place, None, traits_of(rule, place.learner.model))
-    _check_members(place, updates)
+    check_seat(context, None, traits_of(strategy, context.learner.model))
+    _check_members(context, updates)
 
 
-def _check_members(place: SeatContext, updates: int) -> None:
+def _check_members(context: SeatContext, updates: int) -> None:
     """Raise ConfigError if a round can end with too few updates for the robust rule."""
-    robust = place.settings.robust
+    robust = context.settings.robust
     if not robust.plain:
         given, whose = (robust.groups, "course.robust.groups is") if robust.groups else (updates, "a round ends with")
         robust.check(COORDINATED_RULES, given, whose)
@@ -120,17 +120,17 @@ def sleepers_of(topology: Topology, settings: FedAvgSettings) -> Collection[int]
     return clients_of(topology) if settings.coordinator == "fixed" and settings.privacy == "plain" else ()
 
 
-def starred(
+def server_algorithm(
     name: str,
     settings: type[FedAvgSettings],
-    rule: Callable[[Learner, Any], Strategy],
+    strategy: Callable[[Learner, Any], Strategy],
     *,
     remembers: bool = False,
     server: type[Server] = Server,
     compresses: bool = True,
     traits: Traits | None = None,
 ) -> Algorithm:
-    """Declare an algorithm with a server and clients; `rule(learner, settings)` creates its strategy.
+    """Declare an algorithm with a server and clients; `strategy(learner, settings)` creates its strategy.
 
     `remembers`: clients keep a state between rounds, so they do not sleep. They also keep one if `course.private` is
     set.
@@ -139,22 +139,22 @@ def starred(
     `traits`: all else that the compatibility table needs to know. By default, updates are models.
     """
 
-    def strategy(place: SeatContext) -> Strategy:
-        return _strategy(place, algorithm, rule(place.learner, place.settings))
+    def checked(context: SeatContext) -> Strategy:
+        return _strategy(context, algorithm, strategy(context.learner, context.settings))
 
-    def play(place: SeatContext) -> tuple[object, ...]:
-        found = strategy(place)
-        return _elected(place) if place.settings.coordinator == "elect" else _cast(place, found, server)
+    def play(context: SeatContext) -> tuple[object, ...]:
+        found = checked(context)
+        return _elected(context) if context.settings.coordinator == "elect" else _cast(context, found, server)
 
-    def check(place: SeatContext) -> None:
-        found = strategy(place)
-        place.settings.rules.sampling.sampler()  # raises if it names no function
-        if place.settings.privacy != "plain":
+    def check(context: SeatContext) -> None:
+        found = checked(context)
+        context.settings.rules.sampling.sampler()  # raises if it names no function
+        if context.settings.privacy != "plain":
             from p2pfl.rounds.secure.session import Secrecy  # noqa: PLC0415 - loads what few courses need
 
-            Secrecy.of(place, found)
+            Secrecy.of(context, found)
         else:
-            compressed(found, place.learner, place.compress, place.tally)
+            compressed(found, context.learner, context.compress, context.tally)
 
     def sleepers(topology: Topology, settings: FedAvgSettings) -> Collection[int]:
         keeps = remembers or bool(getattr(settings, "private", False))

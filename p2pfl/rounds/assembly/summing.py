@@ -37,14 +37,14 @@ class SummingServer(Server):
         journal: Journal | None = None,
     ) -> None:
         self._secrecy = secrecy
-        super().__init__(learner, settings, clients, stop, journal, secrecy.rule)
+        super().__init__(learner, settings, clients, stop, journal, secrecy.strategy)
 
 
 class SecretServer(SummingServer):
     """A server whose clients mask their updates."""
 
     def _clients_of(
-        self, seats: Iterable[int], learner: Learner, rules: RoundRules, rule: Strategy | None, *, certify: bool
+        self, seats: Iterable[int], learner: Learner, rules: RoundRules, strategy: Strategy | None, *, certify: bool
     ) -> Clients:
         return SecretClients(seats, rules, learner, self._secrecy, certify=certify)
 
@@ -53,7 +53,7 @@ class AdditiveServer(SummingServer):
     """A server whose clients split their updates into shares."""
 
     def _clients_of(
-        self, seats: Iterable[int], learner: Learner, rules: RoundRules, rule: Strategy | None, *, certify: bool
+        self, seats: Iterable[int], learner: Learner, rules: RoundRules, strategy: Strategy | None, *, certify: bool
     ) -> Clients:
         return AdditiveClients(seats, rules, learner, self._secrecy, certify=certify)
 
@@ -66,14 +66,14 @@ SECRET_ROLES: Mapping[str, tuple[type[SummingServer], type[PledgedTrainer[Any]]]
 }
 
 
-def secret_role(place: SeatContext, rule: Strategy) -> SummingServer | PledgedTrainer[Any]:
+def secret_role(context: SeatContext, strategy: Strategy) -> SummingServer | PledgedTrainer[Any]:
     """The role of a seat, server or client, with secret sums.
 
     Raises ConfigError if the strategy does not allow them.
     """
-    secrecy = Secrecy.of(place, rule)
-    server, client = SECRET_ROLES[place.settings.privacy]
-    if place.seat:
-        return client(place.learner, 0, place.journal, secrecy, place.floors, duties_of(place))
-    clients = place.topology.union.neighbors(0)
-    return server(secrecy, place.learner, place.settings, clients, place.stop, place.journal)
+    secrecy = Secrecy.of(context, strategy)
+    server, client = SECRET_ROLES[context.settings.privacy]
+    if context.seat:
+        return client(context.learner, 0, context.journal, secrecy, context.floors, duties_of(context))
+    clients = context.topology.union.neighbors(0)
+    return server(secrecy, context.learner, context.settings, clients, context.stop, context.journal)

@@ -20,7 +20,7 @@ from p2pfl.node.events import CourseEnded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
-from p2pfl.rounds.durable import Durable, NotDurable
+from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election.council import Council, Deposed
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.server.client import Outbox, duties_of, score
@@ -36,7 +36,7 @@ __all__ = ["Candidate", "Conclude", "Concluded", "Elected", "Fetch", "Fetched"]
 
 _VOTE = "vote"
 _HELD = "held-"
-_MOST_MODELS = 4  # the model of the last round, and those that were proposed after it in several terms
+_MAX_MODELS = 4  # the model of the last round, and those that were proposed after it in several terms
 _LINGER_SECONDS = 5.0
 _RETRY_SECONDS = 1.0  # wait before asking a node again that could not save the end; its disk may have been full
 _OBEY_SECONDS = 5.0  # time to learn about a new coordinator that already sends requests
@@ -96,23 +96,23 @@ class Elected(Leader):
 class Candidate:
     """Votes, trains when the coordinator asks, and coordinates while it is elected."""
 
-    def __init__(self, place: SeatContext, clients: Collection[int]) -> None:
+    def __init__(self, context: SeatContext, clients: Collection[int]) -> None:
         """`clients`: the seats that train."""
-        self.params: Tensor = place.learner.model.initial
+        self.params: Tensor = context.learner.model.initial
         self.rounds = 0  # the number of committed rounds in our journal
-        self.learner = place.learner
+        self.learner = context.learner
         self.clients = tuple(clients)
-        self.durable = Durable(place.journal)
-        self.settings = place.settings
-        self._duties = duties_of(place)
+        self.durable = RoundStore(context.journal)
+        self.settings = context.settings
+        self._duties = duties_of(context)
         self._outbox = Outbox(self.learner, averaging(self.learner), self.durable)
         self._models: dict[str, Tensor] = {}  # by hash, the newest last
-        self.voters = range(place.topology.n)
+        self.voters = range(context.topology.n)
         self._over = asyncio.Event()
         self._began = 0.0  # on the event loop's clock
         self._reason = "the coordinator ended the course"
         self.run_name = self.durable.run or "simulated"
-        vote = None if place.journal is None else self._restored(place.journal)
+        vote = None if context.journal is None else self._restored(context.journal)
         self.council = Council(self.run_name, self.learner.seat, self.voters, self._keep_vote, self._hold, vote)
 
     def _restored(self, journal: Journal) -> RoleState | None:
@@ -256,13 +256,13 @@ class Candidate:
         self.params, self.rounds = params, certificate.round + 1
         return certified
 
-    async def own_update(self, node: Node, ask: Train) -> Update:
+    async def own_update(self, node: Node, request: Train) -> Update:
         """Train while we coordinate."""
-        return await self._outbox.update(node, ask.round, ask.params)
+        return await self._outbox.update(node, request.round, request.params)
 
-    async def own_score(self, ask: Evaluate) -> Score:
+    async def own_score(self, request: Evaluate) -> Score:
         """Evaluate a model while we coordinate."""
-        return await score(self.learner, self._outbox.local, await self.learner.decoded(ask.params), ask.round)
+        return await score(self.learner, self._outbox.local, await self.learner.decoded(request.params), request.round)
 
     # -- saved for the council -------------------------------------------------------------------------------------
 
@@ -291,7 +291,7 @@ class Candidate:
     def _remember(self, digest: str, params: Tensor) -> None:
         self._models.pop(digest, None)
         self._models[digest] = params
-        for oldest in list(self._models)[:-_MOST_MODELS]:
+        for oldest in list(self._models)[:-_MAX_MODELS]:
             del self._models[oldest]
 
     # -- handlers --------------------------------------------------------------------------------------------------
@@ -310,38 +310,38 @@ class Candidate:
             raise CourseError(f"{peer.label} is not the coordinator, as far as this node knows") from error
 
     @Train.handler
-    async def train(self, ask: Train, peer: Peer) -> Update:
+    async def train(self, request: Train, peer: Peer) -> Update:
         await self._obey(peer)
-        if self.council.committed is not None and ask.round <= self.council.committed.round:
-            raise CourseError(f"round {ask.round + 1} is already committed")
-        self._duties.check_training(ask.round)
-        return await self._outbox.update(peer.node, ask.round, ask.params)
+        if self.council.committed is not None and request.round <= self.council.committed.round:
+            raise CourseError(f"round {request.round + 1} is already committed")
+        self._duties.check_training(request.round)
+        return await self._outbox.update(peer.node, request.round, request.params)
 
     @Evaluate.handler
-    async def evaluate(self, ask: Evaluate, peer: Peer) -> Score:
+    async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         await self._obey(peer)
-        self._duties.check_evaluation(ask.round)
-        return await score(self.learner, self._outbox.local, await self.learner.decoded(ask.params), ask.round)
+        self._duties.check_evaluation(request.round)
+        return await score(self.learner, self._outbox.local, await self.learner.decoded(request.params), request.round)
 
     @Fetch.handler
-    async def fetch(self, ask: Fetch, peer: Peer) -> Fetched:
+    async def fetch(self, request: Fetch, peer: Peer) -> Fetched:
         require_seat(peer, *self.voters)
-        if ask.hash not in self._models:
+        if request.hash not in self._models:
             raise CourseError("this node no longer has the requested model")
-        return Fetched(await self.learner.encoded(self._models[ask.hash]))
+        return Fetched(await self.learner.encoded(self._models[request.hash]))
 
     @Conclude.handler
-    async def conclude(self, ask: Conclude, peer: Peer) -> Concluded:
+    async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
         """Accept the end of the course.
 
         Only the coordinator may end it early; after the last round, any seat may report it.
         """
         require_seat(peer, *self.voters)
-        if ask.certificate.round + 1 < self.settings.rounds:
+        if request.certificate.round + 1 < self.settings.rounds:
             await self._obey(peer)
-        await self.council.learn(ask.certificate, peer)
-        while self.rounds <= ask.certificate.round:
+        await self.council.learn(request.certificate, peer)
+        while self.rounds <= request.certificate.round:
             await peer.node.change()
         self._over.set()
-        peer.node.stir()
+        peer.node.notify_change()
         return Concluded()

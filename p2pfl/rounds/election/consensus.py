@@ -38,7 +38,7 @@ Verify = Callable[[str, bytes, str], bool]
 
 
 _NOBODY = -1
-_MOST_TERMS_AHEAD = 1_000_000
+_MAX_TERMS_AHEAD = 1_000_000
 """A voter ignores terms that are further above its own, so that a single message cannot use up all terms."""
 
 
@@ -91,7 +91,7 @@ class Voter:
             return self, self.refusal(f"{self.rounds} rounds are committed, but the candidate knows {rounds}", rounds)
         if term < self.term or (term == self.term and seat != self.promised):
             return self, self.refusal(f"term {self.term} is promised to seat {self.promised}", rounds)
-        if term > self.term + _MOST_TERMS_AHEAD:
+        if term > self.term + _MAX_TERMS_AHEAD:
             return self, self.refusal(f"term {term} is too far above term {self.term}", rounds)
         return self._entered(term, seat), None
 
@@ -130,11 +130,11 @@ class Voter:
         """Whether the voter accepts this seat as the leader of a term. Each term has only one leader."""
         if term == self.term:
             return self.leader in (None, seat)
-        return self.term < term <= self.term + _MOST_TERMS_AHEAD
+        return self.term < term <= self.term + _MAX_TERMS_AHEAD
 
     def next_term(self, heard: int) -> int:
         """The term for our next candidacy: above all known terms, but not so high that other voters ignore it."""
-        return max(self.term, min(heard, self.term + _MOST_TERMS_AHEAD // 2)) + 1
+        return max(self.term, min(heard, self.term + _MAX_TERMS_AHEAD // 2)) + 1
 
     def _entered(self, term: int, seat: int) -> Voter:
         return self if term == self.term else replace(self, term=term, promised=seat, leader=None)

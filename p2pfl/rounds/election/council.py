@@ -176,7 +176,7 @@ class Council:
 
         def asked(peer: Peer, _: object) -> None:
             del asking[peer]
-            voting.node.stir()
+            voting.node.notify_change()
 
         def is_open() -> bool:
             stands = self._election.leads_in(certificate.term) and voting.voter.rounds == certificate.round
@@ -215,26 +215,26 @@ class Council:
     # -- handlers --------------------------------------------------------------------------------------------------
 
     @Consult.handler
-    async def consult(self, ask: Consult, peer: Peer) -> VoterState:
+    async def consult(self, request: Consult, peer: Peer) -> VoterState:
         seat = await self._voting.asker(peer)
-        self._election.note(VoterState(ask.term, ask.rounds), peer)
+        self._election.note(VoterState(request.term, request.rounds), peer)
         self._election.consulted(peer, seat)
         return self._standing()
 
     @Follow.handler
-    async def follow(self, ask: Follow, peer: Peer) -> VoterState:
-        self._election.follow(ask.term, peer, await self._voting.asker(peer))
-        if ask.committed is not None:
-            await self._voting.learn(ask.committed, peer)
+    async def follow(self, request: Follow, peer: Peer) -> VoterState:
+        self._election.follow(request.term, peer, await self._voting.asker(peer))
+        if request.committed is not None:
+            await self._voting.learn(request.committed, peer)
         return self._standing()
 
     @Stand.handler
-    async def stand(self, ask: Stand, peer: Peer) -> Promised:
-        return await self._election.stood(ask, await self._voting.asker(peer))
+    async def stand(self, request: Stand, peer: Peer) -> Promised:
+        return await self._election.stood(request, await self._voting.asker(peer))
 
     @Endorse.handler
-    async def endorse(self, ask: Endorse, peer: Peer) -> Endorsed:
-        seat, voting, certificate = await self._voting.asker(peer), self._voting, ask.certificate
+    async def endorse(self, request: Endorse, peer: Peer) -> Endorsed:
+        seat, voting, certificate = await self._voting.asker(peer), self._voting, request.certificate
         async with voting.turn():
             voter, refusal = voting.voter.endorse(certificate, seat)
             if refusal is not None:

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 _TURN_SECONDS = 1.0  # time between the loss of a coordinator and the first candidate, and between two candidates
 _JITTER_SECONDS = 0.5  # random extra time, at most
 _ANSWER_SECONDS = 2.0  # time to wait for promises
-_MOST_TURN_SECONDS = 8.0  # a candidate that is refused repeatedly tries less and less often
+_MAX_TURN_SECONDS = 8.0  # a candidate that is refused repeatedly tries less and less often
 
 
 class Election:
@@ -115,7 +115,7 @@ class Election:
                             await self._voting.change()
                 else:
                     await self._stand(linked)
-                    turn = min(2 * turn, _MOST_TURN_SECONDS)
+                    turn = min(2 * turn, _MAX_TURN_SECONDS)
                     self._since, jitter = loop.time(), self._rng.uniform(0, _JITTER_SECONDS)
 
     def _rank(self, linked: Iterable[int]) -> int:
@@ -198,20 +198,20 @@ class Election:
     def _set_lead(self, leadership: Leadership) -> None:
         self.lead = leadership
         self._voting.node.emit(LeaderElected(leadership.term, leadership.seat))
-        self._voting.node.stir()
+        self._voting.node.notify_change()
 
     def lose(self, leadership: Leadership | None) -> None:
         """Forget this leader, if it is still the current one."""
         if self.lead == leadership:
             self.lead = None
-            self._voting.node.stir()
+            self._voting.node.notify_change()
 
     def note(self, standing: VoterState, peer: Peer) -> None:
         """Record the state of a voter, which decides the order of the candidates."""
         self.highest_term = max(self.highest_term, standing.term)
         if peer.seat is not None:
             self._rounds[peer.seat] = standing.rounds
-            self._voting.node.stir()
+            self._voting.node.notify_change()
 
     def consulted(self, peer: Peer, seat: int) -> None:
         """A voter knows no leader, so it does not lead. If this node leads, it tells the voter."""
@@ -220,13 +220,13 @@ class Election:
         if self.leads:
             self._voting.node.spawn(self.announce([peer]))
 
-    async def stood(self, ask: Stand, seat: int) -> Promised:
+    async def stood(self, request: Stand, seat: int) -> Promised:
         """Answer a candidate that sits in `seat`."""
         async with self._voting.turn():
             voter, lead = self._voting.voter, self.lead
             if lead is not None and lead.seat != seat and (not self.leads or self._voting.backed):
-                return Promised(refusal=voter.refusal(f"seat {lead.seat} coordinates", ask.rounds))
-            voter, refusal = voter.stand(ask.term, seat, ask.rounds)
+                return Promised(refusal=voter.refusal(f"seat {lead.seat} coordinates", request.rounds))
+            voter, refusal = voter.stand(request.term, seat, request.rounds)
             if refusal is not None:
                 return Promised(refusal=refusal)
             await self._voting.record(voter)

@@ -106,7 +106,7 @@ class Voting:
     async def _write(self, voter: Voter) -> None:
         await self._keep(voter.state())
         self.voter = voter
-        self.node.stir()
+        self.node.notify_change()
 
     async def learn(self, certificate: Certificate, peer: Peer) -> None:
         """Record a committed round that a peer reports.

@@ -14,7 +14,7 @@ from p2pfl.errors import RemoteProtocolError
 
 __all__ = ["ActivityView", "SharedView", "sampled"]
 
-_MOST_PRESENCE = 1 << 20
+_MAX_PRESENCE = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class ActivityView:
         number of seats, and for rounds beyond `most`.
         """
         fits = len(other.rounds) == len(self._rounds) and len(other.presence) == len(self._presence)
-        odd = not fits or min(*other.rounds, *other.presence) < 0 or max(other.presence) > _MOST_PRESENCE
+        odd = not fits or min(*other.rounds, *other.presence) < 0 or max(other.presence) > _MAX_PRESENCE
         if odd or max(other.rounds) > most:
             raise RemoteProtocolError(
                 f"received a view that does not match {len(self._rounds)} seats and {most + 1} rounds"
@@ -83,7 +83,7 @@ class ActivityView:
         self._presence[teller] = max(self._presence[teller], other.presence[teller])
         heard, known = other.presence[self._own], self._presence[self._own]
         # the limit leaves room to join and leave, even after a wrong value
-        if known % 2 == 0 or not known < heard <= _MOST_PRESENCE // 2:
+        if known % 2 == 0 or not known < heard <= _MAX_PRESENCE // 2:
             return False
         self._presence[self._own] = heard | 1
         return True

@@ -16,7 +16,16 @@ from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import UNSET, Requirement, only
 from p2pfl.topology.graph import Topology
 
-__all__ = ["OWN_FORMAT", "WITH_FEEDBACK", "connected", "everybody", "mixer_of", "mixing", "symmetric", "traits_of"]
+__all__ = [
+    "OWN_FORMAT",
+    "WITH_FEEDBACK",
+    "connected",
+    "everybody",
+    "gossip_algorithm",
+    "mixer_of",
+    "symmetric",
+    "traits_of",
+]
 
 OWN_FORMAT = Requirement({}, {"model.wire": only("float32")}, "it compresses models in its own way")
 """The requirement of algorithms that encode their messages themselves."""
@@ -32,8 +41,8 @@ WITH_FEEDBACK = (
 """The requirements of algorithms that use [compress.up] with error feedback."""
 
 
-def mixer_of(place: SeatContext) -> type[Mixer]:
-    if place.settings.robust.plain:
+def mixer_of(context: SeatContext) -> type[Mixer]:
+    if context.settings.robust.plain:
         return Mixer
     from p2pfl.rounds.gossip.robust import RobustMixer  # noqa: PLC0415 - loads what few need
 
@@ -60,7 +69,7 @@ def symmetric(topology: Topology) -> str | None:
     )
 
 
-def mixing(
+def gossip_algorithm(
     name: str,
     settings: type[MixingSettings],
     steps: Callable[[SeatContext], MixingStrategy],
@@ -72,17 +81,17 @@ def mixing(
 ) -> Algorithm:
     """Declare an algorithm in which nodes train and mix in rounds. `steps(place)` creates the mixing strategy.
 
-    `steps` raises ConfigError if the settings and the graph conflict. `traits`: see `starred`.
+    `steps` raises ConfigError if the settings and the graph conflict. `traits`: see `server_algorithm`.
     """
 
-    def strategy(place: SeatContext) -> MixingStrategy:
-        found = steps(place)
-        check_seat(place, algorithm, traits_of(found, place.learner.model, algorithm.traits))
-        return keeping(found, place)
+    def strategy(context: SeatContext) -> MixingStrategy:
+        found = steps(context)
+        check_seat(context, algorithm, traits_of(found, context.learner.model, algorithm.traits))
+        return keeping(found, context)
 
-    def play(place: SeatContext) -> tuple[object, ...]:
-        kept = strategy(place)
-        return (Mixer(place.learner, place.settings, place.topology, place.stop, place.journal, steps=kept),)
+    def play(context: SeatContext) -> tuple[object, ...]:
+        kept = strategy(context)
+        return (Mixer(context.learner, context.settings, context.topology, context.stop, context.journal, steps=kept),)
 
     declared = replace(traits or Traits(), server=False)
     algorithm = Algorithm(

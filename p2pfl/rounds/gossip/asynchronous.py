@@ -23,10 +23,10 @@ from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import seed_of
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.topology.graph import Topology
 
-__all__ = ["AsyncGossip", "Letter", "Mailbox", "mutual", "paced"]
+__all__ = ["AsyncGossip", "Letter", "Mailbox", "async_gossip_algorithm", "mutual"]
 
 
 class Letter(NamedTuple):
@@ -104,7 +104,7 @@ class AsyncGossip(OwnPace, ABC):
             return
         self._round = round + 1
         due = self._settings.is_due(self._learner.seat, round)
-        distance = await aside(len(sent), consensus_distance, sent, heard) if due else None
+        distance = await offload(len(sent), consensus_distance, sent, heard) if due else None
         metrics = await self._settings.measure(self._learner, self.params, round, fitted, distance)
         metrics |= more or {}
         await self._durable.commit(node, self._round, self.state(), metrics, final=self._round == self._settings.rounds)
@@ -157,12 +157,14 @@ def mutual(topology: Topology) -> str | None:
     )
 
 
-def paced(name: str, settings: type[GossipSettings], role: type[AsyncGossip], family: str = "full") -> Algorithm:
+def async_gossip_algorithm(
+    name: str, settings: type[GossipSettings], role: type[AsyncGossip], family: str = "full"
+) -> Algorithm:
     """Declare an algorithm in which every seat plays `role`."""
 
-    def play(place: SeatContext) -> tuple[object, ...]:
-        neighbors = place.topology.union.neighbors(place.seat)
-        return (role(place.learner, place.settings, neighbors, place.stop, place.journal),)
+    def play(context: SeatContext) -> tuple[object, ...]:
+        neighbors = context.topology.union.neighbors(context.seat)
+        return (role(context.learner, context.settings, neighbors, context.stop, context.journal),)
 
     traits = Traits(server=False, rounds=False)
     return Algorithm(name, settings, (role,), play, lambda topology: range(topology.n), family, mutual, traits=traits)

@@ -24,8 +24,8 @@ from p2pfl.wire.tensor import Tensors
 __all__ = ["Convict", "Equivocated", "EquivocationMonitor", "Stated", "Withheld"]
 
 _NAME = "pledge"  # in the journal
-_MOST_STATEMENTS = 128  # per message; verifying them takes 10 ms
-_MOST_DUE = 4096  # for one slow neighbour; older ones are dropped
+_MAX_STATEMENTS = 128  # per message; verifying them takes 10 ms
+_MAX_DUE = 4096  # for one slow neighbour; older ones are dropped
 _LARGE = 1 << 20  # hashing so many bytes takes a millisecond
 
 
@@ -35,8 +35,8 @@ class Stated(Message, reveals=Reveals.DIGESTS):
     statements: list[SignedStatement]
 
     def __post_init__(self) -> None:
-        if len(self.statements) > _MOST_STATEMENTS:
-            raise ImpossibleValue(f"the message has {len(self.statements)} statements; the limit is {_MOST_STATEMENTS}")
+        if len(self.statements) > _MAX_STATEMENTS:
+            raise ImpossibleValue(f"the message has {len(self.statements)} statements; the limit is {_MAX_STATEMENTS}")
 
 
 class Convict(Message, reveals=Reveals.DIGESTS):
@@ -71,7 +71,7 @@ class Withheld(Trouble):
 class _Line:
     """The statements that are still to be sent to one neighbour, and the link that was used before."""
 
-    due: deque[SignedStatement | Proof] = field(default_factory=lambda: deque(maxlen=_MOST_DUE))
+    due: deque[SignedStatement | Proof] = field(default_factory=lambda: deque(maxlen=_MAX_DUE))
     connection: Connection | None = None
     busy: bool = False
 
@@ -80,7 +80,7 @@ class _Line:
         if isinstance(first := self.due.popleft(), Proof):
             return Convict(first)
         batch = [first]
-        while self.due and len(batch) < _MOST_STATEMENTS and isinstance(self.due[0], SignedStatement):
+        while self.due and len(batch) < _MAX_STATEMENTS and isinstance(self.due[0], SignedStatement):
             batch.append(self.due.popleft())  # type: ignore[arg-type]  # the line above has checked the type
         return Stated(batch)
 

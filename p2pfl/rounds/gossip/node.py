@@ -20,11 +20,11 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import CourseEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import NeighbourRounds, Pull, Pulled, links
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -130,7 +130,7 @@ class Gossiping:
         self._stop = settings.rounds if stop is None else min(stop, settings.rounds)
         self._round = 0  # models of this round and of later ones are kept
         self._training = GossipTraining()
-        self._durable = Durable(journal)
+        self._durable = RoundStore(journal)
         self._pace = NeighbourRounds()
         self._ended: set[int] = set()  # neighbours that have finished
 
@@ -200,10 +200,10 @@ class Gossiping:
         return self.params
 
     @Pull.handler
-    async def pull(self, ask: Pull, peer: Peer) -> Pulled:
+    async def pull(self, request: Pull, peer: Peer) -> Pulled:
         require_seat(peer, *self._neighbors)
         model, over = self._public(), self._round >= self._stop
-        return await aside(len(model), ask.answer, self._learner, self._round, model, over=over)
+        return await offload(len(model), request.answer, self._learner, self._round, model, over=over)
 
     @RoundsDone.handler
     def standing(self, message: RoundsDone, peer: Peer) -> None:
@@ -211,7 +211,7 @@ class Gossiping:
         self._pace.note(seat, message.round)
         if message.round >= self._settings.rounds:
             self._ended.add(seat)
-        peer.node.stir()
+        peer.node.notify_change()
 
 
 def awaited_until(peer: Peer, rejoin_seconds: float) -> float:

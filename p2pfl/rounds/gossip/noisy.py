@@ -112,9 +112,9 @@ class Pairing:
         return Keyed(hkdf(b"p2pfl decor v1", secret, round.to_bytes(8, "big"), _KEY_BYTES))
 
     @AgreeOnNoise.handler
-    async def answer(self, ask: AgreeOnNoise, peer: Peer) -> NoiseKey:
+    async def answer(self, request: AgreeOnNoise, peer: Peer) -> NoiseKey:
         """Answer with our key. A neighbour that asks again has restarted and has a new key."""
-        self._take(peer, ask.public)
+        self._take(peer, request.public)
         return NoiseKey(self._own.public.hex())
 
     def _take(self, peer: Peer, public: str) -> None:
@@ -168,14 +168,14 @@ class Noisy(Adapt):
         return total
 
 
-def noisy(place: SeatContext) -> tuple[Noisy, Pairing | None]:
+def noisy(context: SeatContext) -> tuple[Noisy, Pairing | None]:
     """The mixing strategy of D-PSGD for the privacy mode of the course.
 
     Raises ConfigError for settings that conflict.
     """
-    spec, settings = place.privacy, place.settings
-    check_model(place.learner.model, spec.mode)
-    assert place.account is not None, "a seat with a privacy mode needs an account"
+    spec, settings = context.privacy, context.settings
+    check_model(context.learner.model, spec.mode)
+    assert context.account is not None, "a seat with a privacy mode needs an account"
     pairs = spec.mode == "decor"
-    pairing = Pairing(neighborhood(place.topology, place.seat)) if pairs else None
-    return Noisy(place.learner, place.account, place.topology, pairing, settings.missing), pairing
+    pairing = Pairing(neighborhood(context.topology, context.seat)) if pairs else None
+    return Noisy(context.learner, context.account, context.topology, pairing, settings.missing), pairing

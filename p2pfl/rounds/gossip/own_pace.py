@@ -38,8 +38,8 @@ __all__ = ["FinishLine", "FinishNews", "FinishNote", "OwnPace", "packed"]
 _REPEAT_SECONDS = 0.01  # the shortest repetition, so that it does not fill the links if training takes no time
 _REPEATS_A_ROUND = 4  # repetitions per round of the slowest node; more would not help it
 _IDLE_SECONDS = 10.0  # the shortest repetition if the node fails to train, so that it does not fill the log
-_MOST_SEATS = 10_000
-_MOST_VERSIONS = 1 << 53
+_MAX_SEATS = 10_000
+_MAX_VERSIONS = 1 << 53
 _NOTES_AT_ONCE = 100  # per message; this fits into its head even if the notes name all seats
 
 
@@ -70,10 +70,10 @@ class FinishNote:
     """The neighbours that it is linked to, or was a short while ago; see `packed`."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.seat < _MOST_SEATS or len(self.linked) > _MOST_SEATS // 8:
-            raise ImpossibleValue(f"seat {self.seat}, or one that it is linked to, is not below {_MOST_SEATS}")
-        if not 0 < self.version < _MOST_VERSIONS:
-            raise ImpossibleValue(f"version is {self.version}; it must lie in 1 to below {_MOST_VERSIONS}")
+        if not 0 <= self.seat < _MAX_SEATS or len(self.linked) > _MAX_SEATS // 8:
+            raise ImpossibleValue(f"seat {self.seat}, or one that it is linked to, is not below {_MAX_SEATS}")
+        if not 0 < self.version < _MAX_VERSIONS:
+            raise ImpossibleValue(f"version is {self.version}; it must lie in 1 to below {_MAX_VERSIONS}")
 
 
 class FinishNews(Message, reveals=Reveals.NOTHING):
@@ -112,7 +112,7 @@ class FinishLine:
         seats = packed(linked)
         if known is not None and known.linked == seats:
             return False
-        version = 1 if known is None else min(known.version + 1, _MOST_VERSIONS - 1)
+        version = 1 if known is None else min(known.version + 1, _MAX_VERSIONS - 1)
         self._enter(FinishNote(self._own, version, seats))
         return True
 
@@ -249,7 +249,7 @@ class OwnPace(Gossiping):
             if self._line.crossed_by_all(linked, self._ended):
                 return True
             if self._line.say(linked):
-                node.stir()
+                node.notify_change()
             looked, last = node.changes, changes_at
             if links(node, linked):
                 if asyncio.get_running_loop().time() >= until:
@@ -307,7 +307,7 @@ class OwnPace(Gossiping):
         }  # it can end without us
         await super()._part(node)
         self._parted = True
-        node.stir()
+        node.notify_change()
 
     async def _tell(self, node: Node) -> None:
         with suppress(LinkClosed):  # the node has stopped
@@ -340,4 +340,4 @@ class OwnPace(Gossiping):
         require_seat(peer, *self._neighbors)
         news = [self._line.learn(note) for note in message.notes]
         if any(news) and self._finished:
-            peer.node.stir()
+            peer.node.notify_change()

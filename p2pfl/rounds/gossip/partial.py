@@ -96,12 +96,12 @@ class PartialSharing:
         return self._inner.parts.join(**{name: self._shared.put(own[name], pieces[name]) for name in own})
 
 
-def keeping(steps: MixingStrategy, place: SeatContext) -> MixingStrategy:
+def keeping(steps: MixingStrategy, context: SeatContext) -> MixingStrategy:
     """Wrap a mixing strategy so that the tensors in `course.private` stay at their node.
 
     Returns it unchanged if there are none. Raises ConfigError for patterns that match nothing or everything.
     """
-    settings, model = place.settings, place.learner.model
+    settings, model = context.settings, context.learner.model
     if not settings.private:
         return steps
     return PartialSharing(steps, model, private_of(model, settings.name, settings.private))

@@ -78,11 +78,11 @@ class RobustMixer(Mixer):
         return updates.made(lambda block: weights @ block)
 
 
-def check_robust_gossip(place: SeatContext) -> None:
+def check_robust_gossip(context: SeatContext) -> None:
     """Raise ConfigError if nodes have too few neighbours for the robust rule."""
-    spec = place.settings.robust
-    if not place.seat:  # seat 0 checks for all
-        rounds = min(place.topology.period or _LOOKED_AT, _LOOKED_AT)
-        graphs = map(place.topology.at, range(rounds))
+    spec = context.settings.robust
+    if not context.seat:  # seat 0 checks for all
+        rounds = min(context.topology.period or _LOOKED_AT, _LOOKED_AT)
+        graphs = map(context.topology.at, range(rounds))
         fewest, seat = min((len(graph.senders(seat)), seat) for graph in graphs for seat in range(graph.n))
         spec.check(GOSSIP_RULES, 1 + fewest, f"seat {seat} with its neighbours has")

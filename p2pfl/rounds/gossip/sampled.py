@@ -43,7 +43,17 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Advert", "Answer", "Box", "Combine", "Combined", "Sampled", "SamplingSettings", "Trained", "sampling"]
+__all__ = [
+    "Advert",
+    "Answer",
+    "Box",
+    "Combine",
+    "Combined",
+    "Sampled",
+    "SamplingSettings",
+    "Trained",
+    "sampled_gossip_algorithm",
+]
 
 _TOLD = 10  # news of a node that joins or leaves goes to this many samples of nodes
 _ANY_ROUND = -64  # so far behind that the answer contains the model
@@ -246,7 +256,7 @@ class Sampled(Gossiping, ABC):
             box = self._boxes[round] = Box(position)
             self._spawn(self._aggregate(node, round, box))
         box.models[seat] = model
-        node.stir()
+        node.notify_change()
         await box.over.wait()
 
     async def _aggregate(self, node: Node, round: int, box: Box) -> None:
@@ -394,14 +404,14 @@ class Sampled(Gossiping, ABC):
     # -- handlers ------------------------------------------------------------------------------------------------------
 
     @Combine.handler
-    async def combine(self, ask: Combine, peer: Peer) -> Combined:
-        seat = self._check(ask.round, peer)
-        params = self._learner.vector(ask.params, finite=False)  # _mean checks for NaN
-        if not 0 <= ask.position < self._settings.sample:
-            raise RemoteProtocolError(f"position {ask.position} is not in a sample of {self._settings.sample}")
+    async def combine(self, request: Combine, peer: Peer) -> Combined:
+        seat = self._check(request.round, peer)
+        params = self._learner.vector(request.params, finite=False)  # _mean checks for NaN
+        if not 0 <= request.position < self._settings.sample:
+            raise RemoteProtocolError(f"position {request.position} is not in a sample of {self._settings.sample}")
         await self._ready.wait()
-        self._learn(ask.seen, seat, peer.node)
-        await self._collect(peer.node, ask.round, ask.position, seat, (params, ask.loss))
+        self._learn(request.seen, seat, peer.node)
+        await self._collect(peer.node, request.round, request.position, seat, (params, request.loss))
         return Combined(self._view.seen)
 
     def _check(self, round: int, peer: Peer) -> int:
@@ -416,9 +426,9 @@ class Sampled(Gossiping, ABC):
         self._learn(message.seen, require_seat(peer, *self._neighbors), peer.node)
 
     @Finish.handler
-    async def finish(self, ask: Finish, peer: Peer) -> Finished:
+    async def finish(self, request: Finish, peer: Peer) -> Finished:
         require_seat(peer, *self._neighbors)
-        self._follow(Lead(self._stop, self._learner.vector(ask.params)))
+        self._follow(Lead(self._stop, self._learner.vector(request.params)))
         return Finished()
 
     @RoundsDone.handler
@@ -445,12 +455,12 @@ def _mean(node: Node, round: int, models: dict[int, Trained]) -> Tensor | None:
     return None if total is None else total.div_(count)
 
 
-def sampling(name: str, settings: type[SamplingSettings], role: type[Sampled]) -> Algorithm:
+def sampled_gossip_algorithm(name: str, settings: type[SamplingSettings], role: type[Sampled]) -> Algorithm:
     """Declare an algorithm in which a sample of the nodes trains in each round."""
 
-    def play(place: SeatContext) -> tuple[object, ...]:
-        neighbors = place.topology.union.neighbors(place.seat)
-        return (role(place.learner, place.settings, neighbors, place.stop, place.journal),)
+    def play(context: SeatContext) -> tuple[object, ...]:
+        neighbors = context.topology.union.neighbors(context.seat)
+        return (role(context.learner, context.settings, neighbors, context.stop, context.journal),)
 
     return Algorithm(
         name, settings, (role,), play, _everybody, "full", _needs, rotates=True, traits=Traits(server=False)

@@ -29,7 +29,7 @@ from p2pfl.rounds.gossip.catch_up import Lead, begin, catch_up
 from p2pfl.rounds.gossip.node import Gossiping, consensus_distance, neighborhood
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.update_similarity import diagnosed
 from p2pfl.topology.graph import Topology
@@ -245,25 +245,25 @@ class Stepping(Gossiping, ABC):
         steps, before = self._steps, self.params
         fitted = await self._training.attempt(node, round, steps.fit(self._learner, before, round))
         trained = before if fitted is None else fitted.params
-        shared = await aside(len(before), steps.give, before, trained)
+        shared = await offload(len(before), steps.give, before, trained)
         mix = self._rounded_mixture if steps.parts.halved and steps.averages else self._mixture
         mixture = await mix(node, round, shared)
         heard = mixture.heard
-        self.params = await aside(len(shared), steps.take, before, trained, mixture.params, heard)
+        self.params = await offload(len(shared), steps.take, before, trained, mixture.params, heard)
         due = self._settings.is_due(self._learner.seat, round)
-        distance = await aside(len(shared), steps.distance, shared, heard) if due else None
+        distance = await offload(len(shared), steps.distance, shared, heard) if due else None
         metrics = await self._settings.measure(self._learner, self.params, round, fitted, distance)
         metrics |= mixture.figures
         if due and self._settings.is_diagnosed:
-            metrics |= await aside(len(shared), diagnosed, before, (shared, *heard.values()))
+            metrics |= await offload(len(shared), diagnosed, before, (shared, *heard.values()))
         await self._durable.commit(node, self._round, self.state(), metrics, final=self._round == self._settings.rounds)
         node.emit(RoundEnded(round + 1, mixture.members, metrics))
 
     async def _rounded_mixture(self, node: Node, round: int, shared: Tensor) -> MixedModel:
         """Mix our vector as the neighbours get it, and keep its rounding error. So the mean of all models stays."""
-        sent = await aside(len(shared), self.parts.rounded, shared)
+        sent = await offload(len(shared), self.parts.rounded, shared)
         mixture = await self._mixture(node, round, sent)
-        return mixture._replace(params=await aside(len(shared), lambda: (shared - sent).add_(mixture.params)))
+        return mixture._replace(params=await offload(len(shared), lambda: (shared - sent).add_(mixture.params)))
 
     async def _behind(self, node: Node) -> Lead | None:
         """The state of a neighbour, if all neighbours that we hear are several rounds ahead of us."""

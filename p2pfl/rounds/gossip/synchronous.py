@@ -23,7 +23,7 @@ from p2pfl.rounds.gossip.node import RoundsDone
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, MixingStrategy, Stepping, averaged
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.offload import HUGE, aside
+from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
@@ -108,11 +108,11 @@ class Mixer(Stepping):
     async def _mix(self, node: Node, round: int, shared: Tensor, heard: dict[int, Tensor]) -> Tensor:
         """Compute sum_j w_ij x_j in the order of seats. Models that are not finite are left out and reported."""
         mix = averaged if self._steps.averages else summed
-        mixed = await aside(len(shared), mix, shared, *self._shares(round, heard), heard)
+        mixed = await offload(len(shared), mix, shared, *self._shares(round, heard), heard)
         # Check the sum once instead of each model, because NaN and infinity remain visible in it.
-        if await aside(len(shared), is_finite, mixed):
+        if await offload(len(shared), is_finite, mixed):
             return mixed
-        sound = {other: model for other, model in heard.items() if await aside(len(shared), is_finite, model)}
+        sound = {other: model for other, model in heard.items() if await offload(len(shared), is_finite, model)}
         if len(sound) == len(heard):
             return mixed  # our own model has diverged
         for other in sorted(set(heard) - set(sound)):
@@ -152,7 +152,7 @@ class Mixer(Stepping):
 
     async def _ours(self, node: Node, round: int, shared: Tensor) -> Model | RoundsDone:
         """The message that we send in this round: our model, unless we must not sign it."""
-        params = await aside(len(shared), self._steps.parts.tensors, shared)
+        params = await offload(len(shared), self._steps.parts.tensors, shared)
         if self._watch is None:
             return Model(round, params)
         signature = await self._watch.sign(node, round, params)
@@ -206,12 +206,12 @@ class Mixer(Stepping):
         """Send each neighbour its own vector. A slow neighbour does not delay the others."""
         assert isinstance(ours, Model), "signed models must be the same for all neighbours"
         parts = self._steps.parts
-        shared = await aside(parts.numel, parts.vector, ours.params, finite=False)
+        shared = await offload(parts.numel, parts.vector, ours.params, finite=False)
         async with asyncio.TaskGroup() as group:
             for peer in peers:
                 assert peer.seat is not None, "neighbours have seats"
-                vector = await aside(parts.numel, self._steps.to, shared, peer.seat)
-                theirs = Model(ours.round, await aside(parts.numel, parts.tensors, vector))
+                vector = await offload(parts.numel, self._steps.to, shared, peer.seat)
+                theirs = Model(ours.round, await offload(parts.numel, parts.tensors, vector))
                 group.create_task(node.tell_all([peer], theirs))
 
     def _is_due(self, seat: int, round: int, *, audible: bool) -> bool:
@@ -240,7 +240,7 @@ class Mixer(Stepping):
         try:
             await self._watch.check(peer, message.round, message.params, message.signature)
         except RemoteProtocolError:
-            peer.node.stir()  # so that nobody waits for it
+            peer.node.notify_change()  # so that nobody waits for it
             raise
         finally:
             self._checking.remove((message.round, seat))
@@ -277,4 +277,4 @@ class Mixer(Stepping):
         if seat in self._awaited and self._node is not None:
             self._awaited.discard(seat)
             if not self._awaited:  # waking the node for every single model would cost as much as the mixing
-                self._node.stir()
+                self._node.notify_change()

@@ -32,7 +32,7 @@ from p2pfl.rounds.server.duties import Duties
 __all__ = ["PledgedTrainer", "SecretTrainer"]
 
 _NAME = "secagg"  # the name under which the journal keeps the records of this client
-_MOST_REMEMBERED = 1000  # recorded digests of sent updates
+_MAX_REMEMBERED = 1000  # recorded digests of sent updates
 _USED = "this client has already helped to reveal a sum from this model; a second sum could reveal its update"
 
 
@@ -91,12 +91,12 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         floors: Floors | None = None,
         duties: Duties | None = None,
     ) -> None:
-        super().__init__(learner, server, journal, secrecy.rule, duties)
+        super().__init__(learner, server, journal, secrecy.strategy, duties)
         self._secrecy = secrecy
         self._floors = floors or Floors()
         self._journal = journal
         self._pledge: PledgedUpdate[ClientT] | None = None
-        self._given: deque[str] = deque(maxlen=_MOST_REMEMBERED)  # digests of updates that were sent
+        self._given: deque[str] = deque(maxlen=_MAX_REMEMBERED)  # digests of updates that were sent
         self._revealed = ""  # a hash of the last revealed session and its survivors
         # digests of all models whose sum, including our update, we have helped to reveal
         self._used: dict[str, None] = {}
@@ -120,14 +120,14 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     # -- refused requests ------------------------------------------------------------------------------------------
 
     @Train.handler
-    async def train(self, ask: Train, peer: Peer) -> Update:
+    async def train(self, request: Train, peer: Peer) -> Update:
         """Always refuses: the answer would be the update in the clear."""
-        raise self._refusal(peer, ask.round, "the server asked for this client's update in the clear")
+        raise self._refusal(peer, request.round, "the server asked for this client's update in the clear")
 
     @Evaluate.handler
-    async def evaluate(self, ask: Evaluate, peer: Peer) -> Score:
+    async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         """Always refuses: a score reveals something about the examples."""
-        raise self._refusal(peer, ask.round, "the server asked for this client's score in the clear")
+        raise self._refusal(peer, request.round, "the server asked for this client's score in the clear")
 
     def _refusal(self, peer: Peer, round: int, what: str) -> AggregationAborted:
         require_seat(peer, self.server)
@@ -137,23 +137,23 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     # -- the stages of a session -----------------------------------------------------------------------------------
 
     @Enlist.handler
-    async def enlist(self, ask: Enlist, peer: Peer) -> Keys:
+    async def enlist(self, request: Enlist, peer: Peer) -> Keys:
         require_seat(peer, self.server)
-        self._duties.check_training(ask.round)
-        node, rule = peer.node, self._secrecy.rule
-        received = rule.down.vector(ask.params)
+        self._duties.check_training(request.round)
+        node, strategy = peer.node, self._secrecy.strategy
+        received = strategy.down.vector(request.params)
         model = await self._learner.digest(received)
-        session = AggregationSession(ask.run, ask.round, ask.session, model, self._secrecy.terms)
+        session = AggregationSession(request.run, request.round, request.session, model, self._secrecy.terms)
         if (self._pledge is None or self._pledge.client.session != session) and self._is_used(model):
             self._leave()
-            node.emit(AggregationLeft(ask.round + 1, _USED))
+            node.emit(AggregationLeft(request.round + 1, _USED))
             return Keys(b"", "")
-        update = await self._outbox.update(node, ask.round, ask.params)
-        with self._watched(node, ask.round):
+        update = await self._outbox.update(node, request.round, request.params)
+        with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
-                difference = rule.up.vector(update.params) - self._secrecy.reference(received)
+                difference = strategy.up.vector(update.params) - self._secrecy.reference(received)
                 self._begin(node, session, update, difference, await self._learner.digest(difference))
-            client = self._pledged(ask.session).client
+            client = self._pledged(request.session).client
         return Keys(client.advert.keys, client.advert.signature)
 
     def _begin(self, node: Node, session: AggregationSession, update: Update, difference: Tensor, found: str) -> None:
@@ -240,35 +240,35 @@ class SecretTrainer(PledgedTrainer[Client]):
     client_type = Client
 
     @Share.handler
-    async def share(self, ask: Share, peer: Peer) -> Shares:
-        pledge = self._asked(peer, ask.session)
+    async def share(self, request: Share, peer: Peer) -> Shares:
+        pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
-            dealt = pledge.client.share([AdvertisedKeys(*each) for each in ask.adverts])
+            dealt = pledge.client.share([AdvertisedKeys(*each) for each in request.adverts])
         return Shares(dealt.commitment, dict(dealt.sealed), dealt.signature)
 
     @Mask.handler
-    async def mask(self, ask: Mask, peer: Peer) -> Masked:
-        pledge = self._asked(peer, ask.session)
+    async def mask(self, request: Mask, peer: Peer) -> Masked:
+        pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
-            masks, binding = pledge.client.receive(ask.sharers, ask.sealed), pledge.client.roster.binding
+            masks, binding = pledge.client.receive(request.sharers, request.sealed), pledge.client.roster.binding
             words = await self._encoded(pledge)
             await unhurried(masking(words, masks, binding))
             found = await digest(words)
             await self._give(pledge)
-            signature = self._pledged(ask.session).client.sign_masked(found)
+            signature = self._pledged(request.session).client.sign_masked(found)
         return Masked(self._secrecy.tensors(words), signature)
 
     @Confirm.handler
-    async def confirm(self, ask: Confirm, peer: Peer) -> Confirmation:
-        pledge = self._asked(peer, ask.session)
+    async def confirm(self, request: Confirm, peer: Peer) -> Confirmation:
+        pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
-            return Confirmation(pledge.client.confirm(ask.survivors))
+            return Confirmation(pledge.client.confirm(request.survivors))
 
     @Reveal.handler
-    async def reveal(self, ask: Reveal, peer: Peer) -> Seeds:
-        pledge = self._asked(peer, ask.session)
+    async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
+        pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
-            self._revealed = pledge.client.decide(ask.survivors, ask.confirmations).hex()
+            self._revealed = pledge.client.decide(request.survivors, request.confirmations).hex()
             await self._reveals(pledge)
-            revealed = self._pledged(ask.session).client.reveal()
-        return Seeds(ask.session, dict(revealed.own), dict(revealed.mask), revealed.signature)
+            revealed = self._pledged(request.session).client.reveal()
+        return Seeds(request.session, dict(revealed.own), dict(revealed.mask), revealed.signature)

@@ -103,42 +103,44 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         self, seats: Iterable[int], rules: RoundRules, learner: Learner, secrecy: Secrecy, *, certify: bool = False
     ) -> None:
         """`certify`: record the hash of each masked update. Its weight is unknown and recorded as 1."""
-        super().__init__(seats, rules, learner, rule=secrecy.rule, certify=certify)
+        super().__init__(seats, rules, learner, strategy=secrecy.strategy, certify=certify)
         self._secrecy = secrecy
         self._revealing = False  # whether clients have begun to reveal a sum from the current model
         self._refused = False  # whether a client has refused the model of this round
         self._received = torch.empty(0)  # the server's model, as clients would receive it
 
-    async def train(self, node: Node, cohort: Cohort, ask: Train, diagnosis: Diagnosis | None = None) -> Collected:
+    async def train(self, node: Node, cohort: Cohort, request: Train, diagnosis: Diagnosis | None = None) -> Collected:
         """Let the cohort train and add up the updates.
 
         The result is empty if the session fails. Each group has its own session.
         """
         assert diagnosis is None, "single updates are hidden, so they cannot be diagnosed"
         node.agree(self._secrecy.schema)
-        self._received = self._secrecy.rule.down.vector(ask.params)
-        sent = self._shifted(node, ask.round) if self._revealing else ask
+        self._received = self._secrecy.strategy.down.vector(request.params)
+        sent = self._shifted(node, request.round) if self._revealing else request
         self._refused = False
         try:
-            found = await self._all_summed(node, cohort, ask, sent)
+            found = await self._all_summed(node, cohort, request, sent)
             if self._refused and found.mean is None:  # for example the first model of a course that is run again
-                found = await self._all_summed(node, cohort, ask, self._shifted(node, ask.round, self._secrecy.run))
+                found = await self._all_summed(
+                    node, cohort, request, self._shifted(node, request.round, self._secrecy.run)
+                )
         finally:
             await self.dismiss(node, cohort.peers)
         if 0 < found.count < self.rules.enough(self.total) and self.absences.below_minimum(node, found.count):
             few = f"it has {found.count} updates, and course.min_clients is {self.rules.min_clients}"
-            node.emit(AggregationFailed(ask.round + 1, few))  # not repeated: an update goes into one session only
+            node.emit(AggregationFailed(request.round + 1, few))  # not repeated: an update goes into one session only
             found = Collected(None, 0, 0, None)
         self._revealing &= found.mean is None
         return found
 
-    async def _all_summed(self, node: Node, cohort: Cohort, ask: Train, sent: Train) -> Collected:
+    async def _all_summed(self, node: Node, cohort: Cohort, request: Train, sent: Train) -> Collected:
         """Play the session of the cohort, or those of its groups. `sent`: what the clients train from."""
         if not self.rules.robust.groups:
             return await self._summed(node, cohort, sent)
         async with asyncio.TaskGroup() as tasks:
             summing = [tasks.create_task(self._summed(node, group, sent)) for group in self._groups(cohort)]
-        return await self._joined(node, ask, [task.result() for task in summing])
+        return await self._joined(node, request, [task.result() for task in summing])
 
     def _shifted(self, node: Node, round: int, *salt: str) -> Train:
         """Ask for updates from a slightly different model. Positive entries, such as variances, stay positive."""
@@ -146,13 +148,13 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         rng = torch.Generator().manual_seed(seed_of(self.learner.seed, "shift", round, *salt))
         more = torch.rand(len(self._received), generator=rng)
         shifted = self._received * (1 + _SHIFT * more) + _LEAST_SHIFT * more
-        return Train(round, self._secrecy.rule.down.tensors(shifted))
+        return Train(round, self._secrecy.strategy.down.tensors(shifted))
 
-    async def _summed(self, node: Node, cohort: Cohort, ask: Train) -> Collected:
+    async def _summed(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         try:
-            return await self._session(node, cohort, ask)
+            return await self._session(node, cohort, request)
         except (AggregationAborted, RemoteProtocolError) as error:
-            node.emit(AggregationFailed(ask.round + 1, str(error)))
+            node.emit(AggregationFailed(request.round + 1, str(error)))
             return Collected(None, 0, 0, None, refused=isinstance(error, RemoteProtocolError))
 
     def _groups(self, cohort: Cohort) -> list[Cohort]:
@@ -169,9 +171,9 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
             for number in range(many)
         ]
 
-    async def _joined(self, node: Node, ask: Train, found: list[Collected]) -> Collected:
+    async def _joined(self, node: Node, request: Train, found: list[Collected]) -> Collected:
         """Apply the robust rule to the means of the groups."""
-        reducer, there = self.reducer(range(len(found)), ask), [each for each in found if each.mean is not None]
+        reducer, there = self.reducer(range(len(found)), request), [each for each in found if each.mean is not None]
         reducer.refused = sum(each.refused for each in found)
         for rank, each in enumerate(found):
             if each.mean is not None:
@@ -179,7 +181,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         try:
             mean = await self.reduced(reducer)
         except AggregationAborted as error:
-            node.emit(AggregationFailed(ask.round + 1, str(error)))
+            node.emit(AggregationFailed(request.round + 1, str(error)))
             return Collected(None, 0, 0, None)
         if mean is None:
             return Collected(None, 0, 0, None)
@@ -193,14 +195,14 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         )
 
     @abstractmethod
-    async def _session(self, node: Node, cohort: Cohort, ask: Train) -> Collected:
+    async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         """Play a session and return the mean. Raises AggregationAborted or RemoteProtocolError if it fails."""
 
-    async def _begin(self, node: Node, ask: Train) -> AggregationSession:
+    async def _begin(self, node: Node, request: Train) -> AggregationSession:
         """Create a session for this round."""
-        model = await self.learner.digest(self._secrecy.rule.down.vector(ask.params))
+        model = await self.learner.digest(self._secrecy.strategy.down.vector(request.params))
         nonce = signer_of(node).draw(_NONCE_BYTES).hex()
-        return AggregationSession(self._secrecy.run, ask.round, nonce, model, self._secrecy.terms)
+        return AggregationSession(self._secrecy.run, request.round, nonce, model, self._secrecy.terms)
 
     async def _ask(
         self, play: Play[AggregatorT], requests: Mapping[Peer, Request[ReplyT]], take: _Take[ReplyT]
@@ -212,20 +214,20 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         asking = Replies(play.node, requests, self.patience(play.node))
         await self._gather(asking, play.node, play.round, take, len(requests))
 
-    async def _advertise(self, play: Play[AggregatorT], ask: Train) -> None:
+    async def _advertise(self, play: Play[AggregatorT], request: Train) -> None:
         async def take(peer: Peer, keys: Keys, _: float) -> None:
             if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
                 self._revealing = self._refused = True
                 raise AggregationAborted("it has already helped to reveal a sum from this model")
             play.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 
-        enlist = Enlist(play.nonce, self._secrecy.run, ask.round, ask.params)
+        enlist = Enlist(play.nonce, self._secrecy.run, request.round, request.params)
         asking = play.node.ask_all(play.peers.values(), enlist, rejoin_seconds=self.patience(play.node))
         enough = min(self.rules.enough(self.total) // (self.rules.robust.groups or 1), len(play.peers))
         await self._gather(asking, play.node, play.round, take, enough)
 
     def _collected(
-        self, play: Play[AggregatorT], total: Words, hashes: Mapping[str, bytes], ask: Train, members: int
+        self, play: Play[AggregatorT], total: Words, hashes: Mapping[str, bytes], request: Train, members: int
     ) -> Collected:
         """The result of a session with `members` clients.
 
@@ -248,25 +250,25 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 class SecretClients(SummedClients[Aggregator]):
     """Clients that mask their updates."""
 
-    async def _session(self, node: Node, cohort: Cohort, ask: Train) -> Collected:
-        session = await self._begin(node, ask)
-        aggregator = Aggregator(session, self._secrecy.rule.up.numel, signer_of(node).verifies)
+    async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
+        session = await self._begin(node, request)
+        aggregator = Aggregator(session, self._secrecy.strategy.up.numel, signer_of(node).verifies)
         play = Play(node, aggregator, cohort.peers)
-        await self._advertise(play, ask)
+        await self._advertise(play, request)
         await self._share(play)
         await self._mask(play)
         if self._secrecy.terms.resilience.active:
             await self._confirm(play)
         await self._reveal(play)
-        return await self._add_up(play, ask)
+        return await self._add_up(play, request)
 
     async def _share(self, play: Play[Aggregator]) -> None:
         async def take(peer: Peer, shares: Shares, _: float) -> None:
             play.aggregator.deal(peer.id, Dealt(shares.commitment, shares.sealed, shares.signature))
 
         adverts = play.aggregator.close_list()
-        ask = Share(play.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
-        await self._ask(play, dict.fromkeys(play.of(advert.peer for advert in adverts), ask), take)
+        request = Share(play.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
+        await self._ask(play, dict.fromkeys(play.of(advert.peer for advert in adverts), request), take)
 
     async def _mask(self, play: Play[Aggregator]) -> None:
         async def take(peer: Peer, masked: Masked, _: float) -> None:
@@ -283,8 +285,8 @@ class SecretClients(SummedClients[Aggregator]):
         async def take(peer: Peer, confirmation: Confirmation, _: float) -> None:
             play.aggregator.confirm(peer.id, confirmation.signature)
 
-        ask = Confirm(play.nonce, play.survivors)
-        await self._ask(play, dict.fromkeys(play.of(play.aggregator.survivors), ask), take)
+        request = Confirm(play.nonce, play.survivors)
+        await self._ask(play, dict.fromkeys(play.of(play.aggregator.survivors), request), take)
 
     async def _reveal(self, play: Play[Aggregator]) -> None:
         async def take(peer: Peer, seeds: Seeds, _: float) -> None:
@@ -293,10 +295,10 @@ class SecretClients(SummedClients[Aggregator]):
         self._revealing = True
         asked = play.of(play.aggregator.close_confirmations())
         # the same for all clients, so it is encoded only once
-        ask = Reveal(play.nonce, play.survivors, dict(play.aggregator.confirmations))
-        await self._ask(play, dict.fromkeys(asked, ask), take)
+        request = Reveal(play.nonce, play.survivors, dict(play.aggregator.confirmations))
+        await self._ask(play, dict.fromkeys(asked, request), take)
 
-    async def _add_up(self, play: Play[Aggregator], ask: Train) -> Collected:
+    async def _add_up(self, play: Play[Aggregator], request: Train) -> Collected:
         """Remove the masks from the sum, and exclude clients that broke the protocol."""
         aggregator = play.aggregator
         try:
@@ -307,4 +309,4 @@ class SecretClients(SummedClients[Aggregator]):
         total = aggregator.unmask()
         for peer in play.of(aggregator.survivors - aggregator.culprits.keys()):
             self._welcome(play.node, peer, play.round)
-        return self._collected(play, total, aggregator.masked, ask, len(aggregator.masked))
+        return self._collected(play, total, aggregator.masked, request, len(aggregator.masked))

@@ -106,22 +106,22 @@ class SummingMixer(Stepping):
 
     _stays = True  # neighbours may still ask for the last model
 
-    def __init__(self, place: SeatContext, steps: MixingStrategy) -> None:
+    def __init__(self, context: SeatContext, steps: MixingStrategy) -> None:
         """Raises ConfigError if the sums would reveal models."""
-        settings, spec = place.settings, place.settings.secagg
-        check_sums(place)
-        super().__init__(place.learner, settings, place.topology, steps, place.stop, place.journal)
-        self._seat = place.learner.seat
+        settings, spec = context.settings, context.settings.secagg
+        check_sums(context)
+        super().__init__(context.learner, settings, context.topology, steps, context.stop, context.journal)
+        self._seat = context.learner.seat
         self._deadline = settings.deadline_seconds or None
-        self._floors = place.floors or Floors()
+        self._floors = context.floors or Floors()
         self._record = self._floors.record or SumRecord()
-        self._run = place.journal.run if place.journal is not None else ""
+        self._run = context.journal.run if context.journal is not None else ""
         self._numel = steps.parts.numel
-        self._terms = Encoding(spec.bits, spec.clip), f"{place.learner.model.layout.digest}/{self._numel}"
+        self._terms = Encoding(spec.bits, spec.clip), f"{context.learner.model.layout.digest}/{self._numel}"
         self._whole = spec.colluders > 1 or spec.window > 1
         self._shown: dict[int, Tensor] = {}  # by round: the model that we contribute
         self._pledged: dict[int, _Pledge] = {}  # by the seat of the receiver: our last contribution
-        kept = None if place.journal is None else place.journal.intact(_NAME)
+        kept = None if context.journal is None else context.journal.intact(_NAME)
         self._gave = {int(seat): int(str(round)) for seat, round in (kept or {}).items()}
         """The last round in which each neighbour got our model in its sum, by seat. A restart does not change it."""
 
@@ -131,7 +131,7 @@ class SummingMixer(Stepping):
     def _follow(self, lead: Lead) -> None:
         super()._follow(Lead(lead.round, self.params))
         assert self._node is not None, "a node follows others only while it runs"
-        self._node.stir()  # a neighbour may be waiting for a round that we have skipped
+        self._node.notify_change()  # a neighbour may be waiting for a round that we have skipped
 
     async def _mixture(self, node: Node, round: int, shared: Tensor) -> MixedModel:
         found = await self._gather(node, round, shared)
@@ -149,7 +149,7 @@ class SummingMixer(Stepping):
         """
         self._shown[round] = shared
         self._shown.pop(round - _ROUNDS_KEPT, None)
-        node.stir()
+        node.notify_change()
         signer = signer_of(node)
         session = self._session(round, self._seat, signer.peer_id, signer.draw(_NONCE_BYTES).hex())
         collector = Collector(session, self._encoding.size(self._numel), signer.verifies)
@@ -196,8 +196,8 @@ class SummingMixer(Stepping):
         adverts, session = collector.close_list(), collector.session
         self._admitting(node).check(collector.roster)
         peers = [node.peer(each.peer) for each in adverts]
-        ask = GiveMasked(session.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
-        async with node.ask_all(peers, ask) as replies:
+        request = GiveMasked(session.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
+        async with node.ask_all(peers, request) as replies:
             async for peer, masked in replies:
                 words = words_of(masked.words, session.terms.ring, collector.size)
                 collector.add(peer.id, words, await digest(words), masked.signature)
@@ -210,42 +210,42 @@ class SummingMixer(Stepping):
     # -- the sums of our neighbours --------------------------------------------------------------------------------
 
     @JoinSum.handler
-    async def join(self, ask: JoinSum, peer: Peer) -> Keys:
+    async def join(self, request: JoinSum, peer: Peer) -> Keys:
         """Join a neighbour's session after training.
 
         This happens once per round, because two sums with the same model could reveal it.
         """
         seat, node = require_seat(peer, *self._neighbors), peer.node
-        if not 0 <= ask.round < self._settings.rounds:
+        if not 0 <= request.round < self._settings.rounds:
             raise RemoteProtocolError(
-                f"the sum of round {ask.round + 1} was requested; the course has {self._settings.rounds} rounds"
+                f"the sum of round {request.round + 1} was requested; the course has {self._settings.rounds} rounds"
             )
-        graph = self._schedule.at(ask.round)
+        graph = self._schedule.at(request.round)
         if self._seat not in graph.senders(seat):
-            raise RemoteProtocolError(f"this node is not a neighbour of seat {seat} in round {ask.round + 1}")
-        self._pace.note(seat, ask.round)
-        node.stir()
-        shared = await self._given(node, ask.round)
-        pledged = seat in self._pledged and self._pledged[seat].round >= ask.round
-        given = self._gave.get(seat, -1) >= ask.round
+            raise RemoteProtocolError(f"this node is not a neighbour of seat {seat} in round {request.round + 1}")
+        self._pace.note(seat, request.round)
+        node.notify_change()
+        shared = await self._given(node, request.round)
+        pledged = seat in self._pledged and self._pledged[seat].round >= request.round
+        given = self._gave.get(seat, -1) >= request.round
         if shared is None or pledged or given or not is_finite(shared):
             return Keys(b"", "")
         self._record.begin(self._floors.sessions_per_hour)
         members = {member.id for other in graph.senders(seat) if (member := node.members.at(other)) is not None}
-        session = self._session(ask.round, seat, peer.id, ask.session)
+        session = self._session(request.round, seat, peer.id, request.session)
         party = Neighbour(session, signer_of(node), self._admitting(node), members, whole=self._whole)
-        self._pledged[seat] = _Pledge(party, ask.round, shared, topology_weights(graph, seat)[self._seat])
+        self._pledged[seat] = _Pledge(party, request.round, shared, topology_weights(graph, seat)[self._seat])
         return Keys(party.advert.keys, party.advert.signature)
 
     @GiveMasked.handler
-    async def give(self, ask: GiveMasked, peer: Peer) -> Masked:
+    async def give(self, request: GiveMasked, peer: Peer) -> Masked:
         seat = require_seat(peer, *self._neighbors)
         pledge = self._pledged.get(seat)
-        if pledge is None or pledge.party.session.nonce != ask.session:
+        if pledge is None or pledge.party.session.nonce != request.session:
             raise AggregationAborted("this node does not take part in this session")
         party, node = pledge.party, peer.node
         try:
-            party.join([AdvertisedKeys(*each) for each in ask.adverts])
+            party.join([AdvertisedKeys(*each) for each in request.adverts])
             masks, binding = party.masks()
             words = await self._encoded(node, pledge)
             await unhurried(masking(words, masks, binding))
@@ -295,11 +295,11 @@ class SummingMixer(Stepping):
         return neighbourhood_session(self._run, round, receiver, nonce, weights, self._terms)
 
 
-def check_sums(place: SeatContext) -> None:
+def check_sums(context: SeatContext) -> None:
     """Raise ConfigError if sums over neighbours would reveal the model of one of them."""
-    spec = place.settings.secagg
-    schedule: Any = place.topology  # which is frozen, and so can be looked up
-    _refuse_leaks(schedule, place.settings.rounds, spec.colluders, spec.window)
+    spec = context.settings.secagg
+    schedule: Any = context.topology  # which is frozen, and so can be looked up
+    _refuse_leaks(schedule, context.settings.rounds, spec.colluders, spec.window)
 
 
 @lru_cache(maxsize=8)

@@ -25,7 +25,7 @@ from p2pfl.node.node import Node
 from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.encoding import Encoding, Mean, Ring, Words
 from p2pfl.privacy.noise import Keyed, Source, source_of
-from p2pfl.privacy.protocols.additive import MOST_CLIENTS
+from p2pfl.privacy.protocols.additive import MAX_CLIENTS
 from p2pfl.privacy.secagg import AggregationSession, SessionTerms
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
@@ -51,7 +51,7 @@ __all__ = [
 ]
 
 UNSAVED = "the node sends nothing, because it cannot save a record of it"
-_MOST_CLIENTS = 600  # per session; the list of members must fit into the head of a message
+_MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message
 _LEAST_CLIENTS = 3
 _HASHED_AT_ONCE = 1 << 20  # bytes, which take a millisecond or two
 _STEPS_AT_ONCE = 16
@@ -91,7 +91,7 @@ class SessionInput:
 class Secrecy:
     """The parameters of secure aggregation that the server and the clients share."""
 
-    rule: Strategy
+    strategy: Strategy
     terms: SessionTerms
     run: str
     """The name of the run; empty without a journal."""
@@ -99,26 +99,26 @@ class Secrecy:
     """The source of seeds for rounding and noise; None: the source of the node's keys."""
 
     @classmethod
-    def of(cls, place: SeatContext, rule: Strategy) -> Secrecy:
+    def of(cls, context: SeatContext, strategy: Strategy) -> Secrecy:
         """Derive the parameters from the settings of a course. Raises ConfigError for settings that conflict."""
-        settings, learner = place.settings, place.learner
+        settings, learner = context.settings, context.learner
         spec: SecAggSpec = settings.secagg
-        clients = len(place.topology.union.neighbors(0)) if place.topology.n > 1 else 0
+        clients = len(context.topology.union.neighbors(0)) if context.topology.n > 1 else 0
         additive, resilience = settings.privacy == ADDITIVE, spec.resilience(settings.privacy)
         few = settings.privacy in (ADDITIVE, THRESHOLD)
-        _check_size(settings.rules, clients, resilience, MOST_CLIENTS if few else _MOST_CLIENTS)
+        _check_size(settings.rules, clients, resilience, MAX_CLIENTS if few else _MAX_CLIENTS)
         weighed = spec.most_examples if settings.rules.by_examples else 0
-        schema = f"{learner.model.layout.digest}/{rule.up.numel}"
+        schema = f"{learner.model.layout.digest}/{strategy.up.numel}"
         encoding: Encoding | Distributed = Encoding(spec.bits, spec.clip, spec.most_loss)
         noise = None
-        if not place.privacy.plain:
-            assert place.account is not None, "a seat with a privacy mode needs an account"
-            multiplier = place.account.plan.multiplier
-            encoding = distributed(settings, place.privacy, clients, rule.up.numel, multiplier)
+        if not context.privacy.plain:
+            assert context.account is not None, "a seat with a privacy mode needs an account"
+            multiplier = context.account.plan.multiplier
+            encoding = distributed(settings, context.privacy, clients, strategy.up.numel, multiplier)
             encoding.ring(clients)  # raises if the sum does not fit
-            noise = source_of(place.privacy.deterministic_noise, learner.seed, "shares of noise", learner.seat)
+            noise = source_of(context.privacy.deterministic_noise, learner.seed, "shares of noise", learner.seat)
         terms = SessionTerms(encoding, resilience, clients, weighed, schema, wide=additive)
-        return cls(rule, terms, place.journal.run if place.journal is not None else "", noise)
+        return cls(strategy, terms, context.journal.run if context.journal is not None else "", noise)
 
     @property
     def additive(self) -> bool:
@@ -128,7 +128,7 @@ class Secrecy:
     @property
     def size(self) -> int:
         """The number of entries of a masked update."""
-        return self.terms.encoding.size(self.rule.up.numel)
+        return self.terms.encoding.size(self.strategy.up.numel)
 
     @property
     def schema(self) -> Schema:
@@ -145,7 +145,7 @@ class Secrecy:
 
     def reference(self, received: Tensor) -> Tensor:
         """The vector from which the difference of an update is taken."""
-        return torch.zeros(self.rule.up.numel) if self.rule.relative else received
+        return torch.zeros(self.strategy.up.numel) if self.strategy.relative else received
 
     def seed(self, signer: Signer) -> bytes:
         """A seed of 32 bytes for the rounding and the noise of one update."""

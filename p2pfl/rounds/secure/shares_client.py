@@ -27,28 +27,28 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
         await super().run(node)
 
     @Split.handler
-    async def split(self, ask: Split, peer: Peer) -> SplitShares:
-        pledge = self._asked(peer, ask.session)
+    async def split(self, request: Split, peer: Peer) -> SplitShares:
+        pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
-            pledge.client.join([AdvertisedKeys(*each) for each in ask.adverts])
+            pledge.client.join([AdvertisedKeys(*each) for each in request.adverts])
             sealed: list[memoryview] = []
             for share in pledge.client.splitting(await self._encoded(pledge)):
                 if share:
                     sealed.append(memoryview(share))
                 await asyncio.sleep(0)
             await self._give(pledge)
-            self._pledged(ask.session)
+            self._pledged(request.session)
         return SplitShares(packed(sealed))
 
     @AddShares.handler
-    async def add(self, ask: AddShares, peer: Peer) -> Masked:
-        pledge = self._asked(peer, ask.session)
+    async def add(self, request: AddShares, peer: Peer) -> Masked:
+        pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
-            await unhurried(pledge.client.adding(ask.sealed.buffers, ask.dealers))
-            words = self._pledged(ask.session).client.total()
+            await unhurried(pledge.client.adding(request.sealed.buffers, request.dealers))
+            words = self._pledged(request.session).client.total()
             found = await digest(words)
             await self._reveals(pledge)
-            self._pledged(ask.session)
+            self._pledged(request.session)
         return Masked(self._secrecy.tensors(words), pledge.client.sign(found))
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.privacy.encoding import Ring
-from p2pfl.privacy.protocols.additive import MOST_CLIENTS, Adder, sealed_bytes
+from p2pfl.privacy.protocols.additive import MAX_CLIENTS, Adder, sealed_bytes
 from p2pfl.privacy.protocols.threshold_shares import Interpolator
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_server import Play, SummedClients
@@ -55,7 +55,7 @@ def packed(sealed: list[memoryview]) -> Tensors:
 
 def agreed(size: int, ring: Ring) -> list[Schema]:
     """All schemas in which sealed shares of `size` integers may arrive."""
-    return [_schema(count, sealed_bytes(size, ring)) for count in range(1, MOST_CLIENTS)]
+    return [_schema(count, sealed_bytes(size, ring)) for count in range(1, MAX_CLIENTS)]
 
 
 def _schema(count: int, nbytes: int) -> Schema:
@@ -65,26 +65,26 @@ def _schema(count: int, nbytes: int) -> Schema:
 class AdditiveClients(SummedClients[Adder]):
     """Clients that add up their updates by shares. All of them, or most, must stay until the end."""
 
-    async def _session(self, node: Node, cohort: Cohort, ask: Train) -> Collected:
+    async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
-        session, kind = await self._begin(node, ask), Adder if self._secrecy.additive else Interpolator
+        session, kind = await self._begin(node, request), Adder if self._secrecy.additive else Interpolator
         play = Play(node, kind(session, self._secrecy.size, signer_of(node).verifies), cohort.peers)
-        await self._advertise(play, ask)
+        await self._advertise(play, request)
         await self._split(play)
         await self._add(play)
         for peer in play.of(play.aggregator.added):
-            self._welcome(node, peer, ask.round)
+            self._welcome(node, peer, request.round)
         await unhurried(play.aggregator.totalling())
         total = play.aggregator.total()
-        return self._collected(play, total, play.aggregator.added, ask, len(play.survivors))
+        return self._collected(play, total, play.aggregator.added, request, len(play.survivors))
 
     async def _split(self, play: Play[Adder]) -> None:
         async def take(peer: Peer, shares: SplitShares, _: float) -> None:
             play.aggregator.deal(peer.id, shares.sealed.buffers)
 
         adverts = play.aggregator.close_list()
-        ask = Split(play.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
-        await self._ask(play, dict.fromkeys(play.of(advert.peer for advert in adverts), ask), take)
+        request = Split(play.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
+        await self._ask(play, dict.fromkeys(play.of(advert.peer for advert in adverts), request), take)
         play.survivors = play.aggregator.close_shares()
 
     async def _add(self, play: Play[Adder]) -> None:

@@ -17,7 +17,7 @@ from p2pfl.node.events import RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import Train, Update
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.clients import LATE, Clients, Cohort, Collected, UpdateCollector, seat_of
 from p2pfl.rounds.server.server import Server
@@ -114,12 +114,12 @@ class AtWork:
         """The seats of the clients that are training."""
         return self._tasks.keys()
 
-    def ask(self, cohort: Cohort, ask: Train) -> None:
+    def ask(self, cohort: Cohort, request: Train) -> None:
         """Ask all clients of a cohort to train."""
         for peer in cohort.peers:
             seat = seat_of(peer)
             self._peers[seat] = peer
-            self._tasks[seat] = self._group.create_task(self._ask(seat, peer, ask), name=f"ask seat {seat}")
+            self._tasks[seat] = self._group.create_task(self._ask(seat, peer, request), name=f"ask seat {seat}")
 
     async def next(self, until: float) -> ClientAnswer | None:
         """The next answer. None if there is none before `until`, on the event loop's clock."""
@@ -141,16 +141,16 @@ class AtWork:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    async def _ask(self, seat: int, peer: Peer, ask: Train) -> None:
+    async def _ask(self, seat: int, peer: Peer, request: Train) -> None:
         clock = asyncio.get_running_loop().time
         began = clock()
-        outcome = await self._outcome(peer, ask)
+        outcome = await self._outcome(peer, request)
         seconds = clock() - began
         await self._clients.dismiss(self._node, [peer])
-        self._answers.put_nowait(ClientAnswer(peer, seat, ask.round, seconds, outcome))
+        self._answers.put_nowait(ClientAnswer(peer, seat, request.round, seconds, outcome))
 
-    async def _outcome(self, peer: Peer, ask: Train) -> Update | P2pflError | TimeoutError:
-        asking = self._node.ask_all((peer,), ask, rejoin_seconds=self._clients.patience(self._node))
+    async def _outcome(self, peer: Peer, request: Train) -> Update | P2pflError | TimeoutError:
+        asking = self._node.ask_all((peer,), request, rejoin_seconds=self._clients.patience(self._node))
         try:
             async with asyncio.timeout(self._clients.rules.deadline_seconds or None), asking as replies:
                 async for _, update in replies:
@@ -184,30 +184,33 @@ class AsyncServer(Server, ABC):
     async def _collect(self, node: Node, round: int) -> Collected:
         """Collect updates until there are enough, and make the next model from them."""
         await self._clients.absences.outlast(node)
-        pace, ask = self._settings.pace, await self._ask(round)
+        pace, request = self._settings.pace, await self._ask(round)
         until = asyncio.get_running_loop().time() + pace.seconds
-        harvest, heard = UpdateCollector(node, self._clients, range(pace.goal), ask, self._diagnosis(ask)), _Heard()
-        await self._ask_more(node, ask, heard)
+        collector, heard = (
+            UpdateCollector(node, self._clients, range(pace.goal), request, self._diagnosis(request)),
+            _Heard(),
+        )
+        await self._ask_more(node, request, heard)
         node.emit(RoundStarted(round + 1, len(self._at_work)))
-        while self._at_work and harvest.reducer.count < pace.goal:
+        while self._at_work and collector.reducer.count < pace.goal:
             answer = await self._at_work.next(until)
             if answer is not None:
-                heard[answer.seat] = await self._take(node, harvest, answer, round)
-            elif harvest.reducer.count:
+                heard[answer.seat] = await self._take(node, collector, answer, round)
+            elif collector.reducer.count:
                 break
             else:
                 until += pace.seconds
-            if pace.eager and harvest.reducer.count < pace.goal:
-                await self._ask_more(node, ask, heard)
+            if pace.eager and collector.reducer.count < pace.goal:
+                await self._ask_more(node, request, heard)
         ages = [age for age in heard.values() if age is not None]
-        collected = await harvest.collected(**({"staleness": sum(ages) / len(ages)} if ages else {}))
+        collected = await collector.collected(**({"staleness": sum(ages) / len(ages)} if ages else {}))
         if collected.mean is not None:
             share = await self._share(collected)
-            step = await aside(len(self.params), self._step, collected.mean, collected.discount, share)
-            self.params = await aside(len(step), self._central.absorb, self.params, step, share, round)
+            step = await offload(len(self.params), self._step, collected.mean, collected.discount, share)
+            self.params = await offload(len(step), self._central.absorb, self.params, step, share, round)
         return collected
 
-    async def _ask_more(self, node: Node, ask: Train, heard: _Heard) -> None:
+    async def _ask_more(self, node: Node, request: Train, heard: _Heard) -> None:
         """Ask more clients, up to the allowed number, but none that has answered in this round.
 
         Waits while no client is linked.
@@ -215,12 +218,12 @@ class AsyncServer(Server, ABC):
         most = self._settings.concurrency or self._clients.total
         room = most - len(self._at_work)
         if not self._at_work and not heard:
-            self._at_work.ask(await self._clients.cohort(node, ask.round, many=room), ask)
+            self._at_work.ask(await self._clients.cohort(node, request.round, many=room), request)
         elif room:
             but = {*self._at_work.seats, *heard}
-            self._at_work.ask(await self._clients.draw(node, ask.round, room, len(heard), but=but), ask)
+            self._at_work.ask(await self._clients.draw(node, request.round, room, len(heard), but=but), request)
 
-    async def _take(self, node: Node, harvest: UpdateCollector, answer: ClientAnswer, round: int) -> int | None:
+    async def _take(self, node: Node, collector: UpdateCollector, answer: ClientAnswer, round: int) -> int | None:
         """Use an answer. Returns its age in versions of the model, or None if it is unusable."""
         age, outcome = round - answer.version, answer.outcome
         try:
@@ -229,10 +232,10 @@ class AsyncServer(Server, ABC):
             if age > (most := self._settings.staleness_tolerance):
                 raise TimeoutError(f"it began {age} versions of the model ago; course.staleness_tolerance is {most}")
             kept = self._settings.staleness(age)
-            await harvest.take(answer.peer, outcome, answer.version, rank=harvest.reducer.count, discount=kept)
+            await collector.take(answer.peer, outcome, answer.version, rank=collector.reducer.count, discount=kept)
         except (P2pflError, TimeoutError, ValueError) as error:
             self._clients.missed(node, round, answer.peer, error, answer.seconds)
             return None
         self._clients.came(node, answer.peer, outcome, answer.seconds)
-        await harvest.settle()
+        await collector.settle()
         return age

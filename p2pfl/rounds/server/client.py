@@ -11,10 +11,10 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Finished, Rating, Score, Train, Update, number
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.strategy import ClientSide, Strategy, Training, averaging
 from p2pfl.rounds.server.update_cache import UpdateCache
@@ -33,19 +33,19 @@ class Outbox:
     twice.
     """
 
-    def __init__(self, learner: Learner, rule: Strategy, durable: Durable) -> None:
-        self.local = rule.local()
+    def __init__(self, learner: Learner, strategy: Strategy, durable: RoundStore) -> None:
+        self.local = strategy.local()
         self._learner = learner
-        self._rule = rule
+        self._strategy = strategy
         held = durable.journal is not None or self.local.stateful
-        self._owed = UpdateCache(durable, self._packed, self._unpacked, rule.up.numel) if held else None
+        self._owed = UpdateCache(durable, self._packed, self._unpacked, strategy.up.numel) if held else None
         if self._owed is not None and (kept := self._owed.kept) is not None:
             self.local.resume(below(_LOCAL, kept))
 
     async def update(self, node: Node, round: int, params: Tensors) -> Update:
         """The update of a round, trained from what the server has sent. A repeated request gets the same update."""
-        down = self._rule.down
-        received = await aside(down.numel, down.vector, params)
+        down = self._strategy.down
+        received = await offload(down.numel, down.vector, params)
         if self._owed is None:
             return await self._train(round, received)
         key = f"{round}/{await self._learner.digest(received)}"
@@ -58,20 +58,20 @@ class Outbox:
 
     async def _train(self, round: int, received: Tensor) -> Update:
         trained = await self.local.train(self._learner.at(round), received, round)
-        sent = await aside(self._rule.up.numel, self._rule.up.tensors, trained.vector)
+        sent = await offload(self._strategy.up.numel, self._strategy.up.tensors, trained.vector)
         return Update(round, sent, trained.num_examples, number(trained.loss))
 
     def _packed(self, params: Tensors) -> RoleState:
-        return {"vector": self._rule.up.packed(params), **prefixed(_LOCAL, self.local.state())}
+        return {"vector": self._strategy.up.packed(params), **prefixed(_LOCAL, self.local.state())}
 
     def _unpacked(self, kept: RoleState) -> Tensors:
-        return self._rule.up.tensors(as_tensor(kept["vector"]))
+        return self._strategy.up.tensors(as_tensor(kept["vector"]))
 
 
-def duties_of(place: SeatContext, each: int = 1) -> Duties:
+def duties_of(context: SeatContext, each: int = 1) -> Duties:
     """The requests that the course has for a client. `each`: its rounds in one round of the course."""
-    settings = place.settings
-    return Duties.of(settings.name, settings.rounds * each, settings.evaluate, noisy=not place.privacy.plain)
+    settings = context.settings
+    return Duties.of(settings.name, settings.rounds * each, settings.evaluate, noisy=not context.privacy.plain)
 
 
 async def score(learner: Learner, local: ClientSide, served: Tensor, round: int) -> Score:
@@ -89,30 +89,30 @@ class Trainer:
         learner: Learner,
         server: int,
         journal: Journal | None = None,
-        rule: Strategy | None = None,
+        strategy: Strategy | None = None,
         duties: Duties | None = None,
     ) -> None:
-        """`server`: the seat whose requests it accepts; `rule`: the strategy, federated averaging by default."""
+        """`server`: the seat whose requests it accepts; `strategy`: the strategy, federated averaging by default."""
         self._duties = duties or Duties()
         self.params: Tensor = learner.model.initial
         self.server = server
         self._learner = learner
-        self._rule = averaging(learner) if rule is None else rule
-        self._served = self._rule.served or learner.parts
+        self._strategy = averaging(learner) if strategy is None else strategy
+        self._served = self._strategy.served or learner.parts
         self._final: Tensor = self.params  # the result, after so many rounds
         self._rounds = 0
-        self._durable = Durable(journal)
-        self._outbox = Outbox(learner, self._rule, self._durable)
+        self._durable = RoundStore(journal)
+        self._outbox = Outbox(learner, self._strategy, self._durable)
         self._over = asyncio.Event()
 
     @property
     def only_trains(self) -> bool:
         """Whether the client only trains from the model that it receives and sends the trained model back."""
-        whole = self._rule.down is self._rule.up is self._served is self._learner.parts
+        whole = self._strategy.down is self._strategy.up is self._served is self._learner.parts
         return whole and type(self._outbox.local) is Training
 
     async def run(self, node: Node) -> None:
-        node.agree(self._served.schema, *self._rule.down.schemas, *self._rule.up.schemas)
+        node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
         try:
             with node.waiting("the end of the course"):
                 await self._over.wait()
@@ -133,25 +133,25 @@ class Trainer:
             self._outbox.local.resume(state)
 
     @Train.handler
-    async def train(self, ask: Train, peer: Peer) -> Update:
+    async def train(self, request: Train, peer: Peer) -> Update:
         require_seat(peer, self.server)
-        self._duties.check_training(ask.round)
-        return await self._outbox.update(peer.node, ask.round, ask.params)
+        self._duties.check_training(request.round)
+        return await self._outbox.update(peer.node, request.round, request.params)
 
     @Evaluate.handler
-    async def evaluate(self, ask: Evaluate, peer: Peer) -> Score:
+    async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         require_seat(peer, self.server)
-        self._duties.check_evaluation(ask.round)
-        return await score(self._learner, self._outbox.local, await self._read(ask.params), ask.round)
+        self._duties.check_evaluation(request.round)
+        return await score(self._learner, self._outbox.local, await self._read(request.params), request.round)
 
     @Finish.handler
-    async def finish(self, ask: Finish, peer: Peer) -> Finished:
+    async def finish(self, request: Finish, peer: Peer) -> Finished:
         """Save the result, then answer. The server may stop after that, and nobody else could send it again."""
         require_seat(peer, self.server)
         if not self._over.is_set():
-            served = await self._read(ask.params)
-            result: RoleState = {_SERVED: served, "rounds": ask.rounds}
-            await self._durable.conclude(peer.node, ask.rounds, result, lambda: self._end(served, ask.rounds))
+            served = await self._read(request.params)
+            result: RoleState = {_SERVED: served, "rounds": request.rounds}
+            await self._durable.conclude(peer.node, request.rounds, result, lambda: self._end(served, request.rounds))
         return Finished()
 
     def _end(self, served: Tensor, rounds: int) -> None:
@@ -160,4 +160,4 @@ class Trainer:
 
     async def _read(self, served: Tensors) -> Tensor:
         """Convert what the server has sent for evaluation. Raises RemoteProtocolError if it is malformed."""
-        return await aside(self._served.numel, self._served.vector, served)
+        return await offload(self._served.numel, self._served.vector, served)

@@ -25,7 +25,7 @@ from p2pfl.node.replies import Asking
 from p2pfl.rounds.client_metrics import CLIENT, UNSEEN, ClientScores, ClientsEvaluated, weighted_mean
 from p2pfl.rounds.learner import LARGE, Learner, seed_of
 from p2pfl.rounds.messages import Evaluate, Finish, Score, Train, Update, number
-from p2pfl.rounds.offload import HUGE, aside
+from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
 from p2pfl.rounds.server.client_sampling import ClientRecord
 from p2pfl.rounds.server.exclusion import Attendance, ClientExcluded, ClientReadmitted
@@ -67,7 +67,7 @@ class Collected:
     discount: float = 1.0  # the share of their weight that the updates have kept together
     metrics: Mapping[str, float] = field(default_factory=dict)  # further metrics of the round
     refused: bool = False  # whether updates came, but none could be used
-    spoilt: bool = False  # whether too many clients were lost, so that the round must be repeated
+    must_repeat: bool = False  # whether too many clients were lost, so that the round must be repeated
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,10 +84,10 @@ class Cohort:
 class OwnClient(Protocol):
     """The client half of a coordinator that also trains."""
 
-    async def own_update(self, node: Node, ask: Train) -> Update:
+    async def own_update(self, node: Node, request: Train) -> Update:
         """Train, as a client does."""
 
-    async def own_score(self, ask: Evaluate) -> Score:
+    async def own_score(self, request: Evaluate) -> Score:
         """Evaluate a model, as a client does."""
 
 
@@ -101,15 +101,15 @@ class Clients:
         learner: Learner,
         own: OwnClient | None = None,
         *,
-        rule: Strategy | None = None,
+        strategy: Strategy | None = None,
         certify: bool = False,
     ) -> None:
         """`learner`: the coordinator's own learner.
         `own`: its client half, if it also trains. Its seat is not in `seats`.
-        `rule`: the strategy, federated averaging by default.
+        `strategy`: the strategy, federated averaging by default.
         `certify`: whether to record the hash of each update.
         """
-        self.rule = averaging(learner) if rule is None else rule
+        self.strategy = averaging(learner) if strategy is None else strategy
         self.seats = tuple(seats)
         self.rules = rules
         self.learner = learner
@@ -196,32 +196,32 @@ class Clients:
         """Let the clients sleep that are started on demand."""
         await node.dismiss(peer for peer in peers if peer.seat is not None and node.members.on_call(peer.seat))
 
-    async def train(self, node: Node, cohort: Cohort, ask: Train, diagnosis: Diagnosis | None = None) -> Collected:
+    async def train(self, node: Node, cohort: Cohort, request: Train, diagnosis: Diagnosis | None = None) -> Collected:
         """Let the cohort train. Returns the mean of the updates once there are enough of them or the time is up.
 
         `diagnosis`: measures how similar the updates are.
         """
         own = [self.learner.seat] if cohort.own else []
-        harvest = UpdateCollector(node, self, sorted([*map(seat_of, cohort.peers), *own]), ask, diagnosis)
+        collector = UpdateCollector(node, self, sorted([*map(seat_of, cohort.peers), *own]), request, diagnosis)
 
         async def take(peer: Peer, update: Update, seconds: float) -> None:
-            await harvest.take(peer, update, ask.round)
+            await collector.take(peer, update, request.round)
             self.came(node, peer, update, seconds)
-            await harvest.settle()
+            await collector.settle()
 
         async def train_too() -> int:
-            await self._train_too(node, ask, harvest)  # the others train meanwhile
-            return harvest.reducer.count
+            await self._train_too(node, request, collector)  # the others train meanwhile
+            return collector.reducer.count
 
         enough = min(self.rules.enough(self.total), len(cohort))
-        asking = node.ask_all(cohort.peers, ask, rejoin_seconds=self.patience(node))
-        await self._gather(asking, node, ask.round, take, enough, train_too if cohort.own else None)
+        asking = node.ask_all(cohort.peers, request, rejoin_seconds=self.patience(node))
+        await self._gather(asking, node, request.round, take, enough, train_too if cohort.own else None)
         await self.dismiss(node, cohort.peers)
-        count = harvest.reducer.count
+        count = collector.reducer.count
         if count < self.rules.enough(self.total) and self.absences.spoil(node, count, asking.failed):
-            node.emit(RoundRepeated(ask.round + 1, count))
-            return Collected(None, 0, 0, None, spoilt=True)
-        return await harvest.collected()
+            node.emit(RoundRepeated(request.round + 1, count))
+            return Collected(None, 0, 0, None, must_repeat=True)
+        return await collector.collected()
 
     async def _gather(
         self,
@@ -259,27 +259,27 @@ class Clients:
             self.missed(node, round, peer, failure, clock() - began)
         self._outrun(node, round, asking.waiting, clock() - began, late=came < enough)
 
-    async def _train_too(self, node: Node, ask: Train, harvest: UpdateCollector) -> None:
+    async def _train_too(self, node: Node, request: Train, collector: UpdateCollector) -> None:
         """Train on the coordinator itself. If that fails, only its update is missing in this round."""
         assert self._own is not None, "the coordinator is in the cohort but does not train"
         try:
-            await harvest.take(None, await self._own.own_update(node, ask), ask.round)
-            await harvest.settle()
+            await collector.take(None, await self._own.own_update(node, request), request.round)
+            await collector.settle()
         except (ComputeError, RemoteProtocolError, ValueError) as error:
-            node.emit(UpdateMissing.because(ask.round + 1, node.name, error))
+            node.emit(UpdateMissing.because(request.round + 1, node.name, error))
 
-    def reducer(self, ranks: Iterable[int], ask: Train) -> Ranked:
+    def reducer(self, ranks: Iterable[int], request: Train) -> Ranked:
         """Create the aggregator for the updates that this request brings."""
         if self._averages:
             return WeightedMean(ranks)
-        seed = seed_of(self.learner.seed, "robust", self.learner.seat, ask.round)
-        return Robust(ranks, self.rules.robust, self.rule.unchanged(ask.params), seed)
+        seed = seed_of(self.learner.seed, "robust", self.learner.seat, request.round)
+        return Robust(ranks, self.rules.robust, self.strategy.unchanged(request.params), seed)
 
     async def reduced(self, reducer: Ranked) -> Tensor | None:
         """The aggregator's result. Robust rules can take seconds, so they run on another thread."""
         if self._averages:
-            return await aside(self.rule.up.numel, reducer.value)
-        if self.rule.up.numel * reducer.count < LARGE:
+            return await offload(self.strategy.up.numel, reducer.value)
+        if self.strategy.up.numel * reducer.count < LARGE:
             return reducer.value()
         return await asyncio.to_thread(reducer.value)
 
@@ -320,73 +320,71 @@ class Clients:
         Emits the metrics of each client as an event, if the settings ask for that.
         """
         wanted = self.learner.metrics.clients
-        ask = Evaluate(round, served, each=bool(wanted))
-        scores = await self.evaluate(node, ask)
+        request = Evaluate(round, served, each=bool(wanted))
+        scores = await self.evaluate(node, request)
         found, each = scores.figures(CLIENT), scores.by_client
         if self.unseen:
-            scores = await self.evaluate(node, ask, unseen=True)
+            scores = await self.evaluate(node, request, unseen=True)
             found, each = found | scores.figures(UNSEEN), each | scores.by_client
         if "each" in wanted:
             node.emit(ClientsEvaluated(round + 1, each))
         return found
 
-    async def evaluate(self, node: Node, ask: Evaluate, *, unseen: bool = False) -> ClientScores:
+    async def evaluate(self, node: Node, request: Evaluate, *, unseen: bool = False) -> ClientScores:
         """Let clients evaluate on their own examples: those that train, or with `unseen` those that never do."""
         if not await self.assemble(node, at_least=0):
             await self.absences.outlast(node)
         there = filter(self._there(node), (seat for seat in self.seats if (seat in self.unseen) is unseen))
         scores = ClientScores(self.learner.metrics)
         if self._own is not None and not unseen:
-            scores.take(self.learner.seat, await self._own.own_score(ask))
+            scores.take(self.learner.seat, await self._own.own_score(request))
         while seats := list(islice(there, _AT_ONCE)):
             batch = await node.call(seats)
-            await self._score(node, batch, ask, scores)
+            await self._score(node, batch, request, scores)
             await self.dismiss(node, batch)
         return scores
 
-    async def finish(self, node: Node, ask: Finish) -> None:
+    async def finish(self, node: Node, request: Finish) -> None:
         """Send the result to all connected clients.
 
         Clients that are cut off at this moment get a short time to return for it, but not those that were given up.
         """
         linger = max(_LINGER_SECONDS, self.patience(node))
-        seconds = linger + ask.params.nbytes * len(self.seats) / _SLOWEST
+        seconds = linger + request.params.nbytes * len(self.seats) / _SLOWEST
         since = asyncio.get_running_loop().time() - self.rules.rejoin_seconds
         lost = (peer for peer in self._known.values() if peer.lost_at is not None and peer.lost_at > since)
         peers = {*lost, *await node.meet(self.awake(node), at_least=0)}
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds), node.ask_all(peers, ask, rejoin_seconds=linger) as replies:
+            async with asyncio.timeout(seconds), node.ask_all(peers, request, rejoin_seconds=linger) as replies:
                 async for _ in replies:
                     pass
 
-    async def _score(self, node: Node, clients: Sequence[Peer], ask: Evaluate, scores: ClientScores) -> None:
-        asking = node.ask_all(clients, ask, rejoin_seconds=self.patience(node))
+    async def _score(self, node: Node, clients: Sequence[Peer], request: Evaluate, scores: ClientScores) -> None:
+        asking = node.ask_all(clients, request, rejoin_seconds=self.patience(node))
         with suppress(TimeoutError):
             async with asyncio.timeout(self.rules.deadline_seconds or None), asking as replies:
                 async for peer, score in replies:
                     if score.rating.num_examples > self.rules.most_examples:
                         claimed, most = score.rating.num_examples, self.rules.most_examples
                         reason = f"its score claims {claimed} examples; course.most_examples is {most}"
-                        node.emit(UpdateMissing(ask.round + 1, peer.name, reason, "unusable"))
+                        node.emit(UpdateMissing(request.round + 1, peer.name, reason, "unusable"))
                         continue
                     scores.take(seat_of(peer), score if self._averages else _once(score))
         for peer, error in asking.failed.items():
-            node.emit(UpdateMissing.because(ask.round + 1, peer.name, error))
+            node.emit(UpdateMissing.because(request.round + 1, peer.name, error))
         for peer in _by_seat(asking.waiting):
-            node.emit(UpdateMissing(ask.round + 1, peer.name, LATE, "late"))
+            node.emit(UpdateMissing(request.round + 1, peer.name, LATE, "late"))
 
 
 class UpdateCollector:
     """Collects the updates of one round as they arrive."""
 
     def __init__(
-        self, node: Node, clients: Clients, ranks: Iterable[int], ask: Train, diagnosis: Diagnosis | None = None
+        self, node: Node, clients: Clients, ranks: Iterable[int], request: Train, diagnosis: Diagnosis | None = None
     ) -> None:
-        """`ranks`: the order in which updates are added: the seats of the clients, or other numbers; `ask`: the round's
-        request.
-        """
-        self.reducer = clients.reducer(ranks, ask)
-        self._round = ask.round
+        """`ranks`: the order in which updates are added: the seats of the clients, or other numbers."""
+        self.reducer = clients.reducer(ranks, request)
+        self._round = request.round
         self._node = node
         self._clients = clients
         self._diagnosis = diagnosis
@@ -418,8 +416,8 @@ class UpdateCollector:
             raise RemoteProtocolError(
                 f"the update claims {update.num_examples} examples; course.most_examples is {rules.most_examples}"
             )
-        up = self._clients.rule.up
-        vector = await aside(up.numel, up.vector, update.params)
+        up = self._clients.strategy.up
+        vector = await offload(up.numel, up.vector, update.params)
         digest = await learner.digest(vector) if self._clients.certify else ""
         whole = update.num_examples if rules.by_examples else 1
         weight = whole * discount
@@ -444,7 +442,7 @@ class UpdateCollector:
 
     async def settle(self) -> None:
         """Add up the updates so far, so that their memory is freed. Nothing is lost if this is cancelled."""
-        await aside(self._clients.rule.up.numel, self.reducer.settle)
+        await offload(self._clients.strategy.up.numel, self.reducer.settle)
 
     async def collected(self, **metrics: float) -> Collected:
         """The result of the round. `metrics`: further metrics to report."""

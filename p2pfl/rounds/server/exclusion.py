@@ -8,7 +8,7 @@ from p2pfl.node.events import Event, Trouble
 
 __all__ = ["Attendance", "ClientExcluded", "ClientReadmitted"]
 
-_MOST_ROUNDS = 64
+_MAX_ROUNDS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class Attendance:
         failures = self._failures[seat] = self._failures.get(seat, 0) + 1
         if not self._after or failures < self._after:
             return 0
-        rounds: int = min(2 ** (failures - self._after), _MOST_ROUNDS)
+        rounds: int = min(2 ** (failures - self._after), _MAX_ROUNDS)
         self._back[seat] = round + 1 + rounds
         return rounds
 

@@ -48,9 +48,9 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, number
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.update_cache import UpdateCache
@@ -111,7 +111,7 @@ class ArrayTrainer:
         self._seed = seed
         self.server = server
         self._thread = Daemons(1)
-        self._durable = Durable(journal)
+        self._durable = RoundStore(journal)
         self._owed = UpdateCache(self._durable, self._packed, self._unpacked, layout.numel)
         self._over = asyncio.Event()
         last = None if journal is None else journal.last()
@@ -133,22 +133,22 @@ class ArrayTrainer:
             self._thread.shutdown(wait=False)
 
     @Train.handler
-    async def train(self, ask: Train, peer: Peer) -> Update:
+    async def train(self, request: Train, peer: Peer) -> Update:
         require_seat(peer, self.server)
-        self.duties.check_training(ask.round)
-        received, node = await aside(self.layout.numel, self._vector, ask.params), peer.node
+        self.duties.check_training(request.round)
+        received, node = await offload(self.layout.numel, self._vector, request.params), peer.node
         model = await asyncio.to_thread(vector_hash, received)
-        seed = secret_seed(self.secret, seed_of(self._seed, "fit", ask.round, node.seat), model)
-        training = partial(self._train, received, seed, ask.round, node.seat)
-        return await self._owed.update(node, f"{ask.round}/{model}", training)
+        seed = secret_seed(self.secret, seed_of(self._seed, "fit", request.round, node.seat), model)
+        training = partial(self._train, received, seed, request.round, node.seat)
+        return await self._owed.update(node, f"{request.round}/{model}", training)
 
     @Evaluate.handler
-    async def evaluate(self, ask: Evaluate, peer: Peer) -> Score:
+    async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         require_seat(peer, self.server)
-        self.duties.check_evaluation(ask.round)
+        self.duties.check_evaluation(request.round)
         if self._score is None:
             return Score(Rating({}, 0), {})
-        received = await aside(self.layout.numel, self._vector, ask.params)
+        received = await offload(self.layout.numel, self._vector, request.params)
         weights = self.layout.views(received)
         self.evaluation_seed = secret_seed(self.secret, 0, await asyncio.to_thread(vector_hash, received))
         try:
@@ -162,12 +162,12 @@ class ArrayTrainer:
         return Score(rating, {})
 
     @Finish.handler
-    async def finish(self, ask: Finish, peer: Peer) -> Finished:
+    async def finish(self, request: Finish, peer: Peer) -> Finished:
         require_seat(peer, self.server)
         if not self._over.is_set():
-            served = await aside(self.layout.numel, self._vector, ask.params)
-            result: State = {_SERVED: served, "rounds": ask.rounds}
-            await self._durable.conclude(peer.node, ask.rounds, result, lambda: self._end(served))
+            served = await offload(self.layout.numel, self._vector, request.params)
+            result: State = {_SERVED: served, "rounds": request.rounds}
+            await self._durable.conclude(peer.node, request.rounds, result, lambda: self._end(served))
         return Finished()
 
     def _end(self, served: Floats) -> None:

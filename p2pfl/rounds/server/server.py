@@ -12,10 +12,10 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState, as_tensor, below, prefixed
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Finish, Train, number
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.clients import Clients, Collected
 from p2pfl.rounds.server.cohort_share import Totals
 from p2pfl.rounds.server.round_rules import RoundRules
@@ -86,15 +86,15 @@ class Leader:
         learner: Learner,
         settings: FedAvgSettings,
         clients: Clients,
-        durable: Durable,
+        durable: RoundStore,
         stop: int | None = None,
-        rule: Strategy | None = None,
+        strategy: Strategy | None = None,
     ) -> None:
-        """`stop`: pause before this round (from 0); `rule`: the strategy, federated averaging by default."""
+        """`stop`: pause before this round (from 0); `strategy`: the strategy, federated averaging by default."""
         self.params: Tensor = learner.model.initial
-        self._rule = averaging(learner) if rule is None else rule
-        self._served = self._rule.served or learner.parts
-        self._central = self._rule.central()
+        self._strategy = averaging(learner) if strategy is None else strategy
+        self._served = self._strategy.served or learner.parts
+        self._central = self._strategy.central()
         self._round = 0  # the next round
         self._stop = settings.rounds if stop is None else min(stop, settings.rounds)
         self._updates = 0
@@ -109,9 +109,11 @@ class Leader:
         self._totals = Totals()
 
     @property
-    def rule(self) -> Strategy:
+    def strategy(self) -> Strategy:
         """The strategy that this course uses."""
-        return self._rule
+        return self._strategy
+
+    rule = strategy  # the released name
 
     async def lead(self, node: Node) -> str:
         """Play the remaining rounds. Returns why the course is over, or an empty string if it pauses."""
@@ -123,20 +125,22 @@ class Leader:
 
     async def _round_model(self) -> None:
         """Continue with the model as others receive it. So all nodes evaluate, certify and end with the same one."""
-        self.params = await aside(len(self.params), self._learner.parts.rounded, self.params)
+        self.params = await offload(len(self.params), self._learner.parts.rounded, self.params)
 
     async def _collect(self, node: Node, round: int) -> Collected:
         """Let a cohort train, and make the next model from its updates."""
         cohort = await self._clients.cohort(node, round)
         node.emit(RoundStarted(round + 1, len(cohort)))
-        ask = await self._ask(round)
-        collected = await self._clients.train(node, cohort, ask, self._diagnosis(ask))
-        while collected.spoilt:  # clients that have trained already send the same update again
+        request = await self._ask(round)
+        collected = await self._clients.train(node, cohort, request, self._diagnosis(request))
+        while collected.must_repeat:  # clients that have trained already send the same update again
             cohort = await self._clients.cohort(node, round)
-            collected = await self._clients.train(node, cohort, ask, self._diagnosis(ask))
+            collected = await self._clients.train(node, cohort, request, self._diagnosis(request))
         if collected.mean is not None:
             share = await self._share(collected)
-            self.params = await aside(len(self.params), self._central.absorb, self.params, collected.mean, share, round)
+            self.params = await offload(
+                len(self.params), self._central.absorb, self.params, collected.mean, share, round
+            )
         return collected
 
     async def _share(self, collected: Collected) -> float:
@@ -146,20 +150,20 @@ class Leader:
             return count / clients
         share = self._totals.take(count, collected.num_examples, clients=clients)
         if share.correction != 1:
-            await aside(len(self.params), rescale, self._central, share.correction)
+            await offload(len(self.params), rescale, self._central, share.correction)
         return share.part
 
     async def _serve(self) -> Tensors:
-        served = await aside(len(self.params), self._central.serve, self.params)
-        return await aside(len(served), self._served.tensors, served)
+        served = await offload(len(self.params), self._central.serve, self.params)
+        return await offload(len(served), self._served.tensors, served)
 
     async def _ask(self, round: int) -> Train:
-        sent = await aside(len(self.params), self._central.broadcast, self.params, round)
-        return Train(round, await aside(len(sent), self._rule.down.tensors, sent))
+        sent = await offload(len(self.params), self._central.broadcast, self.params, round)
+        return Train(round, await offload(len(sent), self._strategy.down.tensors, sent))
 
-    def _diagnosis(self, ask: Train) -> Diagnosis | None:
+    def _diagnosis(self, request: Train) -> Diagnosis | None:
         """Measures how similar the updates of this request are, if the settings ask for that."""
-        return self._rule.diagnosis(ask.params) if self._settings.diagnose else None
+        return self._strategy.diagnosis(request.params) if self._settings.diagnose else None
 
     async def _play_round(self, node: Node, round: int) -> None:
         collected = await self._collect(node, round)
@@ -228,19 +232,19 @@ class Server(Leader):
         clients: Iterable[int],
         stop: int | None = None,
         journal: Journal | None = None,
-        rule: Strategy | None = None,
+        strategy: Strategy | None = None,
     ) -> None:
         """`clients`: the seats that train; `stop`: pause before this round (from 0)."""
-        asked = self._clients_of(clients, learner, settings.rules, rule, certify=journal is not None)
-        super().__init__(learner, settings, asked, Durable(journal), stop, rule)
+        asked = self._clients_of(clients, learner, settings.rules, strategy, certify=journal is not None)
+        super().__init__(learner, settings, asked, RoundStore(journal), stop, strategy)
 
     def _clients_of(
-        self, seats: Iterable[int], learner: Learner, rules: RoundRules, rule: Strategy | None, *, certify: bool
+        self, seats: Iterable[int], learner: Learner, rules: RoundRules, strategy: Strategy | None, *, certify: bool
     ) -> Clients:
-        return Clients(seats, rules, learner, rule=rule, certify=certify)
+        return Clients(seats, rules, learner, strategy=strategy, certify=certify)
 
     async def run(self, node: Node) -> None:
-        node.agree(self._served.schema, *self._rule.down.schemas, *self._rule.up.schemas)
+        node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
         if self._round:
             await self._clients.reassemble(node)
         else:

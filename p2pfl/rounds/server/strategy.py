@@ -33,9 +33,9 @@ from p2pfl.wire.tensor import Tensors
 __all__ = [
     "Accumulates",
     "Averaging",
-    "Carrying",
     "ClientSide",
-    "Owning",
+    "PersistentOptimizerTraining",
+    "PersonalModelTraining",
     "ServerSide",
     "Strategy",
     "Trained",
@@ -199,7 +199,7 @@ class Training:
         return None
 
 
-class Carrying(Training):
+class PersistentOptimizerTraining(Training):
     """Federated averaging with a persistent optimizer: momentum or moments continue from round to round.
 
     The optimizer's state never leaves the client.
@@ -223,7 +223,7 @@ class Carrying(Training):
         self._memory = as_tensor(state["memory"])
 
 
-class Owning(Training):
+class PersonalModelTraining(Training):
     """A client that keeps a model of its own after its first training and uses it. Subclasses set `own`."""
 
     stateful = True

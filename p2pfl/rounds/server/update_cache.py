@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable
 from p2pfl.journal.state import State
 from p2pfl.node.connection import LINK_LOST
 from p2pfl.node.node import Node
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import Update
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["UPDATE", "UpdateCache"]
@@ -32,7 +32,7 @@ class UpdateCache:
     """
 
     def __init__(
-        self, durable: Durable, pack: Callable[[Tensors], State], unpack: Callable[[State], Tensors], numel: int = 0
+        self, durable: RoundStore, pack: Callable[[Tensors], State], unpack: Callable[[State], Tensors], numel: int = 0
     ) -> None:
         """`pack`: the state to save for an update with these tensors; `unpack`: the tensors from this state.
 
@@ -93,14 +93,14 @@ class UpdateCache:
 
     async def _make(self, node: Node, key: str, make: Callable[[], Awaitable[Update]]) -> Update:
         if self._written in (None, key):  # reading the saved update means reading a whole model
-            kept = await aside(self._numel, lambda: self.kept)
+            kept = await offload(self._numel, lambda: self.kept)
             if kept is not None and kept["key"] == key:
-                return await aside(self._numel, self._as_message, kept)
+                return await offload(self._numel, self._as_message, kept)
             del kept  # an older update, which training needs the memory of
         update = await make()
         if self._durable.journal is not None:
             self._written = key
-            await self._durable.keep(node, UPDATE, await aside(self._numel, self._as_state, key, update))
+            await self._durable.keep(node, UPDATE, await offload(self._numel, self._as_state, key, update))
             await self._durable.journal.forget_trainings(update.round + 1)
         return update
 

@@ -20,7 +20,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.gossip.catch_up import links
 from p2pfl.rounds.gossip.node import neighborhood
 from p2pfl.rounds.gossip.own_pace import packed
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.streaming.change_log import ChangeId, ChangeLog, FragmentChange, LogSummary
 from p2pfl.rounds.streaming.common_model import CommonModel
 from p2pfl.rounds.streaming.messages import ChangeSent, ChangesKept, SendChange, SendTotal, TotalSent
@@ -65,7 +65,7 @@ class ChangeExchange:
         """Tell the neighbours of this round where the node is; all neighbours, if it is idle. See ChangesKept."""
         if (round, idle, agreed) != (self._round, self._idle, self._agreed):
             self._round, self._idle, self._agreed = round, idle, agreed
-            node.stir()
+            node.notify_change()
 
     def heard(self, node: Node) -> dict[int, Announcement]:
         """The announcements of the linked neighbours, by seat."""
@@ -84,12 +84,12 @@ class ChangeExchange:
     async def apply(self, node: Node, round: int) -> None:
         """Bring the common model to the start of this round, and forget old changes."""
         changes, log = dict(self.log.changes), self.log
-        self.common = await aside(len(self.common.total), self.common.before, round, changes)
+        self.common = await offload(len(self.common.total), self.common.before, round, changes)
         for each, reason in self.common.refused.items():
             node.emit(UpdateMissing(each.round + 1, f"seat {each.seat}", reason, "unusable"))
         if (first := round - self._history) > log.first:
             log.forget(first, LogSummary(log.first, log.forgotten, changes.keys()).mark(first))
-            node.stir()
+            node.notify_change()
 
     async def repair(self, node: Node) -> bool:
         """Ask for a neighbour's model if it contains more of the forgotten changes. Returns whether one was asked."""
@@ -101,7 +101,7 @@ class ChangeExchange:
                 except (LinkError, RemoteError, RemoteProtocolError) as error:
                     news.failed = True
                     node.emit(UpdateMissing.because(self._round + 1, news.peer.name, error))
-                node.stir()
+                node.notify_change()
                 return True
         return False
 
@@ -118,7 +118,7 @@ class ChangeExchange:
     def finish(self, node: Node) -> None:
         """End `run`."""
         self._finished = True
-        node.stir()
+        node.notify_change()
 
     async def run(self, node: Node) -> None:
         node.agree(self._total, *self._parts.schemas)
@@ -154,7 +154,7 @@ class ChangeExchange:
             node.emit(UpdateMissing.because(name.round + 1, news.peer.name, error))
         finally:
             del self._fetching[name]
-            node.stir()
+            node.notify_change()
 
     def _tell_all(self, node: Node) -> None:
         """Announce over each new link, in each round, and when all that was asked for has arrived."""
@@ -179,7 +179,7 @@ class ChangeExchange:
     async def _tell(self, node: Node, seat: int, peer: Peer, ours: ChangesKept) -> None:
         await node.tell_all([peer], ours)
         self._telling.discard(seat)
-        node.stir()
+        node.notify_change()
 
     @ChangesKept.handler
     def changes_kept(self, told: ChangesKept, peer: Peer) -> None:
@@ -192,19 +192,19 @@ class ChangeExchange:
         self._heard[seat] = Announcement(peer, told.round, told.agreed, LogSummary(told.first, told.forgotten, kept))
         if told.answer:
             self._told.pop(seat, None)
-        peer.node.stir()
+        peer.node.notify_change()
 
     @SendChange.handler
-    async def send_change(self, ask: SendChange, peer: Peer) -> ChangeSent:
+    async def send_change(self, request: SendChange, peer: Peer) -> ChangeSent:
         require_seat(peer, *self._neighbors)
-        found = self.log.changes.get(ChangeId(ask.round, ask.seat))
+        found = self.log.changes.get(ChangeId(request.round, request.seat))
         return ChangeSent(1, None) if found is None else ChangeSent(found.work, self._parts.tensors(found.packed))
 
     @SendTotal.handler
-    async def send_total(self, ask: SendTotal, peer: Peer) -> TotalSent:
+    async def send_total(self, request: SendTotal, peer: Peer) -> TotalSent:
         """Send a recent model, so that the changes after it are still there when it has arrived."""
         require_seat(peer, *self._neighbors)
-        first = max(ask.first, self.log.first, self._round - self.lead)
+        first = max(request.first, self.log.first, self._round - self.lead)
         mark = self.log.summary.mark(first)
-        then = await aside(len(self.common.total), self.common.before, first, dict(self.log.changes))
+        then = await offload(len(self.common.total), self.common.before, first, dict(self.log.changes))
         return TotalSent(first, mark, Tensors(self._total, (as_buffer(then.total),)))

@@ -10,10 +10,10 @@ from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.learner import Learner, seed_of
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.streaming.change_log import FragmentChange
 from p2pfl.rounds.streaming.fragments import Fragments, require_sound
-from p2pfl.rounds.streaming.messages import MOST_WORK
+from p2pfl.rounds.streaming.messages import MAX_WORK
 
 __all__ = ["LocalWork"]
 
@@ -38,9 +38,9 @@ class LocalWork:
         Raises ComputeError if the training fails or diverges; nothing has changed then.
         """
         try:
-            start = await aside(len(common), self._start, common, round, sent)
+            start = await offload(len(common), self._start, common, round, sent)
             fitted = await self._learner.fit(start, round, memory=self._memory)
-            return fitted, await aside(len(common), self._take, start, fitted, round)
+            return fitted, await offload(len(common), self._take, start, fitted, round)
         except RemoteProtocolError as error:
             raise ComputeError(f"local training failed: {error}") from error
 
@@ -61,7 +61,7 @@ class LocalWork:
         fragments.of(fresh, round).zero_()
         batch = min(learner.train.batch_size * learner.train.accumulate, fitted.num_examples)
         examples = self._examples + fitted.steps * batch
-        work = int(examples[round % fragments.count].clamp(1, MOST_WORK))
+        work = int(examples[round % fragments.count].clamp(1, MAX_WORK))
         examples[round % fragments.count] = 0
         self._fresh, self._error, self._examples, self._memory = fresh, error, examples, fitted.memory
         return FragmentChange(work, packed)

@@ -7,9 +7,9 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["MOST_WORK", "ChangeSent", "ChangesKept", "SendChange", "SendTotal", "TotalSent"]
+__all__ = ["MAX_WORK", "ChangeSent", "ChangesKept", "SendChange", "SendTotal", "TotalSent"]
 
-MOST_WORK = 1 << 40
+MAX_WORK = 1 << 40
 _MOST = 1 << 52
 
 
@@ -43,8 +43,8 @@ class ChangeSent(Message, reveals=Reveals.UPDATE):
     change: Tensors | None
 
     def __post_init__(self) -> None:
-        if not 1 <= self.work <= MOST_WORK:
-            raise ImpossibleValue(f"work is {self.work}; it must lie in 1 to {MOST_WORK}")
+        if not 1 <= self.work <= MAX_WORK:
+            raise ImpossibleValue(f"work is {self.work}; it must lie in 1 to {MAX_WORK}")
 
 
 class SendChange(Request[ChangeSent], reveals=Reveals.NOTHING):

@@ -14,7 +14,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.gossip.catch_up import CaughtUp, Pull, Pulled, WentOnAlone, begin
 from p2pfl.rounds.gossip.node import Gossiping, awaited_until, change_by, neighborhood
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.streaming.change_log import ChangeId
 from p2pfl.rounds.streaming.exchange import Announcement, ChangeExchange
 from p2pfl.rounds.streaming.local_work import LocalWork
@@ -37,11 +37,11 @@ class Streamer(Gossiping):
 
     in_step = False  # for the live page: a round waits for no neighbour
 
-    def __init__(self, place: SeatContext, exchange: ChangeExchange, work: LocalWork) -> None:
-        neighbors = neighborhood(place.topology, place.seat)
-        super().__init__(place.learner, place.settings, neighbors, place.stop, place.journal)
+    def __init__(self, context: SeatContext, exchange: ChangeExchange, work: LocalWork) -> None:
+        neighbors = neighborhood(context.topology, context.seat)
+        super().__init__(context.learner, context.settings, neighbors, context.stop, context.journal)
         self.parts = work.fragments.parts
-        self._exchange, self._work, self._seats = exchange, work, place.topology.n
+        self._exchange, self._work, self._seats = exchange, work, context.topology.n
         self._alone = not neighbors
 
     async def run(self, node: Node) -> None:
@@ -109,7 +109,7 @@ class Streamer(Gossiping):
 
     async def _advance(self, node: Node, round: int) -> None:
         await self._exchange.apply(node, round)
-        self.params = await aside(len(self.params), self._exchange.common.params)
+        self.params = await offload(len(self.params), self._exchange.common.params)
 
     async def _close(self, node: Node, arrived: int, fitted: FitResult | None) -> None:
         """End a round: measure and save the common model with the changes before the round `arrived`."""
@@ -165,7 +165,7 @@ class Streamer(Gossiping):
         self._work.resume(state)
 
     @Pull.handler
-    async def pull(self, ask: Pull, peer: Peer) -> Pulled:
+    async def pull(self, request: Pull, peer: Peer) -> Pulled:
         """Tell only the round: a late node fetches the changes that it has missed."""
         require_seat(peer, *self._neighbors)
         return Pulled(self._round, None)

@@ -23,12 +23,12 @@ import numpy.typing as npt
 
 from p2pfl.learn.columns.block_logistic import Floats
 
-__all__ = ["MOST_LEVERAGE", "telling_columns"]
+__all__ = ["MAX_LEVERAGE", "telling_columns"]
 
-MOST_LEVERAGE = 0.8
+MAX_LEVERAGE = 0.8
 """With it, the best guess at the label of a row is right in 98 of 100 cases: Phi(sqrt(h / (1 - h)))."""
 _MISSED = 1e-6  # the chance that a sparse combination is not found
-_MOST_TRIALS = 40
+_MAX_TRIALS = 40
 _ZERO = 1e-4  # as a share of the largest: float32 columns are exact to 1e-7
 _SHOWN = 5
 _FIX = "leave it out with data.drop, or put its values into wider groups"
@@ -64,7 +64,7 @@ def _far(x: Floats, names: Sequence[str]) -> str | None:
     real = sizes > sizes[0] * _ZERO
     shares: Floats = (left[:, real] ** 2).sum(1)
     row = int(shares.argmax())
-    if shares[row] <= MOST_LEVERAGE:
+    if shares[row] <= MAX_LEVERAGE:
         return None
     weights = (left[row, real] / sizes[real]) @ right[real]
     column = int(np.abs(weights[:-1] * x[:, :-1].std(0)).argmax())
@@ -77,7 +77,7 @@ def _sparse(x: Floats, names: Sequence[str], least: int) -> str | None:
     """Several columns whose sum differs in few rows. The last column is all ones."""
     rng = np.random.default_rng(0)  # the same answer each time
     early = min(0.7, least * x.shape[1] / len(x))  # the chance that one of its rows is among those that are solved for
-    for _ in range(min(_MOST_TRIALS, math.ceil(math.log(_MISSED) / math.log(early)))):
+    for _ in range(min(_MAX_TRIALS, math.ceil(math.log(_MISSED) / math.log(early)))):
         combined, weights = _solved(x, rng.permutation(len(x)))
         apart = (np.abs(combined) > _ZERO * np.abs(combined).max(0)).sum(0)
         if len(apart) and apart.min() < least:

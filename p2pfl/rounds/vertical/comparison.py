@@ -88,11 +88,11 @@ async def compare(blinding: Blinding, names: Sequence[str], *, plainly: bool = F
     return Compare(tensor_of(_points(ours), "ours"), plainly)
 
 
-async def compared(ask: Compare, names: Sequence[str], draw: Draw) -> tuple[Compared, Integers]:
+async def compared(request: Compare, names: Sequence[str], draw: Draw) -> tuple[Compared, Integers]:
     """The answer of a host with these ids, and the random order in which it lists them."""
     order = np.random.default_rng(list(draw(_SEED_BYTES))).permutation(len(names))
     blinding = Blinding(draw)
-    theirs = await asyncio.to_thread(blinding.points, ask.points["ours"])
+    theirs = await asyncio.to_thread(blinding.points, request.points["ours"])
     ours = await asyncio.to_thread(blinding.names, [names[row] for row in order])
     return Compared(_tensors({"yours": _points(theirs), "ours": _points(ours)})), order
 

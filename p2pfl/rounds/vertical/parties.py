@@ -40,7 +40,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import Finished
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.seeds import seed_of
@@ -72,7 +72,7 @@ __all__ = [
 ReplyT = TypeVar("ReplyT", bound=Message)
 _GUEST = 0
 _KEPT = "kept."  # prefix for the state of the algorithm
-_MOST_BYTES = 60_000_000  # ciphertexts per message; a little less than LinkLimits.max_under_way
+_MAX_BYTES = 60_000_000  # ciphertexts per message; a little less than LinkLimits.max_under_way
 
 
 class Noted(Message, reveals=Reveals.NOTHING):
@@ -104,9 +104,9 @@ def row_names(table: Dataset, *, plainly: bool = False) -> list[str]:
     return [plain_form(name) for name in names] if plainly else names
 
 
-def _table(place: SeatContext) -> Dataset:
-    assert place.learner.shard is not None, "every party holds columns"
-    return place.learner.shard.dataset
+def _table(context: SeatContext) -> Dataset:
+    assert context.learner.shard is not None, "every party holds columns"
+    return context.learner.shard.dataset
 
 
 def _sealer(settings: VerticalSettings, draw: Draw) -> Sealer:
@@ -118,17 +118,17 @@ class Host(ABC):
 
     server = _GUEST  # the seat whose run it follows
 
-    def __init__(self, place: SeatContext) -> None:
-        settings: VerticalSettings = place.settings
-        self.table = _table(place)
+    def __init__(self, context: SeatContext) -> None:
+        settings: VerticalSettings = context.settings
+        self.table = _table(context)
         self._settings = settings
         if problem := self._telling(np.arange(len(self.table.x))):
-            raise ConfigError(f"data: seat {place.seat}: {problem}")
+            raise ConfigError(f"data: seat {context.seat}: {problem}")
         self.rows: Integers = np.zeros(0, np.int64)  # the rows of the course, as places in the table
         self.training = 0  # the number of rows to train on; they come first
         self.public = PublicKey(1)
         self.round = 0  # the next round
-        self._durable = Durable(place.journal)
+        self._durable = RoundStore(context.journal)
         self._order: Integers = np.arange(len(self.table.x))  # the order in which rows were sent to the guest
         self._over = asyncio.Event()
 
@@ -175,22 +175,24 @@ class Host(ABC):
         return telling_columns(x, names, math.ceil(self._settings.min_rows / share), combined=self.combines(len(rows)))
 
     @Compare.handler
-    async def compare(self, ask: Compare, peer: Peer) -> Compared:
+    async def compare(self, request: Compare, peer: Peer) -> Compared:
         require_seat(peer, _GUEST)
         if self.table.groups is None:
             raise RemoteProtocolError(
                 "data.group is not set on this host; it names the column by which rows are matched"
             )
-        answer, order = await compared(ask, row_names(self.table, plainly=ask.plainly), signer_of(peer.node).draw)
-        if not ask.plainly:
+        answer, order = await compared(
+            request, row_names(self.table, plainly=request.plainly), signer_of(peer.node).draw
+        )
+        if not request.plainly:
             self._order = order
         return answer
 
     @Match.handler
-    async def match(self, ask: Match, peer: Peer) -> Noted:
+    async def match(self, request: Match, peer: Peer) -> Noted:
         require_seat(peer, _GUEST)
-        places = array_of(ask.places, np.int64)
-        if not 0 < ask.training <= len(places) or places.min() < 0 or places.max() >= len(self._order):
+        places = array_of(request.places, np.int64)
+        if not 0 < request.training <= len(places) or places.min() < 0 or places.max() >= len(self._order):
             raise RemoteProtocolError(
                 f"{len(places)} rows were requested, but this host has {len(self._order)}; if the files differ, set "
                 f"data.group"
@@ -198,22 +200,22 @@ class Host(ABC):
         if len(np.unique(places)) < len(places):  # copies of one row would count as many for course.min_rows
             raise RemoteProtocolError("a row was requested twice")
         rows = self._order[places]
-        if problem := await asyncio.to_thread(self._telling, rows[: ask.training]):
+        if problem := await asyncio.to_thread(self._telling, rows[: request.training]):
             peer.node.emit(ColumnsRefused(problem))
             raise CourseError(
                 "a column there singles out too few of the common rows; the messages of that node name it"
             )
         if not len(self.rows):
             peer.node.emit(RowsMatched(len(self.table.x), {}, len(rows)))
-        self.rows, self.training = rows, ask.training
-        self.public = PublicKey(int.from_bytes(ask.key, "big"))
-        self.begin(ask.round)
+        self.rows, self.training = rows, request.training
+        self.public = PublicKey(int.from_bytes(request.key, "big"))
+        self.begin(request.round)
         return Noted()
 
     @EndVertical.handler
-    async def conclude(self, ask: EndVertical, peer: Peer) -> Finished:
+    async def conclude(self, request: EndVertical, peer: Peer) -> Finished:
         require_seat(peer, _GUEST)
-        await self._durable.commit(peer.node, ask.rounds, self.state(), {}, final=True)
+        await self._durable.commit(peer.node, request.rounds, self.state(), {}, final=True)
         self._over.set()
         return Finished()
 
@@ -221,22 +223,22 @@ class Host(ABC):
 class Guest(ABC):
     """The party with the labels, which leads."""
 
-    def __init__(self, place: SeatContext) -> None:
-        settings: VerticalSettings = place.settings
-        self.table = _table(place)
+    def __init__(self, context: SeatContext) -> None:
+        settings: VerticalSettings = context.settings
+        self.table = _table(context)
         classes = len(self.table.classes)
         require(classes == 2, f"data: {settings.name} tells two classes apart, and there are {classes}")
-        self.hosts = tuple(range(1, place.topology.n))
+        self.hosts = tuple(range(1, context.topology.n))
         self.present: set[int] = set()  # the hosts that take part at the moment
         self.rows: Integers = np.zeros(0, np.int64)  # the rows of the course; the rows to train on come first
         self.training = 0
         self.sealer: Sealer
         """Encrypts residuals. Its key pair is made in `run`, and hosts get the public key."""
         self.round = 0
-        self._settings, self._seed = settings, place.learner.seed
-        self._stop = settings.rounds if place.stop is None else min(place.stop, settings.rounds)
-        self._durable = Durable(place.journal)
-        self._own_metrics = place.learner.metrics.own
+        self._settings, self._seed = settings, context.learner.seed
+        self._stop = settings.rounds if context.stop is None else min(context.stop, settings.rounds)
+        self._durable = RoundStore(context.journal)
+        self._own_metrics = context.learner.metrics.own
         self._peers: dict[int, Peer] = {}
         # which labels are flipped, by their places in the table
         self._flipped: npt.NDArray[np.bool_] = np.zeros(len(self.table.x), bool)
@@ -384,7 +386,7 @@ class Guest(ABC):
                 f"the parties have {common.sum()} rows in common, too few for training and testing; check data.group"
             )
         self.rows, self.training = np.concatenate([train, test]), len(train)
-        most, seen = _MOST_BYTES // self.sealer.public.nbytes, len(self.draw(0))
+        most, seen = _MAX_BYTES // self.sealer.public.nbytes, len(self.draw(0))
         if seen > most:
             raise CourseError(
                 f"a round with {seen} rows does not fit into one message; set course.rows to {most} or fewer"

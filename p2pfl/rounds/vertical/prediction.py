@@ -98,24 +98,24 @@ class PredictingHost:
             await self._over.wait()
 
     @Compare.handler
-    async def compare(self, ask: Compare, peer: Peer) -> Compared:
+    async def compare(self, request: Compare, peer: Peer) -> Compared:
         require_seat(peer, _GUEST)
-        answer, self._order = await compared(ask, self._names, signer_of(peer.node).draw)
+        answer, self._order = await compared(request, self._names, signer_of(peer.node).draw)
         return answer
 
     @Apply.handler
-    async def apply(self, ask: Apply, peer: Peer) -> Applied:
+    async def apply(self, request: Apply, peer: Peer) -> Applied:
         require_seat(peer, _GUEST)
-        rows, nodes = array_of(ask.rows, np.int64), array_of(ask.nodes, np.int64)
+        rows, nodes = array_of(request.rows, np.int64), array_of(request.nodes, np.int64)
         outside = rows.ndim != 1 or (len(rows) > 0 and (rows.min() < 0 or rows.max() >= len(self._order)))
         if outside or nodes.ndim != 2 or nodes.shape[1] != len(rows):
             raise RemoteProtocolError("a prediction was requested for rows that this host does not have")
         return Applied(tensor_of(await asyncio.to_thread(self._apply, self._order[rows], nodes)))
 
     @Predicted.handler
-    async def predicted(self, ask: Predicted, peer: Peer) -> Finished:
+    async def predicted(self, request: Predicted, peer: Peer) -> Finished:
         require_seat(peer, _GUEST)
-        self.rows = ask.rows
+        self.rows = request.rows
         self._over.set()
         return Finished()
 

@@ -39,7 +39,7 @@ from p2pfl.wire.session import SessionLimits
 __all__ = ["CHECKERS", "Evidence", "Violation", "check"]
 
 _TOLERANCE = 1e-3  # rounding error of a weight of 1
-_MOST_CLEAR = 0.25  # the tolerated share of a masked update's entries that look unmasked
+_MAX_CLEAR = 0.25  # the tolerated share of a masked update's entries that look unmasked
 _RELEASES = (Update.tag, Masked.tag, Model.tag)  # messages with results of a node's own data
 _CONTROL_BYTES = 64 * 1024  # the most that cancellations, pings and credit take up on a link
 
@@ -60,7 +60,7 @@ class Evidence:
     limits: SessionLimits = field(default_factory=SessionLimits)
     central: bool = False
     """Whether the server adds the noise (central differential privacy), so that its models are charged to a ledger."""
-    rule: Strategy | None = None
+    strategy: Strategy | None = None
     """The server's strategy; None: the mean of the updates is the next model."""
     clients: int = 0
     """The number of clients that train, for strategies that need it."""
@@ -139,12 +139,12 @@ class _Replay:
     def __init__(self, evidence: Evidence) -> None:
         self._vectors = evidence.history.vectors
         self._clients = evidence.clients
-        self._rule = evidence.rule
+        self._strategy = evidence.strategy
         self._reached: dict[
             int, tuple[Tensor, RoleState]
         ] = {}  # by number of rounds: the model, and the state of the strategy
-        if self._rule is not None:
-            self._reached[0] = evidence.initial, self._rule.central().state()
+        if self._strategy is not None:
+            self._reached[0] = evidence.initial, self._strategy.central().state()
 
     def after(self, round: int, contributions: Sequence[Contribution]) -> Tensor | None:
         """The model after a round, counted from 1; None if the round before was not committed."""
@@ -152,14 +152,14 @@ class _Replay:
         for rank, each in enumerate(contributions):
             mean.add(rank, self._vectors[each.update_hash], each.weight)
         value = mean.value()
-        if self._rule is None:
+        if self._strategy is None:
             return value
         for later in [known for known in self._reached if known >= round]:
             del self._reached[later]  # these rounds were lost, and are played again
         if round - 1 not in self._reached:
             return None
         params, remembered = self._reached[round - 1]
-        central = self._rule.central()
+        central = self._strategy.central()
         central.resume(remembered)
         central.broadcast(params, round - 1)
         if value is not None:
@@ -203,7 +203,7 @@ def hidden(evidence: Evidence) -> Iterator[Violation]:
         for found in packet.hashes:
             if found in evidence.history.vectors and found != initial:
                 yield Violation("I4", f"seat {entry.seat} has sent an unmasked model", (entry,))
-            if evidence.history.masked.get(found, 0.0) > _MOST_CLEAR:
+            if evidence.history.masked.get(found, 0.0) > _MAX_CLEAR:
                 yield Violation("I4", f"seat {entry.seat} has sent an update as masked that is not masked", (entry,))
 
 
@@ -261,8 +261,8 @@ def bounded(evidence: Evidence) -> Iterator[Violation]:
     """I7: no link queues more than the session's limits allow. Handlers may send twice the size of a window."""
     history, limits = evidence.history, evidence.limits
     most = 2 * (limits.tells + 2 * limits.asks) * history.largest + _CONTROL_BYTES  # tells, asks, and replies
-    if history.most_queued > most:
-        yield Violation("I7", f"{history.most_queued} bytes were queued on one link; the limits allow {most}")
+    if history.max_queued > most:
+        yield Violation("I7", f"{history.max_queued} bytes were queued on one link; the limits allow {most}")
 
 
 def clean(evidence: Evidence) -> Iterator[Violation]:

@@ -155,7 +155,7 @@ class History:
     """The push-sum account of each node at the end, by seat."""
     repeats: int = 0
     """The number of repeated last rounds of all nodes, with algorithms that have no common rounds."""
-    most_queued: int = 0
+    max_queued: int = 0
     """The most bytes that were queued on one link at any time."""
     largest: int = 0
     """The size of the largest packet in bytes."""
@@ -174,7 +174,7 @@ class History:
 
     def packet(self, link: MemoryLink, packet: Packet) -> None:
         """Record a packet, except for pings and credit. MemoryNetwork calls this for each packet."""
-        self.most_queued = max(self.most_queued, link.queued)
+        self.max_queued = max(self.max_queued, link.queued)
         self.largest = max(self.largest, packet.size)
         kind, number, content = unpack(packet)
         if kind in _HOUSEKEEPING:

@@ -23,7 +23,7 @@ __all__ = [
     "Repeat", "Rot", "SlowDisk", "haunt", "schedule", "shrink",
 ]  # fmt: skip
 
-_MOST_FAULTS = 6  # draws for one schedule; a swizzle is one of them
+_MAX_FAULTS = 6  # draws for one schedule; a swizzle is one of them
 _SHORTEST, _LONGEST = 0.05, 12.0  # duration of a fault in seconds: shorter than a transfer to longer than the keepalive
 
 
@@ -375,7 +375,7 @@ def schedule(seed: int, ground: Ground, kinds: Collection[str] = tuple(FAULTS)) 
             raise ConfigError(f"faults: {kind!r} is not known; choose from {', '.join(FAULTS)}")
     rng = Random(f"{seed}/nemesis")
     names = [kind for kind in FAULTS if kind in kinds]
-    drawn = rng.choices(names, [FAULTS[kind][0] for kind in names], k=rng.randint(1, _MOST_FAULTS)) if names else []
+    drawn = rng.choices(names, [FAULTS[kind][0] for kind in names], k=rng.randint(1, _MAX_FAULTS)) if names else []
     faults = [fault for kind in drawn for fault in FAULTS[kind][1](rng, ground)]
     return tuple(sorted(faults, key=lambda fault: (fault.at, fault.until)))
 

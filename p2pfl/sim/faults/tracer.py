@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 
 from torch import Tensor
 
-from p2pfl.compute.around import Around
+from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import Compute, EvaluateJob, FitJob, Job
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.specs import metric_name
@@ -69,7 +69,7 @@ class _Glanced:
         return Evaluation(abs(float(self.job.params[0])), 0.5, len(self.job.shard), own)
 
 
-class Tracer(Around):
+class Tracer(ComputeDecorator):
     """The compute backend of one of `n` seats. It replaces training and evaluation jobs, and runs others unchanged."""
 
     def __init__(self, compute: Compute, seat: int, n: int) -> None:

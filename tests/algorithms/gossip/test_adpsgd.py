@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 import torch
 
-from p2pfl.algorithms.gossip.adpsgd import ADPSGD, AdpsgdSettings, Pair, Swap, Swapped
+from p2pfl.algorithms.gossip.adpsgd import ADPSGD, AdpsgdNode, AdpsgdSettings, Swap, Swapped
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError, RemoteError
@@ -85,7 +85,7 @@ def spread(x):
     return float(((x - x.mean(0)) ** 2).sum())
 
 
-class Pushes(Pair):
+class Pushes(AdpsgdNode):
     """Who is asked goes half of the way, and who asks stays where it is."""
 
     @Swap.handler

@@ -495,7 +495,7 @@ class Signs(At):
             hears=lambda seat: True,
             members=SimpleNamespace(at=Signs),
             transport=SimpleNamespace(signer=SimulatedSigner("seat0000000")),
-            stir=self._stir,
+            notify_change=self._stir,
         )
 
     def _stir(self):

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.algorithms.gossip.epidemic import _ROUNDS_AHEAD, EPIDEMIC, EpidemicSettings, Spreader
+from p2pfl.algorithms.gossip.epidemic import _ROUNDS_AHEAD, EPIDEMIC, EpidemicNode, EpidemicSettings
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.specs import TrainSpec
@@ -26,7 +26,7 @@ def epidemic(topology, recast=lambda seat, roles: roles, **more):
     return Played(EPIDEMIC, EpidemicSettings(**{"rounds": 3, "evaluators": 0} | more), topology, recast=recast, **own)
 
 
-class Noted(Spreader):
+class Noted(EpidemicNode):
     """Notes whom it picks."""
 
     def _picked(self, node, seats, many, draw):
@@ -45,7 +45,7 @@ def rounds_of_picks(played):
     return list(zip(*by_seat, strict=True))
 
 
-def mixing(rows):
+def gossip_algorithm(rows):
     """W of a round: the plain mean of oneself and of all who have picked one."""
     n = len(rows)
     w = np.eye(n)
@@ -59,7 +59,7 @@ def test_each_round_is_a_mean_of_what_came(topology):
     played = epidemic(topology, noting, fanout=2).play()
     x = first_models(played)
     for number, rows in enumerate(rounds_of_picks(played)):
-        x = mixing(rows) @ local_training(played, x, number)
+        x = gossip_algorithm(rows) @ local_training(played, x, number)
     np.testing.assert_allclose(last_models(played), x, atol=2e-5)
 
 
@@ -160,14 +160,14 @@ class At:
         self.seat, self.label = seat, f"seat {seat}"
         self.node = self
 
-    def stir(self):
+    def notify_change(self):
         self.stirred = True
 
 
 @pytest.fixture
 def spreader():
     played = epidemic(build("full", 4), rounds=40, enough=2)
-    return Spreader(played.learner(0), played.settings, (1, 2, 3))
+    return EpidemicNode(played.learner(0), played.settings, (1, 2, 3))
 
 
 def sent(spreader, number):

@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.algorithms.gossip.pens import PENS, ComparisonCount, PensSettings, Seeker
+from p2pfl.algorithms.gossip.pens import PENS, ComparisonCount, PensNode, PensSettings
 from p2pfl.data.shift import Shift
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError, RemoteProtocolError
@@ -87,7 +87,7 @@ def test_nodes_find_those_whose_data_are_like_their_own(kind, seed):
 # -- a course ----------------------------------------------------------------------------------------------------------
 
 
-class Noted(Seeker):
+class Noted(PensNode):
     """Notes what came, by round, before it is looked at."""
 
     def __init__(self, *arguments):
@@ -162,7 +162,7 @@ def test_links_that_break_and_nodes_that_go_end_nothing():
 @pytest.fixture
 def seeker():
     played = pens(build("full", 4))
-    return Seeker(played.learner(0), played.settings, (1, 2, 3))
+    return PensNode(played.learner(0), played.settings, (1, 2, 3))
 
 
 def sent(seeker, params, round=0):
@@ -191,7 +191,7 @@ def test_whom_it_has_chosen_survives_a_restart(seeker):
     seeker.tally.note([1, 2, 3], [1, 3])
     seeker._round = 6
     seeker.model(sent(seeker, torch.ones_like(seeker.params)), At(2))
-    again = Seeker(seeker._learner, seeker._settings, (1, 2, 3))
+    again = PensNode(seeker._learner, seeker._settings, (1, 2, 3))
     again.resume(seeker.state())
     assert again.chosen == seeker.chosen == (1,)
     assert list(again._mail) == [2]

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
-from p2pfl.algorithms.gossip.pushsum import PUSHSUM, Give, MassLost, OfferResult, Pusher, PushsumSettings, Receipt
+from p2pfl.algorithms.gossip.pushsum import PUSHSUM, Give, MassLost, OfferResult, PushSumNode, PushsumSettings, Receipt
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError, RemoteProtocolError
@@ -143,10 +143,10 @@ async def test_a_share_whose_acknowledgement_was_lost_is_offered_again_and_count
     x = scattered(played)
     outcomes = []
 
-    class Cuts(Pusher):
+    class Cuts(PushSumNode):
         @Give.handler
         async def give(self, ask: Give, peer) -> Receipt:
-            receipt = await Pusher.give(self, ask, peer)
+            receipt = await PushSumNode.give(self, ask, peer)
             outcomes.append((ask.round, receipt.outcome))
             if len(outcomes) == 2:
                 played.world.memory.cut(played.world.peer_id(0), played.world.peer_id(1))
@@ -154,7 +154,7 @@ async def test_a_share_whose_acknowledgement_was_lost_is_offered_again_and_count
 
     def recast(seat, roles):
         pusher = before(seat, roles)[0]
-        pusher.__class__ = Cuts if seat == 1 else Pusher
+        pusher.__class__ = Cuts if seat == 1 else PushSumNode
         return (pusher,)
 
     before, played.recast = played.recast, recast
@@ -324,7 +324,7 @@ def test_a_node_that_goes_on_from_its_state_plays_the_round_again_and_nothing_co
 @pytest.fixture
 def pusher():
     played = pushsum(ONE_WAY)  # seats 5, 4 and 2 send to seat 0
-    return Pusher(played.learner(0), played.settings, ONE_WAY)
+    return PushSumNode(played.learner(0), played.settings, ONE_WAY)
 
 
 def share(pusher, number=0, weight=0.25, value=1.0):
@@ -356,7 +356,7 @@ async def test_shares_that_are_none_are_refused(pusher):
 
 async def test_shares_of_the_far_future_do_not_pile_up():
     played = pushsum(ONE_WAY, rounds=100)
-    pusher = Pusher(played.learner(0), played.settings, ONE_WAY)
+    pusher = PushSumNode(played.learner(0), played.settings, ONE_WAY)
     for number in range(100):
         await pusher.give(share(pusher, number), At(5))
     assert len(pusher.purse.waiting) <= 9

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.algorithms.gossip.swift import SWIFT, Poster, SwiftSettings
+from p2pfl.algorithms.gossip.swift import SWIFT, SwiftNode, SwiftSettings
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError, RemoteProtocolError
@@ -39,7 +39,7 @@ def round_ends(played, seat):
     return [at for at, number, event in played.events if number == seat and isinstance(event, RoundEnded)]
 
 
-class Noted(Poster):
+class Noted(SwiftNode):
     """Notes what it averages with what."""
 
     def __init__(self, *arguments):
@@ -219,7 +219,7 @@ def test_links_that_break_and_nodes_that_go_end_nothing():
 @pytest.fixture
 def poster():
     played = swift(discount="hinge", discount_a=1.0, discount_b=1.0)
-    return Poster(played.learner(0), played.settings, {1: 0.25, 4: 0.5})
+    return SwiftNode(played.learner(0), played.settings, {1: 0.25, 4: 0.5})
 
 
 def sent(poster, value, round=0):
@@ -242,7 +242,7 @@ def test_the_mailboxes_survive_a_restart(poster):
     poster._round = 3
     for seat, value in ((4, 1.0), (1, 2.0), (4, 5.0)):
         poster.model(sent(poster, value), At(seat))
-    again = Poster(poster._learner, poster._settings, {1: 0.25, 4: 0.5})
+    again = SwiftNode(poster._learner, poster._settings, {1: 0.25, 4: 0.5})
     again.resume(poster.state())
     assert again._round == 3 and {seat: letter.round for seat, letter in again._mail.items()} == {1: 3, 4: 3}
     own = torch.zeros_like(poster.params)

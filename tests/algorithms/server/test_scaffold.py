@@ -11,7 +11,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.server.client import Outbox
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.disk import SimulatedDisk
@@ -107,7 +107,7 @@ async def test_a_client_s_control_survives_a_restart():
     disk, rule = SimulatedDisk(Random(0)), _rule(learner, played.settings)
 
     def opened():
-        return Outbox(learner, rule, Durable(Journal(disk, "run")))
+        return Outbox(learner, rule, RoundStore(Journal(disk, "run")))
 
     sent = torch.cat((played.model.initial, torch.zeros(played.model.layout.numel)))
     first = opened()

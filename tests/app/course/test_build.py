@@ -22,7 +22,7 @@ from p2pfl.app.course.build import (
     topology_notes,
     training_notes,
 )
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import TopologySpec, from_mapping, with_topology
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
@@ -100,7 +100,7 @@ def test_a_consistent_partition_deals_the_test_part_too() -> None:
 
 def test_models_lie_openly_where_clients_only_train() -> None:
     """As names, shapes and strides, for clients without torch."""
-    whole = {name for name, course in COURSES.items() if course.part is None}
+    whole = {name for name, course in ALGORITHMS.items() if course.part is None}
     others = whole - {"fedbn"}  # which is for models with batch normalisation
     plain = {name for name in others if prepare(config(course={"name": name})).plain_layout}
     assert plain == {"fedavg", "fedopt", "fedavgm", "fedswa", "fedasync", "diloco"}
@@ -203,7 +203,7 @@ def test_a_host_attacks_with_what_it_has(tmp_path: Path) -> None:
 )
 def test_a_course_says_what_it_cannot_run_on(course: str, spec: TopologySpec, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
-        build_topology(spec, COURSES[course])
+        build_topology(spec, ALGORITHMS[course])
 
 
 class Tiny(nn.Sequential):

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import (
     Config,
     course_hash,
@@ -36,7 +36,7 @@ MINIMAL = {"course": {"name": "fedavg"}}
 
 
 def sections(course: str) -> dict[str, type]:
-    types = typing.get_type_hints(Config) | {"course": COURSES[course].settings}
+    types = typing.get_type_hints(Config) | {"course": ALGORITHMS[course].settings}
     return {name: kind for name, kind in types.items() if dataclasses.is_dataclass(kind)}
 
 
@@ -56,7 +56,7 @@ def with_value(course: str, section: str, name: str, value: object) -> dict[str,
     }
 
 
-@pytest.mark.parametrize("course", COURSES)
+@pytest.mark.parametrize("course", ALGORITHMS)
 def test_a_wrong_type_anywhere_is_one_line_with_the_field(course: str) -> None:
     for (section, name), wrong in product(fields(course), ({"a": {"b": 1}}, [[1.5]], None)):
         with pytest.raises(ConfigError) as caught:
@@ -65,7 +65,7 @@ def test_a_wrong_type_anywhere_is_one_line_with_the_field(course: str) -> None:
         assert "\n" not in str(caught.value)
 
 
-@pytest.mark.parametrize("course", COURSES)
+@pytest.mark.parametrize("course", ALGORITHMS)
 def test_a_course_needs_no_more_than_its_name(course: str) -> None:
     config = from_mapping({"course": {"name": course}})
     assert config.course.name == course

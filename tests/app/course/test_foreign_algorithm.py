@@ -15,11 +15,11 @@ import pytest
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.config import course_hash, course_text, from_mapping, load_config, stored_course, to_mapping
 from p2pfl.app.host.doctor.doctor import _hash_of
-from p2pfl.app.host.former_defaults import as_begun
+from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.host.offers import checked_tables
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.resume import begin
-from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError, CourseError
@@ -86,7 +86,7 @@ def test_the_stored_course_of_a_run_with_other_hosts(
     trap: Trap, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A client without torch has stored it as it came. A node with the same identity looks at it first."""
-    options, tables = StationOptions(runs=Path("runs")), course(trap)
+    options, tables = ProcessOptions(runs=Path("runs")), course(trap)
     kept = begin(options, RunMark("run", "another", "me", 1), tables)
     kept.folder.close()
     path, quiet = kept.folder.path, Display(as_json=False, total=0, quiet=True)
@@ -96,12 +96,12 @@ def test_the_stored_course_of_a_run_with_other_hosts(
     for words in (["simulate", str(path)], ["predict", str(path), "new.csv"], ["evaluate", str(path)]):
         assert main(words) == 2
         assert f"--code {trap.algorithm}" in capsys.readouterr().err
-    assert as_begun(options, "me", None, quiet) is None
+    assert with_stored_defaults(options, "me", None, quiet) is None
     assert not caplog.text, "it may be an old run that nobody wants to resume"
     assert not trap.ran
     assert stored_course(path, [trap.algorithm]).course.name == trap.algorithm
     own = from_mapping(tables)
-    assert as_begun(options, "me", own, quiet) == own, "the user's own course file names it"
+    assert with_stored_defaults(options, "me", own, quiet) == own, "the user's own course file names it"
 
 
 TRUSTED = {  # by module, the origin of the tables that it reads

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, from_mapping, to_mapping
 from p2pfl.app.course.identity import portable
 
@@ -11,7 +11,7 @@ HASHES = json.loads((Path(__file__).parents[2] / "releases/a00d6f5/hashes.json")
 
 
 def test_every_course_has_the_hash_that_it_had_in_the_last_release():
-    now = {name: course_hash(Config(COURSES[name].settings())) for name in HASHES}
+    now = {name: course_hash(Config(ALGORITHMS[name].settings())) for name in HASHES}
     assert now == HASHES, "list a new setting in ADDED, or hosts cannot be upgraded one by one"
 
 

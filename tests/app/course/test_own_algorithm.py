@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import course_hash, course_text, from_mapping, load_config, to_mapping
 from p2pfl.app.course.permission import reaches
 from p2pfl.app.runs.run_folder import RunFolder
@@ -32,7 +32,7 @@ class Settings(FedAvgSettings):
 def strategy(learner, settings):
     return Strategy(learner.parts, learner.parts, Averaging, Training)
 
-MINE = starred("mine", Settings, strategy)
+MINE = server_algorithm("mine", Settings, strategy)
 
 class Undecorated(FedAvgSettings):
     pull: float = 0.5
@@ -49,9 +49,9 @@ class Nameless(MixingSettings):
 class Odd(FedAvgSettings):
     pull: Learner = None
 
-LOST, LONELY, ODD = (starred("mine", kind, strategy) for kind in (Undecorated, Lonely, Odd))
+LOST, LONELY, ODD = (server_algorithm("mine", kind, strategy) for kind in (Undecorated, Lonely, Odd))
 NAMELESS = mixing("mine", Nameless, lambda place: Adapt(place.learner.parts))
-LATE = starred("late", Settings, lambda learner, settings: learner.modle)
+LATE = server_algorithm("late", Settings, lambda learner, settings: learner.modle)
 """
 
 
@@ -108,9 +108,9 @@ def test_a_mistake_in_its_strategy_is_found_before_the_run(name: str) -> None:
 
 
 def test_the_catalogue_does_not_list_it(name: str) -> None:
-    assert name in COURSES
-    assert name not in list(COURSES)
-    assert COURSES[name] is COURSES[name], "its file runs once"
+    assert name in ALGORITHMS
+    assert name not in list(ALGORITHMS)
+    assert ALGORITHMS[name] is ALGORITHMS[name], "its file runs once"
 
 
 def test_only_texts_that_come_from_elsewhere_need_permission(name: str) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.course.permission import (
     GUARDED,
@@ -41,7 +41,7 @@ def texts(kind: Any, where: str) -> Iterator[str]:
 
 
 def test_every_field_of_a_course_that_holds_text_is_guarded_or_harmless() -> None:
-    fields = {field for known in COURSES.values() for field in texts(known.settings, "course")}
+    fields = {field for known in ALGORITHMS.values() for field in texts(known.settings, "course")}
     types = typing.get_type_hints(Config)
     for field in dataclasses.fields(Config):
         if field.name not in ("course", "nodes"):  # [nodes] has the fields of [train]

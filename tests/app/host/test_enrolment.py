@@ -20,7 +20,7 @@ from p2pfl.app.host.course_text import check_model, text_of
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
-from p2pfl.app.host.resume import Kept, begin
+from p2pfl.app.host.resume import OpenRun, begin
 from p2pfl.app.runs.run_folder import unfinished
 from p2pfl.app.terminal.console import Display
 from p2pfl.data.schema import DataKind
@@ -87,10 +87,10 @@ async def test_all_who_join_play_the_same_run_in_seats_of_their_own(site: Site) 
 async def test_who_is_interrupted_while_its_run_folder_is_made_leaves_it_free(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made: list[Kept] = []
+    made: list[OpenRun] = []
     cancelled = threading.Event()
 
-    def interrupted(*given: Any) -> Kept:
+    def interrupted(*given: Any) -> OpenRun:
         made.append(begin(*given))
         loop.call_soon_threadsafe(enrolling.cancel)
         loop.call_soon_threadsafe(cancelled.set)

@@ -8,9 +8,9 @@ import orjson
 from safetensors.numpy import load_file
 
 from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.host.play import play, report, retell
+from p2pfl.app.host.play import play, print_saved_report, report
 from p2pfl.app.host.resume import begin
-from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.learn.arrays import ArrayLayout
@@ -30,7 +30,7 @@ class Rounds:
 
 
 async def test_what_becomes_of_a_course_is_in_the_folder_of_its_run(tmp_path: Path) -> None:
-    options, display = StationOptions(runs=tmp_path), Display(as_json=False, total=0, quiet=True)
+    options, display = ProcessOptions(runs=tmp_path), Display(as_json=False, total=0, quiet=True)
     course = to_mapping(from_mapping({"course": {"name": "fedavg"}}))
     with (kept := begin(options, RunMark("run", "course", "me", 3), course)).folder as folder:
         async with make(MemoryNetwork(), "me", settings=QUIET) as node:
@@ -44,9 +44,9 @@ async def test_what_becomes_of_a_course_is_in_the_folder_of_its_run(tmp_path: Pa
     assert load_file(folder.path / "model.safetensors")["w"].tolist() == [[0], [1]]
     figures = orjson.loads((folder.path / "report.json").read_bytes())
     assert (figures["seat"], figures["metrics"], figures["train_flops"]) == (3, {"loss": 0.5}, 7.0)
-    again = retell(options, "me", display, "course")
+    again = print_saved_report(options, "me", display, "course")
     assert again is not None, "we may have been killed after that"
     assert again.path == folder.path
-    assert retell(options, "me", display, "another") is None
+    assert print_saved_report(options, "me", display, "another") is None
     again.end()
-    assert retell(options, "me", display) is None
+    assert print_saved_report(options, "me", display) is None

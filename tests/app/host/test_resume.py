@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.host.resume import begin, begun, concluded, go_on, left_behind
+from p2pfl.app.host.resume import begin, begun, concluded, left_behind, resume_run
 from p2pfl.app.host.service.contact import remembered
-from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.journal.journal import Commit
@@ -23,7 +23,7 @@ QUIET = Display(as_json=False, total=0, quiet=True)
 
 
 async def test_a_run_that_was_begun_is_gone_on_with_behind_its_last_round(tmp_path: Path) -> None:
-    options = StationOptions(runs=tmp_path)
+    options = ProcessOptions(runs=tmp_path)
     assert begun(options, "me") is None
     with (first := begin(options, MARK, COURSE)).folder:
         await first.journal.commit(Commit(2, {"weights": np.ones(2)}))
@@ -31,13 +31,13 @@ async def test_a_run_that_was_begun_is_gone_on_with_behind_its_last_round(tmp_pa
     found = begun(options, "me", "course", "run")
     assert found is not None
     assert begun(options, "me", "course", "another") is None
-    assert begun(StationOptions(runs=tmp_path, fresh=True), "me") is None
+    assert begun(ProcessOptions(runs=tmp_path, fresh=True), "me") is None
     assert concluded(options, "me") is None, "there are rounds to come"
-    with (again := go_on(QUIET, found)).folder:
+    with (again := resume_run(QUIET, found)).folder:
         assert (again.mark, again.folder.path) == (MARK, first.folder.path)
         await again.journal.commit(Commit(3, {"weights": np.ones(2)}, final=True))
     assert concluded(options, "me") == found
-    with (last := go_on(QUIET, found)).folder:
+    with (last := resume_run(QUIET, found)).folder:
         last.folder.report({"seat": 3})
     assert found.figures == {"seat": 3}
     last.folder.end()
@@ -45,12 +45,12 @@ async def test_a_run_that_was_begun_is_gone_on_with_behind_its_last_round(tmp_pa
 
 
 async def test_a_stop_right_after_a_commit_leaves_no_gap_in_the_metrics(tmp_path: Path) -> None:
-    options = StationOptions(runs=tmp_path)
+    options = ProcessOptions(runs=tmp_path)
     with (first := begin(options, MARK, COURSE)).folder as folder:
         folder.metrics(round=1, participants=1, metrics={"loss": 0.5}, bytes=100)
         await first.journal.commit(Commit(2, {"weights": np.ones(2)}, metrics={"loss": 0.25}))
     for _ in range(2):
-        with go_on(QUIET, begun(options, "me")).folder as again:
+        with resume_run(QUIET, begun(options, "me")).folder as again:
             rows = rows_of((folder.path / "metrics.jsonl").read_bytes())
             assert [(row["round"], row["metrics"]["loss"], row["bytes"]) for row in rows] == [
                 (1, 0.5, 100),
@@ -63,32 +63,32 @@ async def test_a_client_is_not_told_that_it_begins_at_round_0(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The coordinator commits the rounds; a client's journal has none, whatever it has done."""
-    options = StationOptions(runs=tmp_path)
+    options = ProcessOptions(runs=tmp_path)
     with (first := begin(options, MARK, COURSE)).folder:
         pass
     found = begun(options, "me")
     assert found is not None
-    with go_on(Display(as_json=False, total=0), found).folder:
+    with resume_run(Display(as_json=False, total=0), found).folder:
         assert (
             capsys.readouterr().out.split() == f"resuming {first.folder.path}; to begin a new run, use --fresh".split()
         )
 
 
 async def test_damage_is_told(tmp_path: Path) -> None:
-    options = StationOptions(runs=tmp_path)
+    options = ProcessOptions(runs=tmp_path)
     with (first := begin(options, MARK, COURSE)).folder as folder:
         await first.journal.keep("update", {"round": 1})
         (folder.path / "kept-update.safetensors").write_bytes(b"torn")
     found = begun(options, "me")
     assert found is not None
-    with go_on(QUIET, found).folder as folder:
+    with resume_run(QUIET, found).folder as folder:
         assert "kept-update.safetensors is skipped" in (folder.path / "log.txt").read_text()
 
 
 async def test_a_new_run_of_another_course_keeps_the_unfinished_one(tmp_path: Path) -> None:
     """The same command with --run NAME and other settings would otherwise delete rounds that nobody else has."""
     other = to_mapping(from_mapping({"course": {"name": "fedavg", "rounds": 7}}))
-    options = StationOptions(runs=tmp_path, run="hospital")
+    options = ProcessOptions(runs=tmp_path, run="hospital")
     assert left_behind(options, "me", other) == ""
     with (first := begin(options, MARK, COURSE)).folder:
         await first.journal.commit(Commit(2, {"weights": np.ones(2)}))
@@ -99,7 +99,7 @@ async def test_a_new_run_of_another_course_keeps_the_unfinished_one(tmp_path: Pa
     assert sentence.endswith("start it with those settings and --run hospital-unfinished")
     with begin(options, RunMark("new", "other", "me", 3), other).folder as folder:
         assert folder.path == tmp_path / "hospital"
-    kept = begun(StationOptions(runs=tmp_path, run="hospital-unfinished"), "me", "course", "run")
+    kept = begun(ProcessOptions(runs=tmp_path, run="hospital-unfinished"), "me", "course", "run")
     assert kept is not None
     last = kept.journal.last()
     assert last is not None
@@ -120,9 +120,9 @@ async def test_a_new_run_of_another_course_keeps_the_unfinished_one(tmp_path: Pa
 def test_an_unfinished_run_of_other_addresses_is_left_alone(
     peers: tuple[str, ...], found: bool, tmp_path: Path
 ) -> None:
-    with begin(StationOptions(runs=tmp_path, peers=("hub:1",)), MARK, COURSE).folder as folder:
+    with begin(ProcessOptions(runs=tmp_path, peers=("hub:1",)), MARK, COURSE).folder as folder:
         folder.mark(RunMark("run", "course", "me", 3, ("ws://moved:1/p2pfl/v1",), peers=("hub:1",)))
-    again = StationOptions(runs=tmp_path, peers=peers)
+    again = ProcessOptions(runs=tmp_path, peers=peers)
     assert (begun(again, "me") is not None) is found
     assert (remembered(tmp_path, "me", "", peers) != ()) is found
     assert begun(again, "me", run="run") is not None, "the peer has named the run"
@@ -130,7 +130,7 @@ def test_an_unfinished_run_of_other_addresses_is_left_alone(
 
 def test_a_client_of_an_earlier_release_does_not_dial_its_old_hub(tmp_path: Path) -> None:
     """That release did not store which addresses the user gave."""
-    with begin(StationOptions(runs=tmp_path), MARK, COURSE).folder as folder:
+    with begin(ProcessOptions(runs=tmp_path), MARK, COURSE).folder as folder:
         folder.mark(RunMark("run", "course", "me", 3, ("ws://hub:1/p2pfl/v1",)))
     assert remembered(tmp_path, "me", "", ["hub:1"])
     assert not remembered(tmp_path, "me", "", ["other:1"])

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from p2pfl import Message, Node, Peer, Request
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.message_flow.check import check_course, check_module, check_roles
 from p2pfl.app.message_flow.diagram import MessageArrow
 from p2pfl.errors import ConfigError
@@ -54,16 +54,16 @@ def problem(*roles: type) -> str:
 # -- sound courses -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", COURSES)
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_shipped_courses_are_sound(name) -> None:
-    flow = check_course(COURSES[name])
+    flow = check_course(ALGORITHMS[name])
     assert flow.problems == ()
-    assert flow.roles == tuple(role.__name__ for role in COURSES[name].roles)
+    assert flow.roles == tuple(role.__name__ for role in ALGORITHMS[name].roles)
     assert flow.edges
 
 
 def test_flow_of_federated_averaging() -> None:
-    flow = check_course(COURSES["fedavg"])
+    flow = check_course(ALGORITHMS["fedavg"])
     assert flow.edges == (
         MessageArrow("Server", "Train", "Trainer", "Update"),
         MessageArrow("Server", "Evaluate", "Trainer", "Score"),
@@ -74,7 +74,7 @@ def test_flow_of_federated_averaging() -> None:
 
 
 def test_a_course_with_an_elected_coordinator_is_sound() -> None:
-    flow = check_course(COURSES["fedavg"], FedAvgSettings(coordinator="elect"))
+    flow = check_course(ALGORITHMS["fedavg"], FedAvgSettings(coordinator="elect"))
     assert flow.problems == ()
     edges = {(edge.sender, edge.message, edge.receiver, edge.reply) for edge in flow.edges}
     assert ("Council", "Endorse", "Council", "Endorsed") in edges
@@ -82,7 +82,7 @@ def test_a_course_with_an_elected_coordinator_is_sound() -> None:
 
 
 def test_what_is_passed_on_is_sent() -> None:
-    edges = check_course(COURSES["hierarchical"]).edges
+    edges = check_course(ALGORITHMS["hierarchical"]).edges
     assert MessageArrow("Edge", "Finish", "Trainer", "Finished") in edges
     assert MessageArrow("Edge", "Evaluate", "Trainer", "Score") in edges
     assert MessageArrow("Trainer", "Train", "Trainer", "Update") not in edges

@@ -18,7 +18,7 @@ from p2pfl.app.course.run_files import CHECKPOINT
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
-from tests.matrix.table import COURSES as LINES
+from tests.matrix.table import ALGORITHMS as LINES
 from tests.matrix.table import tables_of
 
 DIGITS = Path(__file__).parents[3] / "examples" / "digits.toml"

@@ -25,7 +25,7 @@ from p2pfl.rounds.messages import Train, Update
 from p2pfl.wire.codec import encode
 from p2pfl.wire.tensor import Tensors, TensorSpec
 from tests.app.status.kit import WatchedBoard, sentence, watched
-from tests.matrix.table import COURSES, prepared, tables_of
+from tests.matrix.table import ALGORITHMS, prepared, tables_of
 from tests.node.kit import WEIGHT
 from tests.node.tunnelling import X, apart, hub, place
 
@@ -34,7 +34,7 @@ def course(name: str, tables: dict[str, Any], **settings: Any) -> Setup:
     return prepare(from_mapping({**tables_of(name, **settings), **tables}))
 
 
-@pytest.mark.parametrize("name", COURSES)
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_node_of_every_algorithm_reports(name: str, tmp_path: Path) -> None:
     rounds = 12 if name == "gossip-learning" else 3  # its nodes save tokens before they send
     boards = watched(prepared(name, rounds=rounds), tmp_path)

@@ -140,8 +140,8 @@ async def test_waits_are_told_without_names_and_numbers() -> None:
 
 
 async def test_labels_have_boundedly_many_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subject, "MOST_WORDS", 3)
-    monkeypatch.setattr(subject, "MOST_PEERS", 2)
+    monkeypatch.setattr(subject, "MAX_WORDS", 3)
+    monkeypatch.setattr(subject, "MAX_PEERS", 2)
     network, seen = MemoryNetwork(), set()
     async with make(network, "hub", seat=0) as hub:
         here = measured(hub)

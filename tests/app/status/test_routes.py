@@ -17,7 +17,7 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.host.service.process import NodeProcess, StationOptions
+from p2pfl.app.host.service.process import NodeProcess, ProcessOptions
 from p2pfl.app.status import routes, simulated
 from p2pfl.app.status.monitor import MonitorOptions
 from p2pfl.app.status.routes import live_routes
@@ -40,7 +40,7 @@ def _at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @asynccontextmanager
 async def listening(**options: Any) -> AsyncIterator[str]:
     """The URL of a node's own port."""
-    process = NodeProcess(StationOptions(listen=(":0",), **options))
+    process = NodeProcess(ProcessOptions(listen=(":0",), **options))
     log = Log(process.node)
     async with process.up():
         await asyncio.sleep(0)

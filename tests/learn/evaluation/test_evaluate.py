@@ -35,7 +35,7 @@ def test_classes(batch_size: int) -> None:
 @pytest.mark.parametrize("batch_size", [1, 2, 5])
 def test_tokens_count_alike_and_padding_not_at_all(batch_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tokens count equally, in whatever rows they are. The exponential of the loss is the perplexity."""
-    monkeypatch.setattr(evaluate_module, "_MOST_LOGITS", 3 * 4 * batch_size)
+    monkeypatch.setattr(evaluate_module, "_MAX_LOGITS", 3 * 4 * batch_size)
     x = torch.tensor(
         [[0, 1, 2, 0], [1, 2, PADDING, PADDING], [2, PADDING, PADDING, PADDING], [2, 1, 0, 2], [0, 1, 2, 1]]
     )

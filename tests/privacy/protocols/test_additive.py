@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.floors import Floors
-from p2pfl.privacy.protocols.additive import MOST_CLIENTS, Adder, Splitter, sealed_bytes
+from p2pfl.privacy.protocols.additive import MAX_CLIENTS, Adder, Splitter, sealed_bytes
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionTerms
 from p2pfl.privacy.thresholds import Resilience
 from tests.privacy.session import signer
@@ -22,7 +22,7 @@ SIZE = 6
 
 
 def session(n: int, model: str = "model") -> AggregationSession:
-    terms = SessionTerms(Encoding(), Resilience(0.0, 0.0, active=False), max(n, MOST_CLIENTS), 100, "schema", wide=True)
+    terms = SessionTerms(Encoding(), Resilience(0.0, 0.0, active=False), max(n, MAX_CLIENTS), 100, "schema", wide=True)
     return AggregationSession("run", 0, "nonce", model, terms)
 
 
@@ -65,7 +65,7 @@ class Table:
 
 
 @settings(max_examples=15, deadline=None)
-@given(n=st.integers(3, MOST_CLIENTS), data=st.data())
+@given(n=st.integers(3, MAX_CLIENTS), data=st.data())
 def test_the_sum_is_that_in_the_clear_to_the_last_bit(n: int, data: st.DataObject) -> None:
     table = Table(n, size=3)
     entries = st.lists(st.integers(0, 2**64 - 1), min_size=3, max_size=3)
@@ -149,8 +149,8 @@ def test_clients_that_trained_from_another_model_are_refused() -> None:
 
 
 def test_sixteen_are_the_most() -> None:
-    table = Table(MOST_CLIENTS + 1)
-    with pytest.raises(AggregationAborted, match=f"allows at most {MOST_CLIENTS}"):
+    table = Table(MAX_CLIENTS + 1)
+    with pytest.raises(AggregationAborted, match=f"allows at most {MAX_CLIENTS}"):
         next(iter(table.clients.values())).join(table.enlist())
 
 

@@ -15,7 +15,7 @@ from p2pfl.crypto.shares import evaluate
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.floors import Floors
-from p2pfl.privacy.protocols.additive import MOST_CLIENTS
+from p2pfl.privacy.protocols.additive import MAX_CLIENTS
 from p2pfl.privacy.protocols.threshold_shares import FIELD, Interpolator, Sharer, evaluated, uniform
 from p2pfl.privacy.secagg import AggregationSession, SessionTerms
 from p2pfl.privacy.thresholds import Resilience, plan
@@ -76,7 +76,7 @@ class Table:
 
 
 @settings(max_examples=25, deadline=None)
-@given(n=st.integers(3, MOST_CLIENTS), data=st.data())
+@given(n=st.integers(3, MAX_CLIENTS), data=st.data())
 def test_the_sum_is_that_in_the_clear_whoever_is_lost(n: int, data: st.DataObject) -> None:
     stages = data.draw(st.lists(st.sampled_from(["", "", "", "share", "add"]), min_size=n, max_size=n))
     silent, lost = ([seat for seat, stage in enumerate(stages) if stage == gone] for gone in ("share", "add"))

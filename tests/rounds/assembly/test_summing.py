@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
@@ -31,14 +31,14 @@ def test_every_mode_has_its_roles() -> None:
 def test_a_rule_is_taken_if_its_updates_are_models(course: str) -> None:
     learner = Played(FEDAVG, FedAvgSettings(), build("star", 3)).learner(0)
     learner = replace(learner, train=replace(learner.train, lr=0.1))
-    at = SeatContext(0, build("star", 6), learner, COURSES[course].settings(privacy=CONSISTENT))
+    at = SeatContext(0, build("star", 6), learner, ALGORITHMS[course].settings(privacy=CONSISTENT))
     if course in ("scaffold", "fednova", "qfedavg"):
         with pytest.raises(
             ConfigError, match=f"course.privacy is .*, which {course} does not support: its clients send more"
         ):
-            COURSES[course].play(at)
+            ALGORITHMS[course].play(at)
     else:
-        assert isinstance(COURSES[course].play(at)[0], SecretServer)
+        assert isinstance(ALGORITHMS[course].play(at)[0], SecretServer)
 
 
 class Repeating(SummingServer):

@@ -161,7 +161,7 @@ class Counting:
         for seat in self.world.seats:
             self.counter(seat).over = True
             self.council(seat).adjourn()
-            self.world.seats[seat].node.stir()
+            self.world.seats[seat].node.notify_change()
 
 
 def count(counting: Counting, script: Callable[[Counting], Coroutine[Any, Any, None]]) -> Counting:

@@ -17,7 +17,7 @@ from p2pfl.node.node import Node
 from p2pfl.rounds.gossip.equivocation import Proof, SignedStatement, model_digest
 from p2pfl.rounds.gossip.equivocation_monitor import (
     _LARGE,
-    _MOST_STATEMENTS,
+    _MAX_STATEMENTS,
     Convict,
     Equivocated,
     EquivocationMonitor,
@@ -191,7 +191,7 @@ async def test_over_a_new_link_everything_is_told_again_in_messages_of_limited_s
         await steps()
         assert {*many, stated(0, 42), stated(1, 50)} == set(witness.known())
     with pytest.raises(ValueError, match="the limit is"):
-        Stated([stated(0)] * (_MOST_STATEMENTS + 1))
+        Stated([stated(0)] * (_MAX_STATEMENTS + 1))
 
 
 async def test_a_neighbour_that_is_restarted_hears_of_the_convicts_again():

@@ -28,7 +28,7 @@ from tests.rounds.kit import Played
 
 RING = build("ring", 6)
 LIVELY = NodeSettings(report_seconds=math.inf, backoff_most_seconds=2.0)  # with pings: a link that is silent ends
-COURSES = {
+ALGORITHMS = {
     "dpsgd": (DPSGD, DpsgdSettings, {}),
     "dpsgd, deadline": (DPSGD, DpsgdSettings, {"deadline_seconds": 2.0}),
     "adpsgd": (ADPSGD, AdpsgdSettings, {"patience_seconds": 3.0}),
@@ -38,12 +38,12 @@ COURSES = {
     "pushsum, deadline": (PUSHSUM, PushsumSettings, {"deadline_seconds": 2.0}),
     "pushsum, free": (PUSHSUM, PushsumSettings, {"pace": "free"}),
 }
-each_course = pytest.mark.parametrize("name", COURSES)
+each_course = pytest.mark.parametrize("name", ALGORITHMS)
 
 
 def gossip(name, rounds, topology=RING, **more):
     """Rounds of about a second, of nodes that hold examples of few classes each."""
-    course, settings, options = COURSES[name]
+    course, settings, options = ALGORITHMS[name]
     options = options | {key: more.pop(key) for key in list(more) if key == "rejoin_seconds"}
     own = {
         "train": TrainSpec(lr=0.3, batch_size=8),
@@ -89,7 +89,7 @@ def test_who_evaluates_and_when(every, evaluators, rounds_of, metric):
 @pytest.mark.parametrize("name", ["dpsgd", "adpsgd", "pushsum"])
 @pytest.mark.parametrize(("where", "names"), [("clients", ["client_accuracy"]), ("none", [])])
 def test_nodes_evaluate_on_their_own_examples(name, where, names):
-    course, settings, options = COURSES[name]
+    course, settings, options = ALGORITHMS[name]
     played = Played(course, settings(rounds=1, evaluate=where, **options), build("ring", 4)).play()
     for seat, shard in played.shards.items():
         (ended,) = played.told(RoundEnded, seat)
@@ -131,11 +131,13 @@ def test_models_that_are_not_finite_have_no_distance():
 # -- partitions --------------------------------------------------------------------------------------------------------
 
 
-BY_SILENCE = [name for name in COURSES if name not in ("dpsgd", "pushsum")]  # without a deadline these two need pings
+BY_SILENCE = [
+    name for name in ALGORITHMS if name not in ("dpsgd", "pushsum")
+]  # without a deadline these two need pings
 
 
 @pytest.mark.parametrize(
-    ("name", "settings"), [*((name, LIVELY) for name in COURSES), *((name, None) for name in BY_SILENCE)]
+    ("name", "settings"), [*((name, LIVELY) for name in ALGORITHMS), *((name, None) for name in BY_SILENCE)]
 )
 def test_both_sides_of_a_partition_go_on_and_come_together_after_it(name, settings):
     """0 1 2 and 3 4 5 of a ring, apart from second 10 to 40."""
@@ -297,7 +299,7 @@ def test_a_node_that_comes_when_all_have_left_plays_alone(name):
     assert ended(played) == {1, 3, 4, 5}
 
 
-@pytest.mark.parametrize("name", [name for name in COURSES if name not in ("adpsgd", "swift", "pushsum, free")])
+@pytest.mark.parametrize("name", [name for name in ALGORITHMS if name not in ("adpsgd", "swift", "pushsum, free")])
 def test_a_node_that_was_cut_off_for_long_goes_on_where_its_neighbours_are(name):
     played = gossip(name, 40)
 

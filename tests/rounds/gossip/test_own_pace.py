@@ -12,7 +12,7 @@ from p2pfl.algorithms.gossip.adpsgd import ADPSGD, AdpsgdSettings
 from p2pfl.algorithms.gossip.epidemic import EPIDEMIC, EpidemicSettings
 from p2pfl.algorithms.gossip.gossip_learning import GOSSIP_LEARNING, GossipLearningSettings
 from p2pfl.algorithms.gossip.pens import PENS, PensSettings
-from p2pfl.algorithms.gossip.pushsum import PUSHSUM, Give, Pusher, PushsumSettings, Receipt
+from p2pfl.algorithms.gossip.pushsum import PUSHSUM, Give, PushSumNode, PushsumSettings, Receipt
 from p2pfl.algorithms.gossip.swift import SWIFT, SwiftSettings
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import RemoteProtocolError
@@ -21,7 +21,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.node.events import CourseEnded, MessageIgnored, RoundEnded, RoundStarted
 from p2pfl.node.peer import Peer
 from p2pfl.node.settings import NodeSettings
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.own_pace import _NOTES_AT_ONCE, FinishLine, FinishNews, FinishNote, packed
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
@@ -33,7 +33,7 @@ from tests.rounds.kit import Played
 RING = build("ring", 4)
 ROUNDS = 4
 IN_ORDER = ("swift", "adpsgd", "pushsum")  # with the others, a slow node skips rounds to be where its neighbours are
-COURSES = {
+ALGORITHMS = {
     "swift": (SWIFT, SwiftSettings, {}),
     "adpsgd": (ADPSGD, AdpsgdSettings, {}),
     "pushsum": (PUSHSUM, PushsumSettings, {"pace": "free"}),
@@ -41,7 +41,7 @@ COURSES = {
     "pens": (PENS, PensSettings, {"wait_seconds": 0.5, "selection_rounds": 5}),
     "epidemic": (EPIDEMIC, EpidemicSettings, {"wait_seconds": 0.5}),
 }
-each_course = pytest.mark.parametrize("name", COURSES)
+each_course = pytest.mark.parametrize("name", ALGORITHMS)
 
 
 # -- the finish line ---------------------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ def test_as_many_notes_as_are_sent_at_once_fit_into_a_message():
 
 def play(name, rounds=ROUNDS, topology=RING, slow=(), **more):
     """Rounds of one or two seconds, of nodes that have few classes each. Those in `slow` take ten times that."""
-    course, settings, options = COURSES[name]
+    course, settings, options = ALGORITHMS[name]
     options = options | {key: more.pop(key) for key in list(more) if key in ("rejoin_seconds", "evaluate")}
     recast = more.pop("recast", lambda seat, roles: roles)
 
@@ -245,7 +245,7 @@ def test_a_restarted_node_goes_on_from_its_last_repetition(name):
         (role,) = roles
         if seat == 0:
             journal = Journal(disk, "run")
-            role._durable = Durable(journal)
+            role._durable = RoundStore(journal)
             if (last := journal.last()) is not None:
                 role.resume(last.state)
                 resumed.append((last.rounds, role._round, role.repeats))
@@ -300,14 +300,14 @@ def test_a_run_with_nodes_of_the_first_release_ends(name, slow):
 
 def refusing(role):
     """The handler of shares that the first release has."""
-    if role is not Pusher:
+    if role is not PushSumNode:
         return None
 
     @Give.handler
     async def give(self, ask: Give, peer: Peer) -> Receipt:
         if ask.round >= self._settings.rounds:
             raise RemoteProtocolError(f"a share of round {ask.round + 1} came, of {self._settings.rounds}")
-        return await Pusher.give(self, ask, peer)
+        return await PushSumNode.give(self, ask, peer)
 
     return give
 

@@ -8,7 +8,7 @@ import torch
 
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.rounds.gossip.assemble import mixing
+from p2pfl.rounds.gossip.assemble import gossip_algorithm
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt, CombineThenAdapt, averaged
@@ -93,7 +93,9 @@ class Counted(Adapt):
 
 
 def played(**more):
-    return Played(mixing("counted", MixingSettings, Counted), MixingSettings(rounds=2), build("ring", 4), **more)
+    return Played(
+        gossip_algorithm("counted", MixingSettings, Counted), MixingSettings(rounds=2), build("ring", 4), **more
+    )
 
 
 def mixer_of(ours):

@@ -19,7 +19,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.events import AggregationFailed, CourseEnded, RoundEnded
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import CaughtUp, Pulled
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.gossip.synchronous import Model
@@ -183,7 +183,7 @@ async def test_a_node_that_has_given_its_model_gives_it_to_no_second_sum_after_a
     def durable(seat: int, roles: Roles) -> Roles:
         if seat == LOST:
             journals.append(Journal(disk, "run"))
-            roles[0]._durable = Durable(journals[0])
+            roles[0]._durable = RoundStore(journals[0])
         return roles
 
     await asyncio.to_thread(replace(summed(), recast=durable).play)

@@ -8,7 +8,7 @@ import torch
 from blake3 import blake3
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
@@ -34,7 +34,7 @@ CONSISTENT = PRIVACY[2]
 
 
 def place(course: str = "fedavg", n: int = 6, **settings: object) -> SeatContext:
-    chosen = COURSES[course].settings(privacy=CONSISTENT, **settings)
+    chosen = ALGORITHMS[course].settings(privacy=CONSISTENT, **settings)
     played = Played(FEDAVG, FedAvgSettings(), build("star", 3))
     return SeatContext(0, build("star", n), played.learner(0), chosen)
 

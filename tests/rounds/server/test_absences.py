@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from p2pfl.app.course.catalogue import COURSES
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.node.events import AggregationFailed, RoundEnded, RoundStarted
 from p2pfl.rounds.server.absences import MinimumLowered, RoundRepeated
 from p2pfl.sim.devices import DeviceSpec
@@ -14,7 +14,7 @@ from tests.rounds.kit import Played
 
 def played(away: dict[int, float | None], name: str = "fedavg", n: int = 5, **settings) -> Played:
     """A course whose clients are killed in round 2. `away`: seconds until each is back, by seat; None: never."""
-    course = COURSES[name]
+    course = ALGORITHMS[name]
     found = Played(course, course.settings(rounds=6, **settings), build("star", n), devices=DeviceSpec(20.0))
     found.world.mortal = True
 

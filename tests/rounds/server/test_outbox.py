@@ -11,7 +11,7 @@ from p2pfl.data.shift import Shift
 from p2pfl.errors import ComputeError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.connection import LINK_LOST
-from p2pfl.rounds.durable import Durable, NotDurable
+from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.server.client import Outbox, score
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Training, averaging
@@ -54,7 +54,7 @@ class Desk:
         self.open()
 
     def open(self):
-        self.outbox = Outbox(self.learner, averaging(self.learner), Durable(Journal(self.disk, "run")))
+        self.outbox = Outbox(self.learner, averaging(self.learner), RoundStore(Journal(self.disk, "run")))
 
     def ask(self, round=0, params=None):
         wanted = self.params if params is None else params

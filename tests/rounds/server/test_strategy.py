@@ -6,7 +6,7 @@ import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.journal.journal import Journal
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.client import Outbox, Trainer
 from p2pfl.rounds.server.server import Server
@@ -103,7 +103,7 @@ async def test_the_client_s_half_survives_a_restart_and_counts_a_round_once():
     disk, asked = SimulatedDisk(Random(0)), rule(learner)
 
     def opened():
-        return Outbox(learner, asked, Durable(Journal(disk, "run")))
+        return Outbox(learner, asked, RoundStore(Journal(disk, "run")))
 
     async def update(outbox, round):
         sent = asked.down.tensors(torch.zeros(asked.down.numel))
@@ -122,7 +122,7 @@ async def test_the_client_s_half_survives_a_restart_and_counts_a_round_once():
 async def test_without_a_journal_too_who_remembers_counts_a_round_once():
     learner = Played(FEDAVG, FedAvgSettings(), build("star", 3)).learner(1)
     asked = rule(learner)
-    outbox = Outbox(learner, asked, Durable(None))
+    outbox = Outbox(learner, asked, RoundStore(None))
     sent = asked.down.tensors(torch.zeros(asked.down.numel))
     one, two = [await outbox.update(Told(), 0, sent) for _ in range(2)]
     assert one is two

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.state import State
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import MODEL, Update
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.sim.disk import SimulatedDisk
@@ -39,10 +39,10 @@ async def test_an_update_is_made_once_and_outlives_the_process() -> None:
         told: Any = node
         return await owed.update(told, f"{round}/model", make)
 
-    first = UpdateCache(Durable(Journal(disk, "run")), pack, unpack)
+    first = UpdateCache(RoundStore(Journal(disk, "run")), pack, unpack)
     assert first.kept is None
     before = [await ask(first, 4), await ask(first, 4)]
-    again = UpdateCache(Durable(Journal(disk, "run")), pack, unpack)
+    again = UpdateCache(RoundStore(Journal(disk, "run")), pack, unpack)
     assert again.kept is not None
     assert [*before, await ask(again, 4)] == [before[0]] * 3
     assert made == [4]
@@ -59,7 +59,7 @@ async def test_the_disk_is_read_once_and_not_in_each_round(monkeypatch: pytest.M
         return look(name)
 
     monkeypatch.setattr(disk, "read", noted)
-    owed = UpdateCache(Durable(Journal(disk, "run")), pack, unpack)
+    owed = UpdateCache(RoundStore(Journal(disk, "run")), pack, unpack)
     for round in range(5):
 
         async def make(round: int = round) -> Update:

@@ -106,7 +106,7 @@ def test_too_few_common_rows_end_the_course(tmp_path: Path) -> None:
 
 
 def test_what_does_not_go_into_a_message_is_told_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parties, "_MOST_BYTES", 64 * 80)
+    monkeypatch.setattr(parties, "_MAX_BYTES", 64 * 80)
     with pytest.raises(CourseError, match=r"91 rows .*; set course.rows to 80 or"):
         simulate(prepared("vertical-logistic", rounds=1))
     assert simulate(prepared("vertical-logistic", rounds=1, rows=80)).rounds

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from p2pfl.aggregators.mean import WeightedMean
-from p2pfl.algorithms.gossip.adpsgd import ADPSGD, Pair, Swap, Swapped
+from p2pfl.algorithms.gossip.adpsgd import ADPSGD, AdpsgdNode, Swap, Swapped
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
-from p2pfl.algorithms.gossip.pushsum import PUSHSUM, Pusher
+from p2pfl.algorithms.gossip.pushsum import PUSHSUM, PushSumNode
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.algorithms.server.fedopt import FEDOPT
 from p2pfl.algorithms.server.scaffold import SCAFFOLD
@@ -429,7 +429,7 @@ def test_i12_sees_weights_that_do_not_add_up_to_one() -> None:
     assert "the weights of round 1 in the model of seat " in sentences(violations)
 
 
-class MovesTooFar(Pair):
+class MovesTooFar(AdpsgdNode):
     @Swap.handler
     async def swap(self, ask: Swap, peer: Any) -> Swapped:
         before = self.params
@@ -439,7 +439,7 @@ class MovesTooFar(Pair):
 
 
 def test_i12_sees_an_exchange_that_does_not_keep_the_sum() -> None:
-    violations = found(trial(ADPSGD, "I12 in sum", recast=as_a(MovesTooFar, Pair)))
+    violations = found(trial(ADPSGD, "I12 in sum", recast=as_a(MovesTooFar, AdpsgdNode)))
     assert "although no exchange failed" in sentences(violations)
 
 
@@ -453,7 +453,7 @@ class KeepsHalf(PushSumAccount):
 
 
 def leaky(role: object) -> object:
-    assert isinstance(role, Pusher)
+    assert isinstance(role, PushSumNode)
     role.purse.__class__ = KeepsHalf
     return role
 

@@ -52,7 +52,7 @@ async def test_packets_are_recorded_with_the_models_in_them() -> None:
     ]
     assert torch.equal(history.vectors[found], vector)
     assert history.largest == pack("tell", 7, model).size
-    assert history.most_queued > history.largest
+    assert history.max_queued > history.largest
     assert [str(entry) for entry in history.entries] == [
         f"    3.000 s  seat   0  -> seat 1: tell 7 Model of round 3 with model {found[:8]}",
         "    3.000 s  seat   0  -> seat 1: tell 8 Plain",

@@ -21,7 +21,7 @@ from p2pfl.text import plain
 __all__ = ["Examination", "Hearsay", "Place", "Thoroughness"]
 
 _AT_ONCE = 32  # peers that are examined at the same time
-_MOST_ADDRESSES = 3  # addresses of one peer to dial, and addresses that it announces to test
+_MAX_ADDRESSES = 3  # addresses of one peer to dial, and addresses that it announces to test
 _LEAST_SECONDS = 1.0  # for measuring the bandwidth, however long the rest took
 
 
@@ -48,7 +48,7 @@ class Thoroughness:
     """The limits of an examination."""
 
     seconds: float = 15.0  # for one peer
-    most_bytes: int = 8 << 20  # to measure bandwidth, in each direction
+    max_bytes: int = 8 << 20  # to measure bandwidth, in each direction
     port: int | None = None  # on which this host listens, so that peers can dial it back; None: no such test
 
 
@@ -111,7 +111,7 @@ class Examination:
     def unmet(self) -> list[Place]:
         """The addresses of nodes that were announced by others, but not examined yet."""
         return [
-            Place(tuple(self._node.relay.places(member)[:_MOST_ADDRESSES]), member.id)
+            Place(tuple(self._node.relay.places(member)[:_MAX_ADDRESSES]), member.id)
             for member in self._node.members
             if member.id != self._node.id and member.id not in self._met
         ]
@@ -159,7 +159,7 @@ class Examination:
     async def _astray(self, finding: Finding, description: Description) -> Mapping[str, str]:
         """The addresses that the peer announces but that do not work from here, each with the reason."""
         here = any(knock.loopback for knock in finding.knocks)
-        told = [address for address in description.addresses if address != finding.address][:_MOST_ADDRESSES]
+        told = [address for address in description.addresses if address != finding.address][:_MAX_ADDRESSES]
         astray = {}
         for address in told:
             try:
@@ -180,7 +180,7 @@ class Examination:
 
     async def _measure(self, peer: Peer, finding: Finding, seconds: float) -> None:
         assert finding.rtt_seconds is not None
-        bandwidth = Bandwidth(peer, finding.rtt_seconds, self._thoroughness.most_bytes)
+        bandwidth = Bandwidth(peer, finding.rtt_seconds, self._thoroughness.max_bytes)
         async with self._line:
             try:
                 await bandwidth.measure(max(_LEAST_SECONDS, seconds))

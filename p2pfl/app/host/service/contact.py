@@ -16,7 +16,7 @@ from p2pfl.node.node import Node
 __all__ = ["remember", "remembered"]
 
 log = logging.getLogger("p2pfl.app")
-_MOST_ADDRESSES = 16
+_MAX_ADDRESSES = 16
 _PAUSE_SECONDS = 1.0  # changes within this time are written together
 
 
@@ -53,5 +53,5 @@ def _addresses(node: Node) -> list[str]:
         (member for member in node.members if member.id != node.id),
         key=lambda member: node.members.seat_of(member.id) is None,
     )
-    turns = zip_longest(*(node.relay.places(member) for member in others[:_MOST_ADDRESSES]))
-    return [address for turn in turns for address in turn if address is not None][:_MOST_ADDRESSES]
+    turns = zip_longest(*(node.relay.places(member) for member in others[:_MAX_ADDRESSES]))
+    return [address for turn in turns for address in turn if address is not None][:_MAX_ADDRESSES]

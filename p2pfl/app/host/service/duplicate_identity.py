@@ -107,9 +107,9 @@ class TwinGuard:
         self._errors: asyncio.Queue[IdentityError] = asyncio.Queue(1)
 
     @DenyProcess.handler
-    async def deny(self, ask: DenyProcess, peer: Peer) -> TwinProof:
+    async def deny(self, request: DenyProcess, peer: Peer) -> TwinProof:
         signer = peer.node.transport.signer
-        return TwinProof("" if signer is None or ask.word <= self._word else signer.sign(_denial(ask.word)))
+        return TwinProof("" if signer is None or request.word <= self._word else signer.sign(_denial(request.word)))
 
     @TwinFound.handler
     async def found(self, told: TwinFound, peer: Peer) -> None:

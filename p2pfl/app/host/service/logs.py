@@ -24,7 +24,7 @@ __all__ = ["JsonLines", "LogOptions", "NodeLog", "Patience", "StderrLog", "TextL
 Fields = Callable[[], Mapping[str, object]]
 Level = Literal["auto", "debug", "info", "warning", "error"]
 
-_MOST_WAITS = 20  # reasons to wait that are remembered
+_MAX_WAITS = 20  # reasons to wait that are remembered
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,7 @@ class Patience:
             return False
         self._told.pop(event.what, None)
         self._told[event.what] = event.seconds
-        if len(self._told) > _MOST_WAITS:
+        if len(self._told) > _MAX_WAITS:
             del self._told[next(iter(self._told))]
         return True
 

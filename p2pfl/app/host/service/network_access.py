@@ -46,12 +46,12 @@ HUB_KEY = Path(".p2pfl/network.key")
 HUB_PORT = 7700
 _OFFERED = Path(".p2pfl/invitation")
 _ACCEPTED = Path(".p2pfl/invitations")  # a file for each hub
-_MOST_SHOWN = 60  # characters
-_MOST_BYTES = 1 << 20  # of a file with an invitation, such as a stored mail
+_MAX_SHOWN = 60  # characters
+_MAX_BYTES = 1 << 20  # of a file with an invitation, such as a stored mail
 
 
 def accept(invitation: Invitation) -> dict[str, Any]:
-    """Store an invitation, and return the options of a node that joins with it, by their names in StationOptions.
+    """Store an invitation, and return the options of a node that joins with it, by their names in ProcessOptions.
 
     Only this user can read the stored file. It replaces an earlier invitation of the same hub. Raises IdentityError.
     """
@@ -78,12 +78,12 @@ def find_invitation(given: str) -> Invitation:
     Raises ConfigError.
     """
     if given == "-":
-        return Invitation.parse(sys.stdin.read(_MOST_BYTES))
+        return Invitation.parse(sys.stdin.read(_MAX_BYTES))
     with suppress(OSError):  # a long text cannot be the name of a file
         if Path(given).is_file():
             with Path(given).open("rb") as file:
-                return Invitation.parse(decode_text(file.read(_MOST_BYTES), "replace"))
-    brief = len(given) <= _MOST_SHOWN  # a longer text may be a secret that has lost its beginning
+                return Invitation.parse(decode_text(file.read(_MAX_BYTES), "replace"))
+    brief = len(given) <= _MAX_SHOWN  # a longer text may be a secret that has lost its beginning
     sentence = f"{given!r} is neither a file nor an invitation; an invitation begins with p2pfl1"
     require(not brief or is_invitation(given), sentence)
     return Invitation.parse(given)

@@ -42,15 +42,15 @@ from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
 from p2pfl.privacy.policy import Policy
 
-__all__ = ["NodeProcess", "Player", "Preview", "SiteOptions", "StationOptions", "loop_factory", "run_player"]
+__all__ = ["HostProgram", "NodeProcess", "Preview", "ProcessOptions", "SiteOptions", "loop_factory", "run_program"]
 
-OptionsT = TypeVar("OptionsT", bound="StationOptions")
+OptionsT = TypeVar("OptionsT", bound="ProcessOptions")
 
 _log = logging.getLogger("p2pfl.app")
 
 
 @dataclass(frozen=True, slots=True)
-class StationOptions(IdentityOptions):
+class ProcessOptions(IdentityOptions):
     """Options of every node on a host: addresses, identity, trust, run folder and output."""
 
     listen: tuple[str, ...] = ()
@@ -94,7 +94,7 @@ class StationOptions(IdentityOptions):
 
 
 @dataclass(frozen=True, slots=True)
-class SiteOptions(StationOptions, Policy):
+class SiteOptions(ProcessOptions, Policy):
     """Options of a node that has data: those of every node, and the policy of its site."""
 
     policy: Path | None = field(default=None, kw_only=True)
@@ -105,7 +105,7 @@ class SiteOptions(StationOptions, Policy):
     policy it breaks. The exit code is 2 if the site would refuse."""
 
     def __post_init__(self) -> None:
-        StationOptions.__post_init__(self)
+        ProcessOptions.__post_init__(self)
         Policy.__post_init__(self)
 
 
@@ -114,7 +114,7 @@ class NodeProcess:
 
     def __init__(
         self,
-        options: StationOptions,
+        options: ProcessOptions,
         *,
         rounds: int = 0,
         bar: bool = True,
@@ -204,13 +204,13 @@ class NodeProcess:
             self.display.line(f"live page http{'s' * port.tls}://{Address(host, port.port).label}/live{query}")
 
 
-def _proxied(options: StationOptions) -> bool:
+def _proxied(options: ProcessOptions) -> bool:
     """Whether the node advertises an address that only a proxy can serve: one with TLS, or one for a local port."""
     local = any(is_loopback(parse_address(address).host) for address in options.listen)
     return any(local or (parse_address(address).tls and not options.tls_cert) for address in options.advertise)
 
 
-def _key_owner(options: StationOptions, data: str) -> KeyOwner:
+def _key_owner(options: ProcessOptions, data: str) -> KeyOwner:
     seat = "" if options.seat is None else str(options.seat)
     listen = " ".join(address for address in options.listen if not address.endswith(":0"))
     peers = " ".join(options.peers)
@@ -222,7 +222,7 @@ def _with_host(address: str) -> str:
     return f"127.0.0.1{address}" if address.startswith(":") else address
 
 
-class Player(Protocol):
+class HostProgram(Protocol):
     """A program that plays a course on a NodeProcess."""
 
     @property
@@ -241,7 +241,7 @@ class Preview:
     run: Callable[[], Coroutine[Any, Any, None]]
 
 
-def run_player(options: OptionsT, make: Callable[[OptionsT], Player], *, supervised: bool = False) -> int:
+def run_program(options: OptionsT, make: Callable[[OptionsT], HostProgram], *, supervised: bool = False) -> int:
     """Make a player, run it and handle signals, until the process can end. Returns the exit code; raises UserError.
 
     A client whose server has begun another run starts again and joins the new run, as the same command would.
@@ -249,11 +249,11 @@ def run_player(options: OptionsT, make: Callable[[OptionsT], Player], *, supervi
     with StderrLog(options.logs) as log:
         try:
             while True:
-                player = make(options)
-                log.follow(player.node)
+                program = make(options)
+                log.follow(program.node)
                 try:
                     with asyncio.Runner(loop_factory=loop_factory(options.loop)) as runner:
-                        folder = runner.run(_with_signals(player, supervised=supervised))
+                        folder = runner.run(_with_signals(program, supervised=supervised))
                     break
                 except RunReplaced as replaced:
                     _log.warning("%s; this node joins the new run", replaced)
@@ -276,7 +276,7 @@ def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
     return uvloop.new_event_loop
 
 
-async def _with_signals(player: Player, *, supervised: bool = False) -> RunFolder | None:
+async def _with_signals(program: HostProgram, *, supervised: bool = False) -> RunFolder | None:
     """Run a player and handle signals.
 
     The first SIGINT or SIGTERM lets the node say goodbye, and leaves the run unfinished. The second one ends the
@@ -299,7 +299,7 @@ async def _with_signals(player: Player, *, supervised: bool = False) -> RunFolde
     if supervised:
         loop.add_signal_handler(PASSED_ON, stop, "supervisor")
     try:
-        return await player.run()
+        return await program.run()
     except asyncio.CancelledError:
         if not asked:
             raise

@@ -35,7 +35,7 @@ from p2pfl.learn.params import Layout, as_buffer, is_finite
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import MODEL
-from p2pfl.rounds.offload import aside
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.strategy import ClientSide, ServerSide, Strategy, Trained, rescale
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec, schema_bytes
@@ -246,20 +246,20 @@ def _read(buffer: memoryview, dtype: DType) -> Tensor:
 class _Codec:
     """The parts that both halves share: the encoding in each direction, and the references for differences."""
 
-    def __init__(self, learner: Learner, rule: Strategy, spec: CompressSpec, tally: ByteCount | None) -> None:
+    def __init__(self, learner: Learner, strategy: Strategy, spec: CompressSpec, tally: ByteCount | None) -> None:
         model = learner.model
 
         def coded(plain: Payload, spec: DownSpec) -> Payload:
             return plain if spec.plain else Coded(plain, model, spec.transform, codec(spec.entropy), tally)
 
-        self.up, self.down = coded(rule.up, spec.up), coded(rule.down, spec.down)
+        self.up, self.down = coded(strategy.up, spec.up), coded(strategy.down, spec.down)
         self.stateful, self.incremental = spec.up.stateful, spec.up.incremental
         self._seed, self._seat = learner.seed, learner.seat
-        self._numel = rule.up.numel
+        self._numel = strategy.up.numel
         self._first = torch.empty(0)  # the server's first message, which all clients know
         if isinstance(self.down, Coded):
-            self._first = self.down.of_coded(rule.central().broadcast(model.initial, 0))
-        alike = rule.up.sizes[MODEL] == rule.down.sizes[MODEL] and not rule.relative
+            self._first = self.down.of_coded(strategy.central().broadcast(model.initial, 0))
+        alike = strategy.up.sizes[MODEL] == strategy.down.sizes[MODEL] and not strategy.relative
         self._shared = self.up.coded if isinstance(self.up, Coded) and alike else 0
 
     def reference(self, received: Tensor) -> Tensor:
@@ -285,7 +285,7 @@ class _Codec:
         """Encode an update. Returns the bytes, and the state for the next update."""
         if not isinstance(self.up, Coded):
             return vector, {}
-        difference = await aside(self._numel, lambda: vector - self.reference(received))
+        difference = await offload(self._numel, lambda: vector - self.reference(received))
         seed = seed_of(self._seed, "up", round, self._seat)
         if self._numel < _LARGE:
             return self.up.encode(difference, state, seed)
@@ -348,7 +348,7 @@ class _Replier:
         self.stateful = inner.stateful or codec.stateful
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
-        received = await aside(len(received), self._codec.received, received)
+        received = await offload(len(received), self._codec.received, received)
         trained = await self._inner.train(learner, received, round)
         packed, self._state = await self._codec.upward(trained.vector, received, round, self._state)
         return trained._replace(vector=packed)
@@ -367,18 +367,18 @@ class _Replier:
         self._inner.resume({name: value for name, value in state.items() if not name.startswith(_CODEC)})
 
 
-def compressed(rule: Strategy, learner: Learner, spec: CompressSpec, tally: ByteCount | None = None) -> Strategy:
+def compressed(strategy: Strategy, learner: Learner, spec: CompressSpec, tally: ByteCount | None = None) -> Strategy:
     """Wrap a strategy so that it compresses its messages.
 
     Returns it unchanged if nothing is compressed. Raises ConfigError.
     """
     if spec.plain:
-        return rule
-    halves = _Codec(learner, rule, spec, tally)
+        return strategy
+    halves = _Codec(learner, strategy, spec, tally)
     return replace(
-        rule,
+        strategy,
         down=halves.down,
         up=halves.up,
-        central=lambda: _Sender(rule.central(), halves),
-        local=lambda: _Replier(rule.local(), halves),
+        central=lambda: _Sender(strategy.central(), halves),
+        local=lambda: _Replier(strategy.local(), halves),
     )

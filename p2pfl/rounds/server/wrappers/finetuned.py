@@ -58,9 +58,9 @@ class Tuned:
         self._inner.resume(state)
 
 
-def tuned(rule: Strategy, train: TrainSpec | None) -> Strategy:
+def tuned(strategy: Strategy, train: TrainSpec | None) -> Strategy:
     """Wrap a strategy so that clients fine-tune their models. Returns it unchanged if `train` is None."""
-    return rule if train is None else replace(rule, local=lambda: Tuned(rule.local(), train))
+    return strategy if train is None else replace(strategy, local=lambda: Tuned(strategy.local(), train))
 
 
 async def fit_newcomer(learner: Learner, start: Tensor) -> Tensor:

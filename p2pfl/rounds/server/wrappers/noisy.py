@@ -47,18 +47,18 @@ _BOUND = "clip"
 _COUNT_SHARE = 20  # the noise in the count of updates within the bound is a 20th of the cohort, as in the paper
 
 
-def noised(rule: Strategy, place: SeatContext) -> Strategy:
+def noised(strategy: Strategy, context: SeatContext) -> Strategy:
     """Wrap a strategy for the privacy mode of the course. Returns it unchanged in plain mode. Raises ConfigError."""
-    if place.privacy.plain:
-        return rule
-    check_model(place.learner.model, place.privacy.mode)
-    shape = _Shape(rule, place)
+    if context.privacy.plain:
+        return strategy
+    check_model(context.learner.model, context.privacy.mode)
+    shape = _Shape(strategy, context)
     return replace(
-        rule,
+        strategy,
         down=shape.down,
         up=shape.up,
-        central=lambda: _Noising(rule.central(), shape),
-        local=lambda: _Clipping(rule.local(), shape),
+        central=lambda: _Noising(strategy.central(), shape),
+        local=lambda: _Clipping(strategy.local(), shape),
         relative=True,
     )
 
@@ -76,22 +76,22 @@ def check_model(model: Model, mode: str) -> None:
 class _Shape:
     """The parts that both halves share: messages, clipping bound, amount of noise, and privacy account."""
 
-    def __init__(self, rule: Strategy, place: SeatContext) -> None:
-        assert place.account is not None, "a seat with a privacy mode needs an account"
-        model, spec = place.learner.model, place.privacy
+    def __init__(self, strategy: Strategy, context: SeatContext) -> None:
+        assert context.account is not None, "a seat with a privacy mode needs an account"
+        model, spec = context.learner.model, context.privacy
         self.spec = spec
-        self.account: Account = place.account
-        self.rounds: int = place.settings.rounds
+        self.account: Account = context.account
+        self.rounds: int = context.settings.rounds
         self.adaptive = spec.quantile > 0
-        self.down = Payload(model, **rule.down.sizes, **{_BOUND: 1}) if self.adaptive else rule.down
-        self.up = Payload(model, **rule.up.sizes, within=1) if self.adaptive else rule.up
-        self.numel = rule.up.sizes[_MODEL]
-        self.relative = rule.relative
-        clients = place.topology.union.n - 1
+        self.down = Payload(model, **strategy.down.sizes, **{_BOUND: 1}) if self.adaptive else strategy.down
+        self.up = Payload(model, **strategy.up.sizes, within=1) if self.adaptive else strategy.up
+        self.numel = strategy.up.sizes[_MODEL]
+        self.relative = strategy.relative
+        clients = context.topology.union.n - 1
         self.clients = clients
-        self.expected = place.settings.rules.expected(clients)
-        self.source: Source = source_of(spec.deterministic_noise, place.learner.seed, "noise", place.learner.seat)
-        self.multiplier = place.account.plan.multiplier
+        self.expected = context.settings.rules.expected(clients)
+        self.source: Source = source_of(spec.deterministic_noise, context.learner.seed, "noise", context.learner.seat)
+        self.multiplier = context.account.plan.multiplier
         self.count_sigma = self.expected / _COUNT_SHARE
         if self.adaptive:
             require(

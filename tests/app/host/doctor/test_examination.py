@@ -210,7 +210,7 @@ async def test_bandwidth_is_measured_of_one_at_a_time_and_the_rest_side_by_side(
         return free - now + 0.1
 
     network = MemoryNetwork(delay)
-    async with examining(network, probed(network, "a"), probed(network, "b"), most_bytes=1 << 20) as (examination, _):
+    async with examining(network, probed(network, "a"), probed(network, "b"), max_bytes=1 << 20) as (examination, _):
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(examination.of(Place((name,)))) for name in ("a", "b")]
         for task in tasks:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.host.service.process import NodeProcess, StationOptions
+from p2pfl.app.host.service.process import NodeProcess, ProcessOptions
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 
 HUB, CLIENT = {"listen": (":1",)}, {"peers": ("localhost:1",)}
@@ -22,7 +22,7 @@ def started(*nodes: dict) -> list[str]:
     with ExitStack() as running:
 
         def start(data: str = "", **options) -> str:
-            return running.enter_context(closing(NodeProcess(StationOptions(**options), data=data))).node.id
+            return running.enter_context(closing(NodeProcess(ProcessOptions(**options), data=data))).node.id
 
         return [start(**options) for options in nodes]
 

@@ -25,7 +25,7 @@ from p2pfl.app.host.service.network_access import (
     offer,
     offered,
 )
-from p2pfl.app.host.service.process import StationOptions
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, HandshakeFailed, IdentityError, UntrustedPeer
 from p2pfl.link.base import Link
@@ -40,7 +40,7 @@ def test_the_hub_keeps_its_key_and_its_invitation() -> None:
     invitation = new_invitation("hub.example:7700")
     assert new_invitation("hub.example:7700") == invitation
     assert offered() is None
-    options = StationOptions(network_key=HUB_KEY, network="north sea")
+    options = ProcessOptions(network_key=HUB_KEY, network="north sea")
     made = offer(options, invitation.hub, ["ws://hub.example:7701/p2pfl/v1"])
     assert made == offered() == replace(invitation, address="hub.example:7701", network="north sea")
     assert {file.stat().st_mode & 0o777 for file in Path(".p2pfl").iterdir()} == {0o600}
@@ -49,7 +49,7 @@ def test_the_hub_keeps_its_key_and_its_invitation() -> None:
 def test_who_accepts_needs_no_other_file() -> None:
     assert accepted_last() is None
     first, second = new_invitation("hub.example:7700"), replace(new_invitation("b:1"), hub=Identity.generate().peer_id)
-    options = [StationOptions(**accept(each)) for each in (first, second)]
+    options = [ProcessOptions(**accept(each)) for each in (first, second)]
     assert [each.peers for each in options] == [("hub.example:7700",), ("b:1",)]
     assert options[0].policies == ("network_key",)
     assert options[0].network_key is not None and options[0].network_key.stat().st_mode & 0o777 == 0o600
@@ -105,11 +105,11 @@ async def test_no_other_node_can_take_the_place_of_the_hub() -> None:
     NetworkKey.generate().save(key)
     links: list[Link] = []
     with ExitStack() as held:
-        hub, locked = make_transport(StationOptions(identity=Path("hub.key"), network_key=key))
+        hub, locked = make_transport(ProcessOptions(identity=Path("hub.key"), network_key=key))
         held.enter_context(locked)
         listener = await hub.listen("127.0.0.1:0", links.append)
-        invitation = offer(StationOptions(network_key=key), hub.peer_id, listener.addresses)
-        guest, locked = make_transport(StationOptions(identity=Path("guest.key"), **accept(invitation)))
+        invitation = offer(ProcessOptions(network_key=key), hub.peer_id, listener.addresses)
+        guest, locked = make_transport(ProcessOptions(identity=Path("guest.key"), **accept(invitation)))
         held.enter_context(locked)
         link = await guest.dial(invitation.address)
         assert link.remote == hub.peer_id
@@ -118,14 +118,14 @@ async def test_no_other_node_can_take_the_place_of_the_hub() -> None:
             (replace(invitation, hub=Identity.generate().peer_id), UntrustedPeer),
             (replace(invitation, key=NetworkKey.generate()), HandshakeFailed),
         ):
-            deceived, locked = make_transport(StationOptions(identity=Path("other.key"), **accept(changed)))
+            deceived, locked = make_transport(ProcessOptions(identity=Path("other.key"), **accept(changed)))
             with locked, pytest.raises(error):
                 await deceived.dial(invitation.address)
         await listener.close()
 
 
 def test_a_stored_invitation_must_be_secret() -> None:
-    options = StationOptions(**accept(new_invitation("hub.example:7700")))
+    options = ProcessOptions(**accept(new_invitation("hub.example:7700")))
     assert options.network_key is not None
     options.network_key.chmod(0o644)
     with pytest.raises(IdentityError, match="accessible to other users"):

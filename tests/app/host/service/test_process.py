@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.host.service.process import NodeProcess, StationOptions
+from p2pfl.app.host.service.process import NodeProcess, ProcessOptions
 from p2pfl.errors import ConfigError, ListenFailed, PeersLost
 
 pytestmark = pytest.mark.sockets
 
 
-def options(tmp_path: Path, **more: object) -> StationOptions:
-    return StationOptions(identity=tmp_path / "identity.key", json=True, **more)  # type: ignore[arg-type]  # by name
+def options(tmp_path: Path, **more: object) -> ProcessOptions:
+    return ProcessOptions(identity=tmp_path / "identity.key", json=True, **more)  # type: ignore[arg-type]  # by name
 
 
 async def test_it_says_who_and_where_it_is(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

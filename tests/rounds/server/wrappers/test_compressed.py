@@ -17,7 +17,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.compression.entropy import ByteCount, codec
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec, UpSpec
 from p2pfl.learn.model import Model
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.client import Outbox
 from p2pfl.rounds.server.cohort_share import Totals
@@ -193,7 +193,7 @@ async def test_what_is_withheld_survives_a_restart_and_the_bytes_of_an_update_do
 
     def opened():
         rule = compressed(plain, learner(), CompressSpec(SPARSE))
-        return Outbox(learner(), rule, Durable(Journal(disk, "run")))
+        return Outbox(learner(), rule, RoundStore(Journal(disk, "run")))
 
     first = opened()
     one = (await first.update(Told(), 0, sent)).params

@@ -32,7 +32,7 @@ from p2pfl.privacy.noise import DeterministicNoise, Keyed, gaussian
 from p2pfl.privacy.plan import plan_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.durable import Durable
+from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.secure import session
 from p2pfl.rounds.server.client import Outbox
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -225,7 +225,7 @@ async def test_who_has_spent_its_budget_gives_no_update(spec: PrivacySpec) -> No
 
 async def test_an_update_is_made_once_however_often_it_is_asked_for() -> None:
     rule, at = fixed(LDP, torch.ones(NUMEL))
-    outbox = Outbox(at.learner, rule, Durable(None))
+    outbox = Outbox(at.learner, rule, RoundStore(None))
     asked = rule.down.tensors(torch.ones(NUMEL))
     first, second = [await outbox.update(None, 0, asked) for _ in range(2)]
     assert rule.up.vector(first.params).tolist() == rule.up.vector(second.params).tolist()
@@ -241,7 +241,7 @@ async def test_a_client_that_crashes_pays_again_unless_its_update_was_safe() -> 
     asked = rule.down.tensors(torch.ones(NUMEL))
 
     def started() -> Outbox:
-        return Outbox(at.learner, rule, Durable(Journal(disk, "run")))
+        return Outbox(at.learner, rule, RoundStore(Journal(disk, "run")))
 
     first = asyncio.create_task(started().update(Told(), 0, asked))
     await asyncio.sleep(disk.sync_seconds / 2)

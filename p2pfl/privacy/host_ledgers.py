@@ -42,10 +42,14 @@ class HostLedgers:
             "beginning with a letter or a digit",
         )
 
-    def of_data(self, seat: int) -> PrivacyLedger:
-        """The ledger of this host's data, for a node in this seat. Raises ConfigError and JournalError."""
+    def of_data(self, seat: int, *, create: bool = True) -> PrivacyLedger:
+        """The ledger of this host's data, for a node in this seat. Raises ConfigError and JournalError.
+
+        Without `create`, a ledger that has no file yet stays in memory.
+        """
         name = f"data-{self.data}"
-        return PrivacyLedger(name, self._folder / f"{name}.ledger", self.limit, seat)
+        path = self._folder / f"{name}.ledger"
+        return PrivacyLedger(name, path if create or path.exists() else None, self.limit, seat)
 
     def sums(self, run: str, node: str) -> SumRecord:
         """The record of secure sums with this host's data, for a node in a run. Raises JournalError."""

@@ -53,7 +53,7 @@ def plan(n: int, resilience: Resilience) -> ThresholdPlan:
     >>> plan(10, Resilience(0.05, 0.1, active=True))
     Plan(degree=9, threshold=7)
     """
-    require(n >= 2, f"a secure aggregation of {n} clients hides nothing; it needs at least 2")
+    require(n >= 2, f"a secure aggregation of {n} clients hides nothing; more must take part")
     if n > _MAX_COMPLETE:
         return hypergeometric_plan(n, replace(resilience, active=True))
     if n >= _FEW:

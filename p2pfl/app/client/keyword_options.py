@@ -16,7 +16,7 @@ from p2pfl.app.host.service.network_access import accept, find_invitation
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.runs.tracker_processes import TrackerName
 from p2pfl.app.site.policy_file import read_policy
-from p2pfl.errors import ConfigError, IdentityError, P2pflError, unknown
+from p2pfl.errors import ConfigError, IdentityError, P2pflError, require, unknown
 
 __all__ = ["NodeKeywords", "as_keywords", "station_options"]
 
@@ -83,6 +83,7 @@ def station_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> Sit
     named = given.get("policy")
     tables |= read_policy(named if isinstance(named, (str, Path)) else None)
     for name, value in given.items():
+        require(name != "dry_run", "dry_run is no keyword; read the terms with p2pfl join INVITATION --dry-run")
         if name not in NodeKeywords.__annotations__:
             raise unknown("the keyword", name, NodeKeywords.__annotations__)
         table, is_list = places[name]

@@ -5,17 +5,21 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.course_text import likeness_of
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.offers import checked_tables, course_to_play, readable
+from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.resume import begun
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
+from p2pfl.app.status.budget import budget_warning
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError
+from p2pfl.privacy.account import Account
 from p2pfl.rounds.secure_settings import absence_notes, stranger_notes
 
 __all__ = ["Review", "review_course"]
@@ -36,9 +40,11 @@ async def review_course(enrolment: Enrolment) -> Review:
     if config is not None and not options.peers:
         seat = enrolment.first_seat(config).seat
         facts = site.before_reading(config, seat)
+        more: list[Breach] = []
         if not site.is_absent(config, seat):
-            facts = site.facts(await site.read(config, seat, None), seat, describes=True)
-        return Review(terms_of(config), replace(facts, is_hub=True), [], _notes(enrolment, config))
+            setup = await site.read(config, seat, None)
+            facts, more = site.facts(setup, seat, describes=True), _budget(options, setup, seat)
+        return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config))
     left = begun(options, enrolment.node.id)
     course = await course_to_play(enrolment.node, options, enrolment.display.line, left, drafts=True)
     try:
@@ -58,9 +64,20 @@ async def review_course(enrolment: Enrolment) -> Review:
         try:
             setup = await site.read(config, seat, likeness_of(course))
             facts = replace(site.facts(setup, seat, describes=course.draft), seat=options.seat)
+            more += _budget(options, setup, seat)
+            more += (Breach("data", note, binding=False) for note in setup.dataset.notes)
         except ConfigError as error:
             more.append(Breach("fitting data", f"the data of this site do not fit the course: {error}"))
     return Review(terms, facts, more, _notes(enrolment, config))
+
+
+def _budget(options: NodeOptions, setup: Setup, seat: int) -> list[Breach]:
+    """A warning if the rest of this site's privacy budget is not enough for the course."""
+    if setup.budgets is None or seat not in setup.shards:
+        return []
+    with options.ledgers.of_data(seat, create=False) as ledger:
+        sentence = budget_warning(Account(ledger, setup.budgets.plans[seat], "a new run"), setup.config.course.rounds)
+    return [Breach("epsilon_max", sentence, binding=False)] if sentence else []
 
 
 def _notes(enrolment: Enrolment, config: Config[Any]) -> list[str]:

@@ -34,6 +34,7 @@ from p2pfl.app.host.source_files import SourceServer, common_code, different_sou
 from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import RunMark
+from p2pfl.app.status.budget import budget_warning
 from p2pfl.app.terminal.console import Display
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.schema import DataKind, is_withheld
@@ -420,7 +421,9 @@ class Enrolment:
             kept = budgets.kept(self.options.ledgers)
             for sentence in self.options.ledgers.adopt_older():
                 self.display.line(sentence)
-            kept.account(seat, setup.shards.get(seat), run)
+            if sentence := budget_warning(kept.account(seat, setup.shards.get(seat), run), setup.config.course.rounds):
+                self.display.line(f"WARNING: {sentence}")
+                self.display.row("warning", text=sentence)
             return replace(setup, budgets=kept)
 
         return await _unless_cancelled(opened, _close_ledgers)

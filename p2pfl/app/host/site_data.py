@@ -65,6 +65,9 @@ class SiteData:
         def prepared() -> Setup:
             spec = self._own(config)
             barred = () if blank else self._barred(spec, seat)
+            if like is not None and spec.drop and not spec.names and (path := _table_of(spec, seat)):
+                there = _column_names(path, [spec.label])  # a site may have removed what the hub drops
+                spec = replace(spec, drop=tuple(name for name in spec.drop if name in there))
             return prepare(replace(config, data=replace(spec, drop=(*spec.drop, *barred))), seat, like, blank=blank)
 
         setup = await asyncio.to_thread(prepared)
@@ -124,7 +127,8 @@ class SiteData:
         withheld = self._withheld(setup, seat)
         kind = withhold(told_kind(config, dataset), withheld)
         values = (*(f"{label}={name}" for name in kind.classes), *(name for name in kind.features if "=" in name))
-        facts = replace(facts, describes=True, values=tuple(filterfalse(is_withheld, values)))
+        named, hidden = tuple(filterfalse(is_withheld, values)), tuple(filter(is_withheld, values))
+        facts = replace(facts, describes=True, values=named, withheld=hidden)
         if kind.scaling is not None:
             facts = replace(facts, scaling_rows=len(dataset.train_indices))
         if self._hides_values(setup, seat) and config.partition.scheme == "own":

@@ -55,7 +55,7 @@ def _counts(terms: Terms) -> str:
         return "only the number"
     if not terms.noise.plain or (terms.sums and terms.family == "gossip"):
         return ""
-    return "only in the sum" if terms.sums else "with some algorithms" if terms.family == "gossip" else "yes"
+    return "only in the sum" if terms.sums else "if the method weights by them" if terms.family == "gossip" else "yes"
 
 
 def _values(terms: Terms) -> str:
@@ -102,7 +102,7 @@ DISCLOSURES = (
     Disclosure(
         "Models that combine the updates of several sites",
         "server",
-        "its clients, or a neighbour that is late",
+        "the nodes that it works with",
         (Reveals.COMMON_MODEL, Reveals.EVALUATED_MODEL, Reveals.FINAL_MODEL, Reveals.MIXED_MODEL),
         _of_rows,
     ),

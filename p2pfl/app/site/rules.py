@@ -17,6 +17,7 @@ from p2pfl.rounds.secure_settings import HOOD
 __all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "refuse"]
 
 _NOISE = 'require = "noise"'
+_OWN_CODE = "your own code cannot keep this rule, so let p2pfl train a course that does with p2pfl join"
 _SHOWN = 8  # names in a sentence
 
 
@@ -31,6 +32,8 @@ class SiteFacts:
     """Whether it sends the description of its own data."""
     values: tuple[str, ...] = ()
     """The values of categories and classes in that description."""
+    withheld: tuple[str, ...] = ()
+    """The placeholders in that description, each with its column."""
     own_course: bool = False
     """Whether its user has given the course file."""
     own_code: bool = False
@@ -100,7 +103,7 @@ def _abilities(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach
         yield Breach(
             "own code",
             f"{setting}, but a client with training code of its own would send its whole model to the server in the "
-            "clear; install torch and join with python -m p2pfl.node",
+            "clear; ask the hub for a course without it, or let p2pfl train the course's model with p2pfl join",
         )
 
 
@@ -109,14 +112,23 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         return
     if not terms.sums:
         shown = "updates" if site.trains else "means and deviations"
+        mode = HOOD if terms.family == "gossip" else "secagg+consistency"
+        fix = f'ask the hub for course.privacy = "{mode}" with at least three sites in each sum'
         for rule in policy.sum_rules:
             yield Breach(
                 rule,
                 f"the policy has {rule}, but the course has no secure sum, so others would see this site's {shown}; "
-                'ask the hub for course.privacy = "secagg+consistency", or remove the rule',
+                f"{_OWN_CODE if site.own_code else fix}, or remove the rule",
             )
         return
-    floors = policy.floors
+    floors, rounds = policy.floors, terms.setting("rounds", 0)
+    if 0 < policy.sessions_per_hour < rounds:
+        yield Breach(
+            "sessions_per_hour",
+            f"sessions_per_hour is {policy.sessions_per_hour}, but the course has {rounds} rounds, so this site sits "
+            "out the rounds above that limit, and these fail if too few sites remain; raise --sessions-per-hour",
+            binding=False,
+        )
     if terms.cohort < floors.min_cohort:
         yield Breach(
             "min_cohort",
@@ -141,7 +153,8 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     rules = [_NOISE] if policy.require == "noise" and (site.trains or site.scaling_rows is not None) else []
     for rule in (*rules, *(["epsilon_max"] if policy.epsilon_max else [])):
         if terms.noise.plain:
-            cause = "privacy.mode of the course is 'plain', which adds no noise; ask the hub for 'ddp' or 'ldp'"
+            cause = "privacy.mode of the course is 'plain', which adds no noise; "
+            cause += _OWN_CODE if site.own_code else "ask the hub for 'ddp' or 'ldp'"
         elif terms.noise.mode == "cdp" and site.trains and not (site.own_course and rule != _NOISE):
             cause = "privacy.mode of the course is 'cdp': its server would see this host's updates without noise; "
             cause += "ask the hub for 'ddp' or 'ldp'" if rule == _NOISE else "if you trust it, give --course FILE"
@@ -188,10 +201,15 @@ def _columns(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         renamed = "data.names of the course renames the columns, so the policy's columns cannot be checked"
         yield Breach("columns", f"{renamed}; ask the hub to remove it, or give the course yourself with --course FILE")
     elif barred := [repr(name) for name in dict.fromkeys(site.columns) if not policy.allows_column(name)]:
+        fix = "ask the hub to use data.drop, or add the names to columns"
+        if any("," in name for name in policy.columns):
+            fix = 'give each name on its own, as in columns = ["a", "b"] or --columns a b'
+        elif barred == [repr(terms.data.label)]:
+            fix = "it is the label, so add it to columns"
         yield Breach(
             "columns",
             f"the course uses {', '.join(barred[:_SHOWN])}{' and more' * (len(barred) > _SHOWN)}, but the policy's "
-            "columns do not allow that; ask the hub to use data.drop, or add the names to columns",
+            f"columns do not allow that; {fix}",
         )
     elif site.own_code:
         own = "your own code reads the data, so it must keep to the policy's columns itself"
@@ -199,6 +217,10 @@ def _columns(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
 
 
 def _values(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    used = Policy(columns=site.columns or ())
+    for value in (each for each in policy.values if not used.allows_column(*columns_of([each], used))):
+        sentence = f"values has {value!r}, but the course uses no such column; check its spelling"
+        yield Breach("values", sentence, binding=False)
     for column, values in site.unlisted.items():
         shown = ", ".join(orjson.dumps(value).decode() for value in values[:_SHOWN]) + ", ..." * (len(values) > _SHOWN)
         setting = "data.labels" if column == site.label else f"data.categories.{column}"

@@ -6,8 +6,10 @@ import math
 import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import fields
+from datetime import date
 from pathlib import Path
 
+from p2pfl.app.course.identity import agreed_hash
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.site.rules import Breach, SiteFacts
@@ -20,6 +22,7 @@ __all__ = ["terms_page"]
 
 _WIDTH = 100
 _SHOWN = 40  # names of columns or values
+_OF_DATA = ("min_rows", "values", "epsilon_max")  # rules that depend on the data
 _RECEIVERS = {
     "gossip": "the neighbouring sites",
     "vertical": "the other parties",
@@ -31,11 +34,12 @@ def terms_page(
     terms: Terms, site: SiteFacts, policy: Policy, file: Path | None, found: Sequence[Breach], notes: Sequence[str]
 ) -> list[str]:
     """The lines of `--dry-run`. `file`: that of the policy; `found`: the broken rules; `notes`: remaining risks."""
+    origin = f" ({file} and the options of this command)" if file else ""
     sections = {
         "The course": _course(terms, site),
         "What would leave this site": _leaving(terms, site),
         "Who could read this site's update": _readers(terms, site, notes),
-        f"The policy of this site{f' ({file})' if file else ''}": _rules(policy, found),
+        f"The policy of this site{origin}": _rules(policy, site, found),
     }
     lines = []
     for title, paragraphs in sections.items():
@@ -50,20 +54,25 @@ def terms_page(
 
 def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
     rounds = terms.setting("rounds", 0)
-    yield f"{terms.seats} nodes train one model together, in up to {rounds} rounds, with the method {terms.algorithm}."
+    yield f"{terms.seats} nodes take part, in up to {rounds} rounds, with the method {terms.algorithm}."
+    yield f"The course has the hash {agreed_hash(terms.tables)[:8]}. These terms are of {date.today()}."
     if terms.family != "vertical":
         yield "In each round, a site trains the model on its own rows. The result is called its update."
+        yield "Every node that takes part gets the trained model."
     if site.own_code:
         yield "Your own code reads this site's data. p2pfl sees only the model and the numbers that the code returns."
     elif not site.trains:
         yield "This site does not train. It collects the updates of others."
     elif site.rows is None:
-        yield "This site's data were not read, so the rules about its rows and values are not checked."
+        yield "This site's rows were not checked: that needs --data, and columns that fit the course and the policy."
     elif terms.family != "vertical":
         behind = max(1, terms.rows_behind(site.seat, site.rows) - site.repeats)
-        yield f"This site would train on {site.rows:,} rows. At least {behind:,.0f} of them are behind each update."
+        yield f"This site would train on {site.rows:,} rows, and keep any others for tests."
+        yield f"At least {behind:,.0f} rows are behind each update."
     if site.columns:
         yield f"These columns would be used: {_listed(tuple(dict.fromkeys(site.columns)))}."
+    if site.columns and terms.data.label:
+        yield f"The model predicts {terms.data.label}."
 
 
 def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
@@ -76,6 +85,11 @@ def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
             yield f"{each.what}{form}. Goes to: {each.to.format(receiver=receiver)}."
     if site.values:
         yield f"The values that would leave are: {_listed(site.values)}."
+    if site.withheld:
+        yield (
+            f"Placeholders would leave for its rare values: {_listed(site.withheld)}. They show that this site has "
+            "such a value, and its place in the sorted order. To avoid that, the course must list all values."
+        )
     if terms.family == "own":
         yield "The method is code of the course's authors, which may send more. Read it before you allow it."
 
@@ -91,19 +105,21 @@ def _readers(terms: Terms, site: SiteFacts, notes: Sequence[str]) -> Iterator[st
     elif terms.epsilon < math.inf:
         yield (
             f"Noise limits what one run tells about this site, with all its rows, to an epsilon of at most "
-            f"{terms.epsilon:.3g}. The smaller, the safer: 1 is strong, and above 10 it promises little."
+            f"{terms.epsilon:.3g}, at a delta of {terms.noise.delta_of(terms.seats):.2g}. The smaller, the safer: 1 is "
+            "strong, and above 10 it promises little."
         )
     yield from (f"Note: {note}." for note in notes)
     yield "Links are encrypted, so nobody else on the network can read anything."
 
 
-def _rules(policy: Policy, found: Sequence[Breach]) -> Iterator[str]:
+def _rules(policy: Policy, site: SiteFacts, found: Sequence[Breach]) -> Iterator[str]:
     broken = {breach.rule.partition(" ")[0] for breach in found}
     given = [each.name for each in fields(Policy) if getattr(policy, each.name) != each.default]
     if not given:
         yield "This site has no policy, so only the defaults hold. `p2pfl init --policy` writes one."
     for name in (name for name in given if name not in broken):
-        yield f"Kept: {name} = {toml_value(getattr(policy, name))}"
+        unchecked = name in _OF_DATA and site.trains and site.rows is None
+        yield f"{'Holds as far as checked' if unchecked else 'Holds'}: {name} = {toml_value(getattr(policy, name))}"
     for breach in found:
         yield f"{'BROKEN' if breach.binding else 'Warning'}: {breach.sentence}."
 

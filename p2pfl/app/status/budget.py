@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from p2pfl.privacy.account import Account
     from p2pfl.privacy.plan import Plan
 
-__all__ = ["budget_answer", "budget_status", "spent_epsilon"]
+__all__ = ["budget_answer", "budget_status", "budget_warning", "spent_epsilon"]
 
 _MAX_STEPS = 60
 _ROUNDING = 1 + 1e-9
@@ -61,6 +61,20 @@ def budget_status(account: Account, round: int, rounds: int) -> BudgetStatus:
     )
 
 
+def budget_warning(account: Account, rounds: int) -> str:
+    """A sentence if this node's budget ends before a run that it has not begun yet; otherwise empty."""
+    if not account.owner or account.ledger.of(account.run):
+        return ""
+    budget = budget_status(account, 1, rounds)
+    if budget.rounds_left is None:
+        return ""
+    return (
+        f"this site's data have spent an epsilon of {budget.spent:.2f}, and this run would raise it to "
+        f"{budget.steps[-1]:.2f}, but the limit is {budget.limit:g}, so this site stops after {budget.rounds_left} of "
+        f"{rounds} rounds; ask the hub for a smaller privacy.epsilon, or raise --epsilon-max"
+    )
+
+
 def budget_answer(facts: CourseFacts, budget: BudgetStatus | None) -> PrivacyAnswer:
     """The budget in words."""
     account = facts.account
@@ -70,7 +84,9 @@ def budget_answer(facts: CourseFacts, budget: BudgetStatus | None) -> PrivacyAns
         if epsilon := facts.setting("label_epsilon", 0):
             return PrivacyAnswer(f"{epsilon:g} for each label", "Columns get no noise. Earlier runs are not counted.")
         plain = facts.tables.get("privacy", {}).get("mode", "plain") == "plain"
-        return PrivacyAnswer("None: no noise is added") if plain else PrivacyAnswer(detail="Other nodes add the noise.")
+        return (
+            PrivacyAnswer("None: p2pfl adds no noise") if plain else PrivacyAnswer(detail="Other nodes add the noise.")
+        )
     if account.plan.spec.deterministic_noise:
         return PrivacyAnswer("No protection", "privacy.deterministic_noise is set, so anybody can subtract the noise.")
     answer = f"{budget.spent:.2f}" if budget.limit is None else f"{budget.spent:.2f} of {budget.limit:g}"

@@ -33,7 +33,7 @@ __all__ = ["PledgedTrainer", "SecretTrainer"]
 
 _NAME = "secagg"  # the name under which the journal keeps the records of this client
 _MAX_REMEMBERED = 1000  # recorded digests of sent updates
-_USED = "this client has already helped to reveal a sum from this model; a second sum could reveal its update"
+_USED = "this client has already helped to reveal a sum from this model, so it needs a slightly shifted one"
 
 
 class Takes(Protocol):

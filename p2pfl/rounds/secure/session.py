@@ -209,7 +209,7 @@ def _check_size(rules: RoundRules, clients: int, resilience: Resilience, most: i
     require(
         enough >= _LEAST_CLIENTS,
         f"{who} can finish with {enough} clients; secure aggregation needs at least {_LEAST_CLIENTS}; raise "
-        "course.fraction or course.quorum, use more clients, or fewer course.robust.groups",
+        "topology.n (it counts the server too), course.fraction or course.quorum, or lower course.robust.groups",
     )
     require(
         asked <= most,

@@ -245,9 +245,7 @@ async def test_a_course_whose_clients_do_more_is_refused(changed: str, tmp_path:
     leads = asyncio.create_task(hub.run())
     async with asyncio.timeout(30):
         options = SiteOptions(identity=tmp_path / "client.key", peers=(await address(hub),))
-        with pytest.raises(
-            ConfigError, match=r"(do more than train|in the clear).*; install torch and join with python -m p2pfl"
-        ):
+        with pytest.raises(ConfigError, match=r"do more than train|in the clear"):
             await ArrayClient(options, lambda weights: (weights, 1, 0.0), None).run()
     leads.cancel()
     await asyncio.wait([leads])

@@ -13,6 +13,7 @@ from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import PolicyError
 from p2pfl.node.node import Node
+from p2pfl.privacy.host_ledgers import HostLedgers
 from tests.app.host.kit import Sites, course, patients
 from tests.app.host.test_vetting import Heard
 from tests.app.traps import Trap
@@ -37,7 +38,7 @@ async def test_a_site_reads_the_terms_and_leaves_no_trace(tmp_path: Path) -> Non
         assert "Its update (without noise). Goes to: the server." in text and "Metrics of a model" in text
         assert "deviation" not in text, "only the hub describes its data"
         text, joins = await page(sites, a, table, require="secure-sum", min_rows=50, epsilon_delta=1e-6)
-        assert not joins and text.count("BROKEN") == 3 and "Kept: epsilon_delta" in text
+        assert not joins and text.count("BROKEN") == 3 and "Holds: epsilon_delta" in text
         text, joins = await page(sites, a, columns=("age", "diagnosis"))
         assert not joins and "BROKEN: the course uses 'pressure'" in text
         text, joins = await page(sites, a, patients(tmp_path / "b.csv", iron=["1"] * 60))
@@ -51,6 +52,32 @@ async def test_a_hub_reads_which_of_its_values_would_leave(tmp_path: Path) -> No
     async with sites.node("hub") as hub:
         text, joins = await page(sites, hub)
     assert joins and "town=Bern" in text and "Aarau" not in text and "deviation" in text and "neighbouring" in text
+    assert "town=(withheld 1)" in text, "a placeholder tells something too"
+
+
+async def test_a_site_learns_that_its_budget_ends_before_the_course(tmp_path: Path) -> None:
+    noise = {"mode": "ldp", "epsilon": 8.0, "clip": 1.0}
+    sites = Sites(tmp_path, course(course={"rounds": 10, "weights": "equal"}, privacy=noise))
+    async with sites.node("hub") as hub, sites.node("a") as a:
+        await sites.enrol(hub)
+        text, joins = await page(sites, a, epsilon_max=10.0)
+        assert joins and "Holds: epsilon_max" in text and not (tmp_path / "a").exists()
+        plan = (await sites.enrolment(hub).site.read(sites.config, 1, None)).budgets.plans[1]
+        with HostLedgers(tmp_path / "a" / "ledgers").of_data(1) as ledger:
+            ledger.charge("earlier", 0, plan.total, 0.0, plan.delta)
+        text, joins = await page(sites, a, epsilon_max=10.0)
+        assert joins and "Holds: epsilon_max" not in text and "after 4 of 10 rounds" in text
+        await sites.enrol(a, epsilon_max=10.0)
+        assert any("after 4 of 10 rounds" in line for line in sites.lines["a"])
+
+
+async def test_a_site_may_have_removed_the_columns_that_the_hub_drops(tmp_path: Path) -> None:
+    table = patients(tmp_path / "hub.csv", id=[str(row) for row in range(60)])
+    sites = Sites(tmp_path, course(table, data={"drop": ["id"]}, course={"privacy": "secagg", "rounds": 3}))
+    async with sites.node("hub") as hub, sites.node("a") as a:
+        await sites.enrol(hub)
+        text, joins = await page(sites, a, patients(tmp_path / "a.csv"), sessions_per_hour=2, values=("gendr=x",))
+    assert joins and "Warning: sessions_per_hour" in text and "Warning: values" in text
 
 
 async def test_code_that_is_not_allowed_is_not_imported(tmp_path: Path) -> None:

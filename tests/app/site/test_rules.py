@@ -46,7 +46,7 @@ def test_usual_courses_pass_without_a_policy(tables: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    "rule", [{"require": "secure-sum"}, {"min_cohort": 3}, {"min_threshold": 0.5}, {"sessions_per_hour": 9}]
+    "rule", [{"require": "secure-sum"}, {"min_cohort": 3}, {"min_threshold": 0.5}, {"sessions_per_hour": 99}]
 )
 def test_a_limit_for_sums_needs_sums(rule: dict[str, Any]) -> None:
     for tables in ({}, noisy("ldp"), VERTICAL, {"course": {"name": "dpsgd"}}):

@@ -121,7 +121,7 @@ def find_idx(folder: Path, part: str) -> Idx:
 
 def is_idx(folder: Path) -> bool:
     """Whether a folder has files in MNIST's format."""
-    return any(_IDX.fullmatch(entry.name) for entry in folder.iterdir())
+    return folder.is_dir() and any(_IDX.fullmatch(entry.name) for entry in folder.iterdir())
 
 
 def _one(folder: Path, part: str, kind: str) -> Path:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
@@ -193,35 +193,29 @@ def _load_path(spec: DataSpec, seed: int) -> Dataset:
         return of_arrays(path, found.members, spec, found.classes)
     kinds = "neither a table, such as a CSV file, nor a folder of `datasets`"
     require(not spec.text or is_table(path), f"data.text is {spec.text!r}, but {path} is {kinds}; leave it out")
-    return _folder(path, spec) if path.is_dir() else _file(path, spec)
+    return _read(_inner(path) if path.is_dir() else path, spec)
 
 
-def _file(path: Path, spec: DataSpec) -> Dataset:
-    if is_table(path):
-        from p2pfl.data.tables.frames import table_of  # noqa: PLC0415 - loads polars
-
-        return table_of(path, spec)
-    if is_cifar(path):
-        return _cifar(path, spec)
-    if is_leaf(path):
-        return _leaf(path, spec)
-    if path.suffix.lower() == ".npz":
-        return graph_or_arrays(path, with_usual_names(path, read_npz(path)), spec)
+def _read(path: Path, spec: DataSpec) -> Dataset:
+    for fits, read in _READERS:
+        if fits(path):
+            return read(path, spec)
+    if path.is_dir():
+        return _image_folder(path, spec)
     raise ConfigError(
         f"data.source {path} has an unknown format; give a .csv file or another table ({', '.join(TABLES[1:])}), "
         "an .npz file or a folder"
     )
 
 
-def _folder(path: Path, spec: DataSpec) -> Dataset:
-    path = _inner(path)
-    if is_planetoid(path):
-        return graph_or_arrays(path, read_planetoid(path), spec)
-    if is_idx(path):
-        return _idx_folder(path)
-    if is_cifar(path):
-        return _cifar(path, spec)
-    return _leaf(path, spec) if is_leaf(path) else _image_folder(path, spec)
+def _table(path: Path, spec: DataSpec) -> Dataset:
+    from p2pfl.data.tables.frames import table_of  # noqa: PLC0415 - loads polars
+
+    return table_of(path, spec)
+
+
+def _npz(path: Path, spec: DataSpec) -> Dataset:
+    return graph_or_arrays(path, with_usual_names(path, read_npz(path)), spec)
 
 
 def _inner(folder: Path) -> Path:
@@ -287,6 +281,17 @@ def _image_folder(folder: Path, spec: DataSpec) -> Dataset:
     rows, size = torch.arange(len(x)), len(train.pixels)
     notes = (*level_notes(of_train), *class_notes(train._replace(highest=highest), of_train))
     return Dataset(folder.name, x, y, train.classes, rows[:size], rows[size:], notes=notes)
+
+
+_READERS: Sequence[tuple[Callable[[Path], bool], Callable[[Path, DataSpec], Dataset]]] = (
+    (lambda path: not path.is_dir() and is_table(path), _table),
+    (is_planetoid, lambda path, spec: graph_or_arrays(path, read_planetoid(path), spec)),
+    (is_idx, lambda path, spec: _idx_folder(path)),
+    (is_cifar, _cifar),
+    (is_leaf, _leaf),
+    (lambda path: not path.is_dir() and path.suffix.lower() == ".npz", _npz),
+)
+"""For each format of a file or a folder, its test and its reader. The first that fits reads."""
 
 
 def _split(dataset: Dataset, share: float, seed: int) -> Dataset:

@@ -17,7 +17,7 @@ import pytest
 ROOT = Path(__file__).parents[1]
 
 LAYERS = (
-    ("errors", "text"),
+    ("atomic", "errors", "text"),
     ("wire", "crypto", "topology"),
     ("link", "data"),
     ("node", "learn", "aggregators", "privacy", "compute", "journal"),
@@ -52,7 +52,7 @@ CONFINED = {  # library -> folders or modules that may import it
     "numpy": {"topology", *LEARNING},
     "nacl": {"crypto"},
     "networkx": {"topology"},
-    "aiohttp": {"link.websocket", "link.upgrade", "link.binary", "link.pages", "link.shutdown", "node", "app"},
+    "aiohttp": {"link.web", "node", "app"},
     "uvloop": {"node.__main__", "app"},
     "rich": {"app"},
     "tyro": {"app"},
@@ -100,6 +100,11 @@ class Module:
     @property
     def folder(self) -> str:
         return self.name.partition(".")[0]
+
+    @property
+    def package(self) -> str:
+        """The folder that holds the file, named as `name` does."""
+        return ".".join(self.path.parent.relative_to(ROOT / "p2pfl").parts)
 
     @cached_property
     def text(self) -> str:
@@ -211,10 +216,58 @@ def test_no_import_cycles() -> None:
         for module in MODULES
         if module.name not in COMPOSITION_ROOTS
     }
+    _refuse_cycles(graph)
+
+
+def _refuse_cycles(graph: dict[str, set[str]]) -> None:
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
         pytest.fail(f"import cycle: {' -> '.join(error.args[1])}")
+
+
+# They choose among the readers in their subfolders, which in turn use the data set and the specs beside them.
+FRONT_DOORS = {"data.files", "data.in_memory", "data.sources"}
+# Each keeps a public import path for a module that lives elsewhere.
+FORWARDS = {"app.build", "app.catalogue", "app.config", "app.simulate", "rounds.server.messages"}
+
+
+def test_no_two_folders_import_each_other() -> None:
+    """At any depth: a folder with all below it, and the files of a folder against its subfolders."""
+    packages = {module.name: module.package.split(".") for module in MODULES}
+    graph: dict[str, set[str]] = {}
+    for module in MODULES:
+        if module.name not in COMPOSITION_ROOTS | FRONT_DOORS | FORWARDS:
+            for name, _, _ in module.ours:
+                here, there = [*packages[module.name], "*"], [*packages[name], "*"]
+                depth = next((i for i, (a, b) in enumerate(zip(here, there, strict=False), 1) if a != b), 0)
+                if depth:
+                    graph.setdefault("/".join(here[:depth]), set()).add("/".join(there[:depth]))
+    _refuse_cycles(graph)
+
+
+APP = (
+    "commands", "tuning", "client", "host", "status", "inference", "simulation", "runs", "message_flow", "site",
+    "course", "terminal",
+)  # fmt: skip
+
+
+@each_module
+def test_folders_of_the_app_import_downwards(module: Module) -> None:
+    if module.package.startswith("app."):
+        for name, _, _ in module.ours:
+            if name.startswith("app."):
+                assert APP.index(name.split(".")[1]) >= APP.index(module.name.split(".")[1]), f"it imports {name}"
+
+
+@each_module
+def test_the_source_imports_no_forwarding_module(module: Module) -> None:
+    assert not FORWARDS & {name for name, _, _ in module.ours}
+
+
+def test_a_folder_has_at_most_25_modules() -> None:
+    sizes = Counter(module.package for module in MODULES if module.path.stem != "__init__")
+    assert not {package: size for package, size in sizes.items() if size > 25}
 
 
 @each_module
@@ -223,7 +276,7 @@ def test_libraries_stay_where_they_belong(module: Module) -> None:
         library = name.partition(".")[0]
         if library in CONFINED and not typing_only:
             allowed = CONFINED[library]
-            assert module.folder in allowed or module.name in allowed, f"{module.name} imports {library}"
+            assert {module.folder, module.package, module.name} & allowed, f"{module.name} imports {library}"
             assert not (eager and library in LAZY), f"{module.name} imports {library} at its top; do so in a function"
 
 

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import os
-import secrets
 import stat
-from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from p2pfl.atomic import whole_file
 from p2pfl.errors import IdentityError
 
 __all__ = ["open_to_lock", "read_secret", "write_secret"]
 
 MAX_BYTES = 4096
-POSIX = os.name == "posix"  # other systems have no permission bits to check, and no folders to sync
+POSIX = os.name == "posix"  # other systems have no permission bits to check
 
 
 def read_secret(path: Path, what: str) -> bytes:
@@ -55,42 +54,11 @@ def write_secret(path: Path, data: bytes, what: str, *, replace: bool = False) -
 
     Creates the folder with mode 0700. Raises IdentityError, also if the file exists and `replace` is not set.
     """
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        try:
-            _write_new(temporary, data)
-            if replace:
-                temporary.replace(path)
-            else:
-                _link(temporary, path, what)
-        finally:
-            with suppress(FileNotFoundError):
-                temporary.unlink()
-        _sync_folder(path.parent)
+        with whole_file(path, shared=True, replace=replace) as part:
+            part.write_bytes(data)
     except OSError as error:
+        if isinstance(error, FileExistsError) and os.path.lexists(path):
+            raise IdentityError(f"{what}: {path} exists already; move it away first, or choose another path") from error
         raise IdentityError(f"{what}: {path} cannot be written ({error.strerror}); choose another path") from error
-
-
-def _write_new(path: Path, data: bytes) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | getattr(os, "O_BINARY", 0), 0o600)
-    with open(descriptor, "wb") as file:  # noqa: PTH123 - Path.open takes no descriptor
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-
-
-def _link(temporary: Path, path: Path, what: str) -> None:
-    try:
-        path.hardlink_to(temporary)  # atomic like a rename, but fails if another process was faster
-    except FileExistsError as error:
-        raise IdentityError(f"{what}: {path} exists already; move it away first, or choose another path") from error
-
-
-def _sync_folder(folder: Path) -> None:
-    if POSIX:
-        descriptor = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)

@@ -10,8 +10,8 @@ from typing import Protocol
 
 import numpy as np
 
+from p2pfl.atomic import whole_file
 from p2pfl.errors import JournalError
-from p2pfl.journal.owned import open_owned
 from p2pfl.wire.memory import LARGE_BYTES
 
 __all__ = ["Disk", "Folder"]
@@ -51,25 +51,11 @@ class Folder:
 
     def store(self, name: str, *content: bytes | memoryview) -> None:
         """Write a file; see Disk. This blocks, so it is for other threads than that of the event loop."""
-        temporary = self.path / f".{name}.part"
         try:
-            with open_owned(temporary, "wb") as file:
+            with whole_file(self.path / name) as part, part.open("wb") as file:
                 file.writelines(content)
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(self.path / name)
-            self._sync()
         except OSError as error:
-            temporary.unlink(missing_ok=True)  # frees space on a full disk
             raise JournalError(f"{self.path / name} cannot be written: {error.strerror or error}") from error
-
-    def _sync(self) -> None:
-        """Sync the folder. Only then does a renamed file survive a crash."""
-        folder = os.open(self.path, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
 
     def read(self, name: str) -> bytes | memoryview | None:
         """Read a file; see Disk."""

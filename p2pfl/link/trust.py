@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import tempfile
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ from typing import Protocol
 
 import orjson
 
+from p2pfl.atomic import whole_file
 from p2pfl.crypto.identity import Succession, is_peer_id, peer_id_of, short_id
 from p2pfl.crypto.keyfile import POSIX
 from p2pfl.errors import ConfigError, UntrustedPeer
@@ -286,7 +286,8 @@ class Tofu(TrustPolicy):
                 pins = {
                     label: new if pin == old else pin for label, pin in (first_met | _read_pins(self._path)).items()
                 }
-                _replace_file(self._path, orjson.dumps(pins, option=orjson.OPT_INDENT_2 | orjson.OPT_SORT_KEYS))
+                with whole_file(self._path, shared=True) as part:
+                    part.write_bytes(orjson.dumps(pins, option=orjson.OPT_INDENT_2 | orjson.OPT_SORT_KEYS))
         except (OSError, ConfigError) as error:  # without the file, the pin would be lost at the next start
             why = f"{self._path} cannot be written ({error.strerror})" if isinstance(error, OSError) else error
             raise UntrustedPeer(f"the peer cannot be pinned: {why}") from error
@@ -459,16 +460,3 @@ def _locked(folder: Path) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
-
-
-def _replace_file(path: Path, data: bytes) -> None:
-    descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    temporary = Path(name)
-    try:
-        with open(descriptor, "wb") as file:  # noqa: PTH123 - Path.open takes no descriptor
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)

@@ -25,6 +25,7 @@ from typing import BinaryIO, Self
 
 import msgspec
 
+from p2pfl.atomic import sync
 from p2pfl.errors import JournalError, PrivacySpent
 from p2pfl.privacy.spec import DELTA
 from p2pfl.privacy.spent import Spent
@@ -293,11 +294,7 @@ def _opened(path: Path) -> BinaryIO:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0)
     try:
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        sync(path.parent)
     except OSError:
         file.close()
         raise

@@ -79,7 +79,7 @@ def test_what_cannot_be_remembered_is_not_accepted(tmp_path: Path, monkeypatch: 
     (tmp_path / "s").write_text("a file in place of the folder")
     with pytest.raises(UntrustedPeer, match=r"cannot be read \(Not a directory\)"):
         Successors(tmp_path / "s" / "deeper").accept(ALICE.succeeded_by(BOB))
-    monkeypatch.setattr("p2pfl.crypto.keyfile.os.fsync", _full)
+    monkeypatch.setattr("os.fsync", _full)
     with pytest.raises(UntrustedPeer, match=r"cannot be saved: .*No space left on device"):
         Successors(tmp_path / "successors").accept(ALICE.succeeded_by(BOB))
 

@@ -136,7 +136,7 @@ def test_tofu_admits_nobody_whom_it_cannot_pin(tmp_path: Path, monkeypatch: pyte
     def full(_: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("p2pfl.link.trust.os.fsync", full)
+    monkeypatch.setattr("os.fsync", full)
     assert "No space left on device" in refuses(policy, ALICE, "ward:9000")
     assert policy.pins == {}
     assert not any(tmp_path.iterdir())

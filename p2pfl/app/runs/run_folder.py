@@ -42,6 +42,7 @@ from safetensors.numpy import save
 from p2pfl.app.course.identity import agreed_hash, short_name
 from p2pfl.app.course.run_files import CHECKPOINT, MARKS, MODEL, REPORT, SEAL, SEATS, SENT, STATUS
 from p2pfl.app.runs.model_inputs import INPUTS, ModelInputs
+from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, JournalError, P2pflError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.json_lines import Lines, rows_of
@@ -373,10 +374,9 @@ def write_mark(folder: Path, mark: RunMark) -> None:
 
 def _write_whole(path: Path, content: bytes) -> None:
     """Write a file atomically. Raises JournalError."""
-    temporary = path.with_name(f".{path.name}.part")
     try:
-        write_owned(temporary, content)
-        temporary.replace(path)
+        with whole_file(path, durable=False) as part:
+            part.write_bytes(content)
     except OSError as error:
         raise JournalError(f"{path} cannot be written: {error.strerror or error}") from error
 

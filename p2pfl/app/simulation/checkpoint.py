@@ -18,8 +18,8 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from p2pfl.app.course.run_files import CHECKPOINT
+from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError
-from p2pfl.journal.owned import create_owned
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 
 __all__ = ["Checkpoint", "RunTotals"]
@@ -61,10 +61,8 @@ class Checkpoint:
                     else:
                         tensors[key] = as_tensor(value).clone()  # safetensors rejects tensors that share memory
         text = {"standing": orjson.dumps(asdict(self.standing)).decode(), "plain": orjson.dumps(plain).decode()}
-        temporary = folder / f".{CHECKPOINT}.part"
-        create_owned(temporary)
-        save_file(tensors, temporary, text)
-        temporary.replace(folder / CHECKPOINT)
+        with whole_file(folder / CHECKPOINT, durable=False) as part:
+            save_file(tensors, part, text)
 
     @classmethod
     def load(cls, folder: Path) -> Checkpoint:

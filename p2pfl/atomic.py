@@ -1,0 +1,45 @@
+"""Writes a file so that it is complete or missing after a crash, and only its owner can read it."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+__all__ = ["sync", "whole_file"]
+
+
+@contextmanager
+def whole_file(path: Path, *, durable: bool = True, shared: bool = False, replace: bool = True) -> Iterator[Path]:
+    """Give an empty file to write to, which becomes `path` at the end of the block. Raises OSError.
+
+    `durable`: the file also survives a power failure. `shared`: other processes may write `path` at the same time.
+    Without `replace`, an existing `path` raises FileExistsError.
+    """
+    part = path.with_name(f".{path.name}.{secrets.token_hex(8) if shared else 'part'}")
+    part.unlink(missing_ok=True)  # left by a killed process
+    try:
+        os.close(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        yield part
+        if durable:
+            sync(part)
+        if replace:
+            part.replace(path)
+        else:
+            path.hardlink_to(part)  # atomic like a rename, but fails if another process was faster
+    finally:
+        part.unlink(missing_ok=True)  # frees space on a full disk
+    if durable:
+        sync(path.parent)
+
+
+def sync(path: Path) -> None:
+    """Flush a file or a folder to the disk. A new name survives a power failure only once its folder is flushed."""
+    if os.name == "posix" or not path.is_dir():  # other systems cannot open folders
+        descriptor = os.open(path, os.O_RDONLY if path.is_dir() else os.O_WRONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)

@@ -108,9 +108,9 @@ for arguments in json.load(sys.stdin):
 
 DEFAULTS = """
 import json
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, to_mapping
-tables = {name: to_mapping(Config(course.settings())) for name, course in ALGORITHMS.items()}
+from p2pfl.app.catalogue import COURSES
+from p2pfl.app.config import Config, to_mapping
+tables = {name: to_mapping(Config(course.settings())) for name, course in COURSES.items()}
 courses = {name: table.pop("course") for name, table in tables.items()}
 assert all(table == tables["fedavg"] for table in tables.values())
 print(json.dumps({"tables": tables["fedavg"], "courses": courses}))
@@ -118,9 +118,9 @@ print(json.dumps({"tables": tables["fedavg"], "courses": courses}))
 
 HASHES = """
 import json
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, course_hash
-print(json.dumps({name: course_hash(Config(course.settings())) for name, course in ALGORITHMS.items()}, indent=1))
+from p2pfl.app.catalogue import COURSES
+from p2pfl.app.config import Config, course_hash
+print(json.dumps({name: course_hash(Config(course.settings())) for name, course in COURSES.items()}, indent=1))
 """
 
 OWN_CODE = """\

@@ -132,7 +132,11 @@ def _about_software(finding: Finding, here: Here) -> Iterator[Advice]:
         return
     there, ours = finding.description.software, here.software
     if there.p2pfl != ours.p2pfl:
-        yield Advice(f"{finding.label} runs p2pfl {there.p2pfl}, this host {ours.p2pfl}; install the same on both")
+        yield Advice(
+            f"{finding.label} runs p2pfl {there.p2pfl}, this host {ours.p2pfl}; they can link, but a course with "
+            "newer settings needs the newer version on both",
+            wrong=False,
+        )
     if there.torch != ours.torch:
         yield Advice(
             f"{finding.label} has torch {there.torch}, this host {ours.torch}; courses run, but install the same "

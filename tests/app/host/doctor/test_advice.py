@@ -76,7 +76,6 @@ def test_without_ipv6() -> None:
 
 OLD, OTHER_TORCH = Software("0.0.9", "1", "3.12", "2.13.0", "Mac"), Software("0.1.0", "1", "3.11", "2.10", "Linux")
 WRONG = {
-    "runs p2pfl 0.0.9, this host 0.1.0; install the same on both": {"description": described(OLD)},
     "runs the course another-, not course-o; start it": {"description": described(course="another-course")},
     "is 31 s ahead of this host's; run NTP on both": {"clock_offset_seconds": 31.0},
     "is 40 s behind this host's": {"clock_offset_seconds": -40.0},
@@ -87,6 +86,7 @@ WRONG = {
     "the link was lost": {"trouble": Problem.LOST},
 }
 WORTH_KNOWING = {
+    "runs p2pfl 0.0.9, this host 0.1.0": {"description": described(OLD)},
     "has torch 2.10, this host 2.13.0": {"description": described(OTHER_TORCH)},
     "the line from north (abcdefghij) at north:7700 carries 0.4 Mbit/s, so 1 MB takes 20 s one way": {"down": 5e4},
     "the line to north (abcdefghij) at north:7700 carries 0.4 Mbit/s": {"up": 5e4},

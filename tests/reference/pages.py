@@ -1,4 +1,4 @@
-"""Writes the reference tables of the pages from the code: `python -m tests.reference`.
+"""The generated tables of the pages.
 
 A page marks the place of a table with `<!-- table: NAME -->` and `<!-- end -->`. What stands between them is replaced.
 """
@@ -6,98 +6,30 @@ A page marks the place of a table with `<!-- table: NAME -->` and `<!-- end -->`
 from __future__ import annotations
 
 import ast
-import inspect
 import re
-import textwrap
 import typing
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
+from collections.abc import Callable
+from dataclasses import is_dataclass
 from functools import partial
+from importlib import import_module
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
+
+from msgspec import Struct
 
 from p2pfl.app.course.catalogue import ALGORITHMS, MODULES
 from p2pfl.app.course.config import Config
 from p2pfl.app.site.disclosures import DISCLOSURES
 from p2pfl.app.site.terms import Terms
+from p2pfl.app.status.status import NodeStatus
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.compatibility import compatibility_table
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.topology.file import toml_value
-
-ROOT = Path(__file__).parents[1]
-PAGES = ROOT / "docs"
-_BLOCK = re.compile(r"(<!-- table: ([\w -]+?) -->\n).*?(<!-- end -->)", re.DOTALL)
-_TYPES = {bool: "true or false", int: "integer", float: "number", str: "text"}
-
-
-@dataclass(frozen=True, slots=True)
-class Option:
-    """One field of a table of the course file."""
-
-    name: str
-    kind: str
-    default: str
-    meaning: str
-
-    @property
-    def row(self) -> str:
-        return f"| `{self.name}` | {self.kind} | {self.default} | {self.meaning} |"
-
-
-def documents(settings: type) -> dict[str, str]:
-    """The docstring of each field, by its name. A subclass inherits those that it does not replace."""
-    found: dict[str, str] = {}
-    for owner in reversed(settings.__mro__[:-1]):
-        if not is_dataclass(owner):
-            continue
-        [body] = ast.parse(textwrap.dedent(inspect.getsource(owner))).body
-        assert isinstance(body, ast.ClassDef)
-        for statement, following in zip(body.body, body.body[1:], strict=False):
-            if not (isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name)):
-                continue
-            if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
-                found[statement.target.id] = " ".join(str(following.value.value).split())
-    return found
-
-
-def options(settings: type, prefix: str = "") -> Iterator[Option]:
-    """All fields of a settings class, and those of the tables in it."""
-    kinds, texts = typing.get_type_hints(settings), documents(settings)
-    for each in fields(settings):
-        if each.name in ("name", "text") and settings in (Config, type(Config)):
-            continue
-        if is_dataclass(kinds[each.name]):
-            yield from options(typing.cast("type", kinds[each.name]), f"{prefix}{each.name}.")
-        else:
-            meaning = texts.get(each.name, "").replace("|", "\\|")
-            yield Option(prefix + each.name, _kind(kinds[each.name]), _default(each), meaning)
-
-
-def _kind(hint: Any) -> str:
-    """The type of a field in words.
-
-    >>> _kind(float), _kind(tuple[str, ...]), _kind(dict[str, int])
-    ('number', 'list', 'table')
-    """
-    if hint in _TYPES:
-        return _TYPES[hint]
-    plain = typing.get_origin(hint)
-    if plain in (tuple, dict):
-        return "list" if plain is tuple else "table"
-    return " or ".join(dict.fromkeys(_TYPES.get(each, "text") for each in typing.get_args(hint)))
-
-
-def _default(field: Field[Any]) -> str:
-    value = field.default if field.default is not MISSING else typing.cast("Any", field.default_factory)()
-    return f"`{toml_value(value)}`"
-
-
-def titled(rows: Iterable[Option]) -> str:
-    """The rows as a table."""
-    return "\n".join(["| option | type | default | meaning |", "|---|---|---|---|", *(option.row for option in rows)])
+from p2pfl.sim.profiles import PROFILES
+from tests.reference.api import api
+from tests.reference.commands import commands
+from tests.reference.fields import BLOCK, ROOT, cell, documents, kind_of, options, titled
 
 
 def additions(kind: str) -> str:
@@ -123,6 +55,18 @@ def described(kind: str) -> str:
     return "\n".join(lines)
 
 
+def deviations() -> str:
+    """Where algorithms differ from their papers, as the docstrings of their modules say."""
+    lines = ["| algorithm | deviations |", "|---|---|"]
+    for module in dict.fromkeys(MODULES.values()):
+        text = import_module(f"p2pfl.algorithms.{module}").__doc__ or ""
+        if found := re.search(r"\bDeviations?:\s(.*?)(\n\n|\Z)", text, re.DOTALL):
+            names = ", ".join(f"`{name}`" for name, home in MODULES.items() if home == module)
+            told = re.sub(r"^(a|[a-z]{2,})(?= )", lambda word: word[0].capitalize(), cell(found[1]))
+            lines.append(f"| {names} | {told} |")
+    return "\n".join(lines)
+
+
 def _documented(source: str) -> dict[str, str]:
     """The constants of a module that have a docstring, with it."""
     found = {}
@@ -144,7 +88,48 @@ def tables() -> dict[str, Callable[[], str]]:
     found["course with a server"] = lambda: titled(each for each in options(FedAvgSettings) if each.name != "name")
     found["what goes together"] = lambda: compatibility_table(ALGORITHMS.values())
     found["course without a server"] = lambda: titled(each for each in options(MixingSettings) if each.name != "name")
+    found |= {"api": api, "commands": commands, "deviations": deviations, "profiles": profiles, "status": status}
     return found | {"policy": policy_rules, "what leaves": what_leaves}
+
+
+def profiles() -> str:
+    """The values that each world profile sets."""
+    columns = [
+        {f"{table}.{name}": f"{value:,}" for table, values in profile.items() for name, value in values.items()}
+        for profile in PROFILES.values()
+    ]
+    lines = [f"| option | {' | '.join(f'`{name}`' for name in PROFILES)} |", "|---|" + "---:|" * len(columns)]
+    for name in sorted({name for column in columns for name in column}):
+        lines.append(f"| `{name}` | {' | '.join(column.get(name, '') for column in columns)} |")
+    return "\n".join(lines)
+
+
+def status() -> str:
+    """The JSON objects of a status, the outermost one first."""
+    objects, sections = [NodeStatus], []
+
+    def kind(hint: Any) -> str:
+        origin, parts = typing.get_origin(hint), typing.get_args(hint)
+        if origin is None and issubclass(hint, Struct):
+            objects.extend({hint} - set(objects))
+            return f"[{hint.__name__}](#{hint.__name__.lower()})"
+        if origin is None:
+            return "null" if hint is type(None) else kind_of(hint)
+        if origin is typing.Literal:
+            return ", ".join(f"`{each}`" for each in parts)
+        if origin in (list, tuple):
+            return f"list of {kind(parts[0])}"
+        return " or ".join(map(kind, parts))
+
+    for each in objects:  # grows while it is read
+        texts = documents(each)
+        rows = [
+            f"| `{name}` | {kind(hint)} | {cell(texts.get(name, ''))} |"
+            for name, hint in typing.get_type_hints(each).items()
+        ]
+        head = [f"### {each.__name__}", "", cell(each.__doc__ or ""), "", "| field | type | meaning |", "|---|---|---|"]
+        sections.append("\n".join([*head, *rows]))
+    return "\n\n".join(sections)
 
 
 def policy_rules() -> str:
@@ -176,17 +161,4 @@ def what_leaves() -> str:
 def written(page: str) -> str:
     """A page with its tables as the code has them now."""
     fill = tables()
-    return _BLOCK.sub(lambda found: f"{found[1]}\n{fill[found[2]]()}\n\n{found[3]}", page)
-
-
-def main() -> None:
-    """Write the tables of all pages."""
-    for page in sorted(PAGES.glob("*.md")):
-        text = page.read_text(encoding="utf-8")
-        if (new := written(text)) != text:
-            page.write_text(new, encoding="utf-8")
-            print(f"{page.relative_to(ROOT)} is written anew")
-
-
-if __name__ == "__main__":
-    main()
+    return BLOCK.sub(lambda found: f"{found[1]}\n{fill[found[2]]()}\n\n{found[3]}", page)

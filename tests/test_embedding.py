@@ -173,7 +173,7 @@ async def test_nodes_with_one_key_link(tmp_path: Path, monkeypatch: pytest.Monke
     NetworkKey.generate().save("network.key")
 
     def make(name: str, where: str) -> Node:
-        [text] = BLOCKS["Beyond this machine"]
+        [text] = BLOCKS["Beyond this host"]
         names: dict[str, Node] = {}
         exec(text.replace("node.key", f"{name}.key").replace('listen="0.0.0.0:7700"', where), names)
         return names["node"]

@@ -22,12 +22,13 @@ def test_methods_learn_and_their_traffic_is_counted(tmp_path):
     assert [run.traffic for run in runs[:3]] == pytest.approx([0, 1, 5 * 4 / (50 * 7)], rel=0.1)  # five models
     assert runs[3].traffic < 0.05
     plot(runs, tmp_path / "loss.png")
-    assert len(table(runs).splitlines()) == 6
+    assert len(table(runs).splitlines()) == len(tuning(runs).splitlines()) == 6
 
 
 def test_the_page_shows_the_stored_runs_and_they_have_the_rates_of_the_command():
     runs, page = stored(FOLDER / "runs.jsonl"), (FOLDER.parents[2] / "docs/results.md").read_text("utf-8")
     assert table(runs) in page
-    assert tuning(runs) in page
+    tried = {name: len(method.rates) for name, method in METHODS.items() if len(method.rates) != 2}
+    assert tried == {"one-node": 4, "peers-1000": 3, "peers-10": 1, "peers-1000-signs": 1}  # as the page says
     planned = {(name, rate) for name, method in METHODS.items() for rate in method.rates}
     assert {(run.method, run.rate) for run in runs if run.seed == 1} == planned

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import ast
 import itertools
 import re
 import shlex
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from p2pfl import MemoryNetwork, Node, prepare, simulate
+import p2pfl
+from p2pfl import MemoryNetwork, Node, algorithms, prepare, simulate
 from p2pfl.app.commands.client import ClientOptions
 from p2pfl.app.commands.main import main
 from p2pfl.app.commands.simulate import SimulateOptions
@@ -27,11 +30,15 @@ from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.rules import SiteFacts, breaches
-from tests.reference import described, written
+from tests.reference.commands import parsers
+from tests.reference.fields import BLOCK
+from tests.reference.pages import described, written
 
 ROOT = Path(__file__).parents[1]
 FOLDERS = (".", "docs", "examples", "examples/compare", "examples/deploy", "topologies")
 PAGES = sorted(path for folder in FOLDERS for path in (ROOT / folder).glob("*.md"))
+DOCS = sorted((ROOT / "docs").glob("*.md"))
+MANUAL = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "topologies" / "README.md", *DOCS]
 
 
 def commands() -> list[str]:
@@ -84,28 +91,114 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
-    for target in re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.read_text("utf-8")):
+def none_of(failures: Iterable[str]) -> None:
+    """Fail with a line for each failure."""
+    if found := list(failures):
+        pytest.fail("\n".join(found), pytrace=False)
+
+
+def links(page: Path) -> list[str]:
+    return re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.read_text("utf-8"))
+
+
+def test_links_lead_somewhere() -> None:
+    def broken(page: Path, target: str) -> bool:
         path, _, anchor = target.partition("#")
         there = page.parent / path if path else page
-        assert there.exists(), target
-        assert not anchor or anchor in anchors(there), target
+        return not there.exists() or bool(anchor and anchor not in anchors(there))
+
+    none_of(f"{page.relative_to(ROOT)}: {target}" for page in PAGES for target in links(page) if broken(page, target))
 
 
-def test_every_page_is_listed_in_the_readme() -> None:
-    linked = set(re.findall(r"\]\((docs/[\w-]+\.md)\)", (ROOT / "README.md").read_text("utf-8")))
-    assert linked == {f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md")}
+@cache
+def decorators(path: Path) -> dict[str, str]:
+    """The decorators of each function of a test module, by the function's name."""
+    body = ast.parse(path.read_text("utf-8")).body if path.exists() and path.name.startswith("test_") else []
+    functions = [node for node in body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    return {node.name: " ".join(map(ast.unparse, node.decorator_list)) for node in functions}
+
+
+def test_every_test_that_a_comment_names_exists_and_runs() -> None:
+    def runs(page: Path, path: str, name: str) -> bool:
+        excuses = "xfail" if page.name == "faults.md" else "xfail|skip"  # not every system can cause every fault
+        found = decorators(ROOT / path).get(name)
+        return name.startswith("test_") and found is not None and not re.search(excuses, found)
+
+    test = re.compile(r"(tests/[\w/]+\.py)::(\w+)")
+    named = [(page, *each) for page in PAGES for each in test.findall(page.read_text("utf-8"))]
+    assert len(named) > 200
+    none_of(f"{page.name}: {path}::{name}" for page, path, name in named if not runs(page, path, name))
+
+
+@pytest.mark.parametrize("index", ["README.md", "docs/README.md"])
+def test_every_page_is_in_the_index(index: str) -> None:
+    linked = {(ROOT / index).parent / target for target in links(ROOT / index)}
+    none_of(page.name for page in DOCS if page not in {*linked, ROOT / index})
+
+
+def hand_written(page: Path) -> str:
+    """A page without generated tables and comments. The table of topologies quotes their files."""
+    text = re.sub(r"<!--.*?-->", "", BLOCK.sub("", page.read_text("utf-8")))
+    return re.sub(r"\| file \| what for \|.*?\n\n", "", text, flags=re.DOTALL)
+
+
+REPLACED = {
+    r"coordinators?|leaders?": "server",
+    r"first\s+(machine|node|host)|registrars?": "hub",
+    r"guests?": "site, or active party",
+    r"(?<!state )machines?(?! learning)": "host",
+    r"members?|stations?|players?": "node",
+    r"figures": "metrics",
+    r"play(s|ed|ing)?": "run",
+    r"skewed": "non-IID",
+}
+"""Older words, and the words of docs/glossary.md that replace them."""
+
+
+def test_pages_use_the_words_of_the_glossary() -> None:
+    """Code keeps its spelling: names in code type, and keys such as `course.coordinator` in examples."""
+    texts = {page: re.sub(r"`[^`\n]+`", "", hand_written(page)) for page in MANUAL if page.name != "glossary.md"}
+    none_of(
+        f"{page.relative_to(ROOT)}: write {word!r} for {found[0]!r}"
+        for page, text in texts.items()
+        for older, word in REPLACED.items()
+        for found in re.finditer(rf"(?<![\w.])(?<!\[\[)({older})\b(?! =)", text, re.IGNORECASE)
+    )
+
+
+def test_no_page_sends_a_user_to_a_source_file() -> None:
+    """Only the architecture and the table for contributors name files of the package."""
+    source = re.compile(r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE)[\w/.]+|\]\((\.\./)?tests/[\w/.]+")
+    none_of(
+        f"{page.relative_to(ROOT)}: {found[0]}"
+        for page in MANUAL
+        if page.name != "architecture.md"
+        for found in source.finditer(re.sub(r"(?s)## Adding to p2pfl itself.*?\n## ", "", hand_written(page)))
+    )
+
+
+def test_each_release_in_the_changelog_begins_with_its_upgrade() -> None:
+    releases = re.findall(r"^## (.+)\n\n(.*)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
+    versions = [tuple(map(int, version.split("."))) for version, _ in releases]
+    assert versions == sorted(set(versions), reverse=True)
+    for (_, start), (before, _) in itertools.pairwise(releases):
+        assert start == f"**To upgrade from {before}**"
 
 
 def test_the_readme_stays_short() -> None:
     assert len((ROOT / "README.md").read_text("utf-8").splitlines()) <= 100
 
 
-@pytest.mark.parametrize("page", sorted((ROOT / "docs").glob("*.md")), ids=lambda page: page.name)
-def test_reference_tables_are_current(page: Path) -> None:
-    text = page.read_text("utf-8")
-    assert written(text) == text, "run python -m tests.reference"
+def test_reference_tables_are_current() -> None:
+    texts = {page.name: page.read_text("utf-8") for page in DOCS}
+    none_of(f"{name} is stale; run python -m tests.reference" for name, text in texts.items() if written(text) != text)
+
+
+def test_the_api_page_has_every_export_and_the_commands_page_every_command() -> None:
+    api, listed = ((ROOT / "docs" / page).read_text("utf-8") for page in ("api.md", "commands.md"))
+    names = set(re.findall(r"^\| `(?:class |async )?(\w+)", api, re.MULTILINE))
+    assert {*p2pfl.__all__, *algorithms.__all__} <= names
+    assert re.findall(r"^## p2pfl (\w+)", listed, re.MULTILINE) == [name for name, _ in parsers()]
 
 
 def test_every_algorithm_is_described() -> None:
@@ -118,7 +211,9 @@ def blocks(page: str, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", (ROOT / page).read_text("utf-8"), re.DOTALL)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/models.md", "docs/slow-links.md", "docs/threats.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", "docs/course-files.md", "docs/models.md", "docs/slow-links.md", "docs/threats.md"]
+)
 def test_course_files_on_the_pages_are_accepted(page: str) -> None:
     found = blocks(page, "toml")
     assert found

@@ -15,13 +15,11 @@ from p2pfl.privacy.plan import plan_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
 from tests.link.encrypted.test_channel import channels
-from tests.test_faults_page import functions
 
 ROOT = Path(__file__).parents[1]
 TEXT = "\n\n".join((ROOT / "docs" / page).read_text(encoding="utf-8") for page in ("privacy.md", "threats.md"))
 TEXT = re.sub(r"<!-- table: .*?<!-- end -->", "", TEXT, flags=re.DOTALL)  # the code writes these tables
 MARKER = re.compile(r"<!--(.*?)-->")
-NAMED = sorted(set(re.findall(r"(tests/[\w/]+\.py)::(\w+)", TEXT)))
 DEFAULT = "Default"
 
 
@@ -39,29 +37,23 @@ def rows() -> Iterator[dict[str, str]]:
             yield dict(zip(titles, cells, strict=True))
 
 
-PROMISES = [
-    pytest.param(cell, id=f"{next(iter(row.values()))}, {title}")
-    for row in rows()
-    for title, cell in list(row.items())[1:]
-    if title != DEFAULT
-]
-
-
-@pytest.mark.parametrize("cell", PROMISES)
-def test_each_cell_says_something_and_names_its_tests(cell: str) -> None:
-    assert MARKER.sub("", cell).strip().endswith(".")
+def is_promise(cell: str) -> bool:
+    """Whether a cell has a whole sentence, and a comment that names tests and nothing else."""
     named = " ".join(MARKER.findall(cell)).split()
-    assert named and all(re.fullmatch(r"tests/[\w/]+\.py::test_\w+", each) for each in named)
+    tests = bool(named) and all(re.fullmatch(r"tests/[\w/]+\.py::test_\w+", each) for each in named)
+    return tests and MARKER.sub("", cell).strip().endswith(".")
 
 
-def test_the_tables_are_found() -> None:
-    assert len(PROMISES) > 60
-
-
-@pytest.mark.parametrize(("path", "name"), NAMED, ids=[name for _, name in NAMED])
-def test_every_test_that_is_named_exists(path: str, name: str) -> None:
-    assert name in functions(ROOT / path)
-    assert not re.search("xfail|skip", functions(ROOT / path)[name]), "or it proves nothing"
+def test_each_cell_has_a_sentence_and_names_its_tests() -> None:
+    cells = [
+        (f"{next(iter(row.values()))}, {title}", cell)
+        for row in rows()
+        for title, cell in list(row.items())[1:]
+        if title != DEFAULT
+    ]
+    assert len(cells) > 60
+    wrong = [place for place, cell in cells if not is_promise(cell)]
+    assert not wrong, "\n".join(wrong)
 
 
 def test_defaults_are_those_of_the_code() -> None:

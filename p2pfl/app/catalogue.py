@@ -1,5 +1,5 @@
 """The public import path of app/course/catalogue.py."""
 
-from p2pfl.app.course.catalogue import COURSES, MODULES
+from p2pfl.app.course.catalogue import ALGORITHMS, COURSES, MODULES
 
-__all__ = ["COURSES", "MODULES"]
+__all__ = ["ALGORITHMS", "COURSES", "MODULES"]

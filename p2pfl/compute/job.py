@@ -99,7 +99,7 @@ class EvaluateJob:
 
 
 class Compute(Protocol):
-    """Runs jobs. `tests/compute/kit.py` has the conformance tests for all implementations."""
+    """Runs jobs."""
 
     @property
     def parallel(self) -> int:

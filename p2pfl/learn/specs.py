@@ -118,7 +118,7 @@ class TrainSpec:
     function: str = ""
     """Your own training function, `package.module:function` or `./file.py:function`, instead of the built-in training.
     It gets those of `params`, `model`, `shard`, `spec`, `seed`, `round` and `drift` that it has parameters for; see
-    p2pfl/learn/training/user_function.py."""
+    docs/training-loop.md."""
     limit_seconds: float = 0.0
     """Training that takes longer than this fails for the round, if above 0. It protects against a model that hangs. A
     training that hangs keeps its thread or process until it ends."""
@@ -201,7 +201,7 @@ class MetricsSpec:
     `exact_match`, `rouge_1`, `rouge_2`, `rouge_l` and `multiple_choice`.
     Or your own, `package.module:function` or `./file.py:function`:
     it gets the outputs and the targets of all examples of an evaluation, returns a number, and is reported under the
-    function's name; see p2pfl/learn/evaluation/metrics.py."""
+    function's name; see docs/metrics.md."""
     clients: tuple[str, ...] = ()
     """Summaries of each metric over the clients, if clients or nodes evaluate: `mean`, not weighted by examples;
     `groups`, the mean of each group; `fairness`, the spread: standard deviation, minimum, maximum, deciles, means of

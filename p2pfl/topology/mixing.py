@@ -47,6 +47,7 @@ __all__ = [
 ]
 
 Matrix = npt.NDArray[np.float64]
+"""A matrix with a row and a column for each seat."""
 
 
 def mixing_matrix(topology: Topology, rule: str = "default") -> Matrix:

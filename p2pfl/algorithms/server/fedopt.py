@@ -11,7 +11,7 @@ the experiments of its paper.
 
 Deviations: clients send models instead of differences; the mean is the same. Running statistics of a model have no
 gradient and are averaged. The server's learning rate may change over the rounds. A part of the model may stay at the
-clients, as in fedper.py.
+clients, as in `fedper`.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ If all parties follow the protocol, they learn the following (see also parties.p
   columns of others.
 - Hosts learn nothing about each other.
 
-Deviation: the steps need no learning rate; see p2pfl/learn/columns/block_logistic.py. With `course.rows`, each step
+Deviation: the steps need no learning rate. With `course.rows`, each step
 uses a sample of the rows.
 """
 

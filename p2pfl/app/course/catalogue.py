@@ -100,4 +100,6 @@ class _Catalogue(Mapping[str, "Algorithm"]):
 
 
 ALGORITHMS: Mapping[str, Algorithm] = _Catalogue()
-COURSES = ALGORITHMS  # the released name
+"""All algorithms by name."""
+COURSES = ALGORITHMS
+"""The released name of `ALGORITHMS`."""

@@ -145,3 +145,9 @@ def test_a_file_is_looked_into_before_it_is_read(tmp_path: Path) -> None:
     assert [repeated(path, name) for name in ("age", "hospital", "label", "clinic")] == [None, "Basel", "well", None]
     with pytest.raises(ConfigError, match="cannot be read as a table"):
         column_names(tmp_path)
+
+
+def test_the_reader_keeps_its_released_import_path() -> None:
+    from p2pfl.data import tables
+
+    assert tables.read_csv is read_csv and not hasattr(tables, "missing")

@@ -78,7 +78,8 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "Versions",  # ours
     "fields", "including", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
-    "_Catalogue",  # of names
+    "vertical_algorithm",
+    "AlgorithmEntry", "_Catalogue",  # of names
 }  # fmt: skip
 
 EVASIVE_CLASS = re.compile(

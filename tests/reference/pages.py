@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from p2pfl.app.course.catalogue import ALGORITHMS, MODULES
+from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import Config
 from p2pfl.app.site.disclosures import DISCLOSURES
 from p2pfl.app.site.terms import Terms
@@ -37,7 +37,7 @@ def additions(kind: str) -> str:
     common = {option.row for base in (FedAvgSettings, MixingSettings) for option in options(base)}
     lines = ["| algorithm | option | type | default | meaning |", "|---|---|---|---|---|"]
     for name, algorithm in ALGORITHMS.items():
-        if MODULES[name].startswith(f"{kind}."):
+        if CATALOGUE[name].kind == kind:
             rows = [option.row for option in options(algorithm.settings) if option.name != "name"]
             lines += [f"| `{name}` {row}" for row in rows if row not in common]
     return "\n".join(lines)
@@ -46,10 +46,9 @@ def additions(kind: str) -> str:
 def described(kind: str) -> str:
     """The algorithms in a folder of p2pfl/algorithms/, with the text below the declaration of each."""
     lines = ["| name | what it does, and when it helps |", "|---|---|"]
-    for name, module in MODULES.items():
-        folder, _, file = module.partition(".")
-        if folder == kind:
-            declared = _documented((ROOT / "p2pfl" / "algorithms" / folder / f"{file}.py").read_text("utf-8"))
+    for name, entry in CATALOGUE.items():
+        if entry.kind == kind:
+            declared = _documented((ROOT / "p2pfl" / "algorithms" / kind / f"{entry.module}.py").read_text("utf-8"))
             text = re.sub(r"(https:\S+)", r"[Paper](\1)", declared[name.upper().replace("-", "_")])
             lines.append(f"| `{name}` | {text} |")
     return "\n".join(lines)

@@ -1,75 +1,98 @@
 """The algorithms that a course file can name: those of p2pfl, and a user's own by import path.
 
-Each is imported at its first use, as all together take half a second. The names alone need no torch.
+Each is imported at its first use, as all together take half a second. Their names and entries need no torch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from importlib import import_module
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
 from p2pfl.learn.import_path import load_instance
 
 if TYPE_CHECKING:
     from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["ALGORITHMS", "COURSES", "MODULES"]
+__all__ = ["ALGORITHMS", "CATALOGUE", "COURSES", "AlgorithmEntry", "entry_of"]
 
-MODULES = {
-    "fedavg": "server.fedavg",
-    "hierarchical": "server.hierarchical",
-    "fedbuff": "server.fedbuff",
-    "fedasync": "server.fedbuff",
-    "fedprox": "server.fedprox",
-    "scaffold": "server.scaffold",
-    "feddyn": "server.feddyn",
-    "fedopt": "server.fedopt",
-    "fedavgm": "server.fedopt",
-    "diloco": "server.diloco",
-    "fednova": "server.fednova",
-    "qfedavg": "server.qfedavg",
-    "fedswa": "server.fedswa",
-    "entropysgd": "server.entropysgd",
-    "fedex": "server.fedex",
-    "fedbn": "personal.fedper",
-    "fedper": "personal.fedper",
-    "lgfedavg": "personal.fedper",
-    "ditto": "personal.ditto",
-    "fedrep": "personal.fedrep",
-    "fedbabu": "personal.fedbabu",
-    "perfedavg": "personal.perfedavg",
-    "ifca": "personal.ifca",
-    "fedem": "personal.fedem",
-    "fedproto": "personal.fedproto",
-    "pfedme": "personal.pfedme",
-    "apfl": "personal.apfl",
-    "local": "personal.baselines",
-    "pooled": "personal.baselines",
-    "dpsgd": "gossip.dpsgd",
-    "adpsgd": "gossip.adpsgd",
-    "pushsum": "gossip.pushsum",
-    "d2": "gossip.d2",
-    "led": "gossip.led",
-    "gradtrack": "gossip.gradtrack",
-    "qgm": "gossip.qgm",
-    "dfedavgm": "gossip.dfedavgm",
-    "gossip-diloco": "gossip.gossip_diloco",
-    "epidemic": "gossip.epidemic",
-    "gossip-learning": "gossip.gossip_learning",
-    "pens": "gossip.pens",
-    "swift": "gossip.swift",
-    "relaysgd": "gossip.relaysgd",
-    "plexus": "gossip.plexus",
-    "teleportation": "gossip.teleportation",
-    "choco": "gossip.choco",
-    "powergossip": "gossip.powergossip",
-    "jwins": "gossip.jwins",
-    "deepsqueeze": "gossip.deepsqueeze",
-    "vertical-logistic": "vertical.logistic",
-    "vertical-boost": "vertical.boosting",
+
+class AlgorithmEntry(NamedTuple):
+    """The facts about an algorithm that are needed without importing it. A site's privacy decisions rely on them."""
+
+    kind: Literal["server", "personal", "gossip", "vertical", "own"]
+    module: str  # in p2pfl/algorithms/<kind>; it has the algorithm as a constant in capitals
+    receivers: Literal["usual", "edge", "all"] = "usual"
+    """Who gets a node's update. `usual`: by its kind, the server, the neighbours or the other parties. `edge`: the
+    server above it in a tree. `all`: with some settings, every node."""
+    tunes: bool = False  # whether clients try the training settings of course.over, and always send metrics
+    mixes: bool = True  # in gossip: whether its settings derive from MixingSettings
+
+    @property
+    def bases(self) -> tuple[str, ...]:
+        """The names of the shared settings classes from which its settings derive."""
+        gossip = ("GossipSettings", "MixingSettings") if self.mixes else ("GossipSettings",)
+        return {"gossip": gossip, "vertical": ("VerticalSettings",), "own": ()}.get(self.kind, ("FedAvgSettings",))
+
+
+CATALOGUE: Mapping[str, AlgorithmEntry] = {
+    "fedavg": AlgorithmEntry("server", "fedavg"),
+    "hierarchical": AlgorithmEntry("server", "hierarchical", receivers="edge"),
+    "fedbuff": AlgorithmEntry("server", "fedbuff"),
+    "fedasync": AlgorithmEntry("server", "fedbuff"),
+    "fedprox": AlgorithmEntry("server", "fedprox"),
+    "scaffold": AlgorithmEntry("server", "scaffold"),
+    "feddyn": AlgorithmEntry("server", "feddyn"),
+    "fedopt": AlgorithmEntry("server", "fedopt"),
+    "fedavgm": AlgorithmEntry("server", "fedopt"),
+    "diloco": AlgorithmEntry("server", "diloco"),
+    "fednova": AlgorithmEntry("server", "fednova"),
+    "qfedavg": AlgorithmEntry("server", "qfedavg"),
+    "fedswa": AlgorithmEntry("server", "fedswa"),
+    "entropysgd": AlgorithmEntry("server", "entropysgd"),
+    "fedex": AlgorithmEntry("server", "fedex", tunes=True),
+    "fedbn": AlgorithmEntry("personal", "fedper"),
+    "fedper": AlgorithmEntry("personal", "fedper"),
+    "lgfedavg": AlgorithmEntry("personal", "fedper"),
+    "ditto": AlgorithmEntry("personal", "ditto"),
+    "fedrep": AlgorithmEntry("personal", "fedrep"),
+    "fedbabu": AlgorithmEntry("personal", "fedbabu"),
+    "perfedavg": AlgorithmEntry("personal", "perfedavg"),
+    "ifca": AlgorithmEntry("personal", "ifca"),
+    "fedem": AlgorithmEntry("personal", "fedem"),
+    "fedproto": AlgorithmEntry("personal", "fedproto"),
+    "pfedme": AlgorithmEntry("personal", "pfedme"),
+    "apfl": AlgorithmEntry("personal", "apfl"),
+    "local": AlgorithmEntry("personal", "baselines"),
+    "pooled": AlgorithmEntry("personal", "baselines"),
+    "dpsgd": AlgorithmEntry("gossip", "dpsgd"),
+    "adpsgd": AlgorithmEntry("gossip", "adpsgd", mixes=False),
+    "pushsum": AlgorithmEntry("gossip", "pushsum", mixes=False),
+    "d2": AlgorithmEntry("gossip", "d2"),
+    "led": AlgorithmEntry("gossip", "led"),
+    "gradtrack": AlgorithmEntry("gossip", "gradtrack"),
+    "qgm": AlgorithmEntry("gossip", "qgm"),
+    "dfedavgm": AlgorithmEntry("gossip", "dfedavgm"),
+    "gossip-diloco": AlgorithmEntry("gossip", "gossip_diloco", receivers="all"),
+    "epidemic": AlgorithmEntry("gossip", "epidemic", mixes=False),
+    "gossip-learning": AlgorithmEntry("gossip", "gossip_learning", mixes=False),
+    "pens": AlgorithmEntry("gossip", "pens", mixes=False),
+    "swift": AlgorithmEntry("gossip", "swift", mixes=False),
+    "relaysgd": AlgorithmEntry("gossip", "relaysgd"),
+    "plexus": AlgorithmEntry("gossip", "plexus", mixes=False),
+    "teleportation": AlgorithmEntry("gossip", "teleportation", mixes=False),
+    "choco": AlgorithmEntry("gossip", "choco"),
+    "powergossip": AlgorithmEntry("gossip", "powergossip"),
+    "jwins": AlgorithmEntry("gossip", "jwins"),
+    "deepsqueeze": AlgorithmEntry("gossip", "deepsqueeze"),
+    "vertical-logistic": AlgorithmEntry("vertical", "logistic"),
+    "vertical-boost": AlgorithmEntry("vertical", "boosting"),
 }
-"""By name, the module in p2pfl/algorithms that has the algorithm as a constant in capitals."""
+
+
+def entry_of(name: str) -> AlgorithmEntry:
+    """The entry of an algorithm. Any name that p2pfl does not have is of the kind `own`. Nothing is imported."""
+    return CATALOGUE.get(name, AlgorithmEntry("own", ""))
 
 
 class _Catalogue(Mapping[str, "Algorithm"]):
@@ -86,17 +109,17 @@ class _Catalogue(Mapping[str, "Algorithm"]):
             algorithm = load_instance("course.name", name, Algorithm)
             check_declaration(name, algorithm)
             return algorithm
-        module = import_module(f"p2pfl.algorithms.{MODULES[name]}")
+        module = import_module(f"p2pfl.algorithms.{CATALOGUE[name].kind}.{CATALOGUE[name].module}")
         return cast("Algorithm", getattr(module, name.upper().replace("-", "_")))
 
     def __contains__(self, name: object) -> bool:
-        return name in MODULES or (isinstance(name, str) and ":" in name)
+        return name in CATALOGUE or (isinstance(name, str) and ":" in name)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(MODULES)
+        return iter(CATALOGUE)
 
     def __len__(self) -> int:
-        return len(MODULES)
+        return len(CATALOGUE)
 
 
 ALGORITHMS: Mapping[str, Algorithm] = _Catalogue()

@@ -16,8 +16,8 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 import tyro
 
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.identity import agreed_hash
+from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
+from p2pfl.app.course.identity import agreed_hash, own_table
 from p2pfl.app.course.references import (
     advice_for_programs,
     references,
@@ -355,6 +355,8 @@ def to_mapping(config: Config[Any]) -> dict[str, Any]:
     """The whole configuration as nested tables of plain values, for `from_mapping`."""
     # `asdict` finds the defaults of classes without slots, which msgspec would leave out: a user's class may have none
     plain: dict[str, Any] = msgspec.to_builtins(dataclasses.asdict(config))
+    if config.course.name not in CATALOGUE:
+        plain["course"] = own_table(plain["course"], type(config.course))
     return plain
 
 

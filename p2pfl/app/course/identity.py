@@ -13,9 +13,20 @@ from typing import Any
 import msgspec
 import orjson
 
+from p2pfl.app.course.catalogue import CATALOGUE, entry_of
 from p2pfl.errors import CourseError
 
-__all__ = ["ADDED", "FORMER", "agreed_hash", "check_names", "differences", "is_local_source", "portable", "short_name"]
+__all__ = [
+    "ADDED",
+    "FORMER",
+    "agreed_hash",
+    "check_names",
+    "differences",
+    "is_local_source",
+    "own_table",
+    "portable",
+    "short_name",
+]
 
 ADDED: Mapping[str, Any] = {
     "gossip-diloco": {"fragments": 1, "gain": 1.0, "history": 32, "retain": 0.5},
@@ -23,7 +34,8 @@ ADDED: Mapping[str, Any] = {
     "train": {"checkpoint_seconds": 300.0, "warmup_rounds": 0},
 }
 """The settings that were added since protocol version 2, each with the value at which older hosts do the same.
-Those of [course] are listed by algorithm, because a user's own may have the same names with other defaults.
+Those of [course] are listed under their algorithm, or under the shared class that has the field: FedAvgSettings,
+MixingSettings, GossipSettings or VerticalSettings. Such an entry covers all algorithms that inherit the field.
 """
 FORMER: Mapping[str, Mapping[str, Any]] = {
     "apfl": {"adapt": True},
@@ -42,15 +54,32 @@ _CHECKPOINTS = "checkpoint_seconds"
 _NAME = re.compile(r"[a-z0-9-]{1,64}", re.ASCII)
 
 
-def portable(course: Mapping[str, Any], added: Mapping[str, Any] = ADDED) -> dict[str, Any]:
+def portable(course: Mapping[str, Any]) -> dict[str, Any]:
     """A course, given as nested tables, without the newer settings that it does not use. This is sent and hashed."""
+    kept = _without(course, ADDED)
+    if isinstance(kept.get("course"), Mapping) and (name := kept["course"].get("name")) in CATALOGUE:
+        for owner in (*entry_of(name).bases, name):
+            kept["course"] = _without(kept["course"], ADDED.get(owner, {}))
+    return kept
+
+
+def own_table(table: Mapping[str, Any], settings: Any) -> dict[str, Any]:
+    """The table [course] of a user's algorithm, without the unused newer settings that its class `settings` inherits.
+
+    `portable` cannot leave them out: only the class shows whether a name is one of ours or one of the user's.
+    """
+    for base in (base for base in settings.__mro__ if base.__module__.startswith("p2pfl.")):
+        added, own = ADDED.get(base.__name__, {}), settings.__dataclass_fields__
+        table = _without(table, {name: added[name] for name in added if own[name] is base.__dataclass_fields__[name]})
+    return dict(table)
+
+
+def _without(table: Mapping[str, Any], added: Mapping[str, Any]) -> dict[str, Any]:
     kept = {}
-    for name, value in course.items():
-        table = value.get("name", "") if name == "course" and isinstance(value, Mapping) else name
-        if isinstance(value, Mapping) and isinstance(added.get(table), Mapping):
-            kept[name] = portable(value, added[table])
-        elif name not in added or value != added[name]:
-            kept[name] = value
+    for name, value in table.items():
+        old = added.get(name)
+        if name not in added or value not in (old, orjson.loads(orjson.dumps(old))):  # JSON has lists for tuples
+            kept[name] = _without(value, old) if isinstance(value, Mapping) and isinstance(old, Mapping) else value
     return kept
 
 

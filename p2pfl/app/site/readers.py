@@ -8,6 +8,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct
 
+from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.policy import MIN_ROWS
@@ -46,13 +47,13 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
         return PrivacyAnswer()
     if ":" in name:
         return PrivacyAnswer(detail="The course has an algorithm of its own, whose code decides what is sent.")
-    if name.startswith("vertical-"):
+    if entry_of(name).kind == "vertical":
         return PrivacyAnswer(
             "The other parties, in part",
             "Seat 0 learns values made of each row's columns. The others learn about the labels, and can read them if "
             "they cheat.",
         )
-    if name == "gossip-diloco":
+    if entry_of(name).receivers == "all":
         return PrivacyAnswer("Its neighbours, or all nodes", f"With compression or fragments, all get it. {_GUESSED}")
     who = _receiver(course, view)
     if noise.get("deterministic_noise"):  # anybody can subtract it
@@ -89,7 +90,7 @@ def _receiver(course: Mapping[str, Any], view: Viewpoint) -> str:
         return "Its neighbours"
     if course.get("coordinator") == "elect":
         return "Any elected coordinator"
-    if course.get("name") == "hierarchical":
+    if entry_of(course.get("name", "")).receivers == "edge":
         return "The server above it"
     return "The coordinator" if view == "client" else "This machine"
 

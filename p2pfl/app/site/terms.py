@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from p2pfl.app.course.catalogue import MODULES
+from p2pfl.app.course.catalogue import entry_of
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
@@ -51,7 +51,7 @@ class Terms:
     @property
     def family(self) -> str:
         """`server`, `personal`, `gossip` or `vertical`; `own` for a user's algorithm."""
-        return MODULES.get(self.algorithm, "own").partition(".")[0]
+        return entry_of(self.algorithm).kind
 
     @property
     def sums(self) -> str:
@@ -113,7 +113,7 @@ class Terms:
     def sends_metrics(self) -> bool:
         """Whether a site sends what it has measured on its own rows. In gossip, metrics stay where they are."""
         asked = self.setting("evaluate", "none") in ("clients", "both") and self.family != "gossip"
-        return asked or self.algorithm == "fedex"
+        return asked or entry_of(self.algorithm).tunes
 
     @property
     def cohort(self) -> int:
@@ -142,7 +142,7 @@ class Terms:
         return min(self._rows_of(spec, math.inf if rows is None else rows) for spec in specs)
 
     def _rows_of(self, spec: TrainSpec, rows: float) -> float:
-        tried: Mapping[str, Any] = self.setting("over", {}) if self.algorithm == "fedex" else {}
+        tried: Mapping[str, Any] = self.setting("over", {}) if entry_of(self.algorithm).tunes else {}
         size = min(*tried.get("batch_size", [spec.batch_size]), rows)
         steps = min(each or math.inf for each in tried.get("steps", [spec.steps]))
         if spec.within_seconds or (steps < math.inf and self.setting("stragglers", 0.0)):
@@ -168,7 +168,8 @@ class Terms:
 
     def _is_like(self, other: Terms) -> bool:
         """Whether another algorithm sends the same things to the same nodes."""
-        spread = {"hierarchical", "fedex", "gossip-diloco"} & {self.algorithm}
+        entry = entry_of(self.algorithm)
+        spread = entry.receivers != "usual" or entry.tunes
         return self.family == other.family and self.family in ("server", "gossip") and not spread
 
     def _levels(self, min_rows: int) -> dict[str, float]:

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from p2pfl.app.course.catalogue import MODULES
+from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint, who_can_read
@@ -98,11 +98,8 @@ def _rebuilt(result: Result) -> NodeStatus:
 
 
 def _viewpoint(algorithm: str, seat: int | None) -> Viewpoint:
-    if algorithm not in MODULES:
-        return "none"
-    if MODULES[algorithm].startswith("gossip."):
-        return "gossip"
-    return "client" if seat else "server"
+    by_kind: dict[str, Viewpoint] = {"own": "none", "gossip": "gossip"}
+    return by_kind.get(entry_of(algorithm).kind, "client" if seat else "server")
 
 
 def _spent(result: Result) -> tuple[PrivacyAnswer, BudgetStatus | None]:

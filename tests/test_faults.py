@@ -76,7 +76,7 @@ def trial(case: str, rounds: int = 3) -> Trial:
     name, settings, topology = CASES[case]
     course = ALGORITHMS[name] if isinstance(name, str) else name
     chosen = course.settings(rounds=rounds, **settings)
-    return Trial(course, chosen, build(**topology), checked(course.name, chosen))
+    return Trial(course, chosen, build(**topology), checked(course, chosen))
 
 
 @pytest.fixture(scope="module", autouse=True)

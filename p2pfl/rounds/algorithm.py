@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from p2pfl.privacy.account import Account
 
 __all__ = [
+    "AVERAGING",
     "Algorithm",
     "HoldsModel",
     "Resumes",
@@ -102,9 +103,13 @@ class HoldsModel(Protocol):
     params: Tensor
 
 
+AVERAGING = ("I1", "I2", "I9", "I10", "I12")
+"""The invariants of an algorithm whose server makes the mean of the trained models the next model of all nodes."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traits:
-    """The traits of an algorithm's updates, and its requirements. The compatibility table uses them."""
+    """The traits of an algorithm's updates, its requirements, and its invariants."""
 
     server: bool = True
     """Whether updates go to a server, or else to neighbours."""
@@ -126,6 +131,8 @@ class Traits:
     """Whether clients can elect another coordinator, with course.coordinator = "elect"."""
     requires: tuple[Requirement, ...] = ()
     """Requirements for a course file that are not in compatibility.TABLE, because only this algorithm has them."""
+    invariants: tuple[str, ...] | None = None
+    """Those of docs/faults.md that hold besides I3, I7, I8 and I11. None: the default of the declaring function."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +164,8 @@ class Algorithm:
     """For the compatibility table. None: requirements that depend on traits are not checked."""
     check: Callable[[SeatContext], object] = lambda context: None
     """Raises ConfigError if the settings do not fit the model, the data or the topology. It creates no role."""
+    streams: Callable[[Any, CompressSpec], bool] = lambda settings, compress: False
+    """Whether, with these settings, nodes train while changes arrive. The result then depends on timing."""
 
     def cast(self, settings: Any = None) -> tuple[type, ...]:
         """The roles that run with these settings, or with the default settings."""

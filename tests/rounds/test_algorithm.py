@@ -46,6 +46,7 @@ from p2pfl.algorithms.server.fedswa import FEDSWA, FedSwaSettings
 from p2pfl.algorithms.server.hierarchical import HIERARCHICAL, HierarchicalSettings
 from p2pfl.algorithms.server.qfedavg import QFEDAVG, QFedAvgSettings
 from p2pfl.algorithms.server.scaffold import SCAFFOLD, ScaffoldSettings
+from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec, UpSpec
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.secure_settings import CONSISTENT
@@ -145,6 +146,11 @@ ALGORITHMS = {
 
 
 STILL_SERVERS = {"fedproto": (FEDPROTO, FedProtoSettings(rounds=3)), "local": (LOCAL, LocalSettings(rounds=3))}
+ALGORITHMS |= {  # those without a line above; vertical ones have no common model
+    name: (each, each.settings(rounds=3), build(each.family, 5))
+    for name, each in KNOWN.items()
+    if name not in {*ALGORITHMS, *STILL_SERVERS} and each.part is None
+}
 
 
 @pytest.mark.parametrize(("course", "settings"), STILL_SERVERS.values(), ids=STILL_SERVERS)

@@ -150,3 +150,10 @@ def test_the_command_tells_and_fails(
     assert main(["simulate", str(EXAMPLES / "gossip.toml"), "--topology.family", "ring", *small]) == 1
     assert "round 1 breaks an invariant: averaging has moved the mean" in capsys.readouterr().out
     assert orjson.loads((tmp_path / "broken" / "report.json").read_bytes())["broken_invariants"]
+
+
+def test_a_variant_of_a_user_may_move_the_mean() -> None:
+    given = {"course": {"name": "dpsgd", "rounds": 1}, "topology": {"n": 3}, "data": {"subsample": 0.1}}
+    setup = prepare(from_mapping(given))
+    assert simulate(setup).balance is not None
+    assert simulate(replace(setup, course=replace(setup.algorithm, name="mine"))).balance is None

@@ -28,6 +28,7 @@ from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits
+from p2pfl.rounds.gossip.assemble import everybody, symmetric
 from p2pfl.rounds.gossip.catch_up import begin
 from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.own_pace import OwnPace
@@ -163,19 +164,9 @@ def _play(context: SeatContext) -> tuple[object, ...]:
 
 
 def _needs(topology: Topology) -> str | None:
-    if not topology.is_symmetric:
-        return "links must go both ways, because the asked node answers"
-    return None if topology.is_connected else "the graph must be connected"
+    return symmetric(topology, ", because the asked node answers")
 
 
-ADPSGD = Algorithm(
-    "adpsgd",
-    AdpsgdSettings,
-    (AdpsgdNode,),
-    _play,
-    lambda topology: tuple(range(topology.n)),
-    "ring",
-    _needs,
-    traits=Traits(server=False, rounds=False),
-)
+_TRAITS = Traits(server=False, rounds=False, invariants=("I12 in sum",))
+ADPSGD = Algorithm("adpsgd", AdpsgdSettings, (AdpsgdNode,), _play, everybody, "ring", _needs, traits=_TRAITS)
 """Asynchronous: nodes average in pairs. For devices of different speed. https://arxiv.org/abs/1710.06952"""

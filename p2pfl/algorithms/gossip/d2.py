@@ -125,5 +125,5 @@ def _least_eigenvalue(graph: Topology) -> float:
     return float(np.linalg.eigvalsh(mixing_matrix(graph))[0])
 
 
-D2 = gossip_algorithm("d2", D2Settings, _steps, symmetric)
+D2 = gossip_algorithm("d2", D2Settings, _steps, symmetric)  # no I12: a weight can be negative for a while
 """Corrects for different data at the nodes. https://arxiv.org/abs/1803.07068"""

@@ -31,6 +31,7 @@ from torch import Tensor
 
 from p2pfl.algorithms.server.fedopt import ServerDescent, momentum_sgd
 from p2pfl.errors import require
+from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
@@ -126,9 +127,13 @@ def _steps(context: SeatContext) -> Outer:
     return Outer(context.learner, context.settings)
 
 
+def _streams(settings: GossipDilocoSettings, compress: CompressSpec) -> bool:
+    return settings.fragments > 1 or not compress.plain
+
+
 def _fragments(context: SeatContext) -> Fragments | None:
     """The fragments of the model if nodes stream. Raises ConfigError if they cannot."""
-    if context.compress.plain and context.settings.fragments == 1:
+    if not _streams(context.settings, context.compress):
         return None
     one_way = "the topology has one-way links, but nodes that stream fetch changes from each other"
     require(context.topology.union.is_symmetric, f"{one_way}; take a family such as full, ring or random-matching")
@@ -164,7 +169,7 @@ _MIXING = gossip_algorithm(
 )
 GOSSIP_DILOCO = Algorithm(
     "gossip-diloco", GossipDilocoSettings, (*_MIXING.roles, Streamer, ChangeExchange), _play, everybody, "ring",
-    connected, compresses=True, traits=_MIXING.traits,
+    connected, compresses=True, traits=_MIXING.traits, streams=_streams,
     check=lambda context: _fragments(context) or _MIXING.check(context),
 )  # fmt: skip
 """`diloco` between neighbours, also with compression for slow links. https://arxiv.org/abs/2506.10911"""

@@ -35,13 +35,13 @@ from p2pfl.node.events import Cause, CourseEnded, RoundEnded, Trouble, UpdateMis
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits
+from p2pfl.rounds.gossip.assemble import connected, everybody
 from p2pfl.rounds.gossip.catch_up import Lead, begin, catch_up, links
 from p2pfl.rounds.gossip.node import RoundsDone, consensus_distance, neighborhood
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.gossip.push_sum_account import MassShare, PushSumAccount
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -418,18 +418,6 @@ def _play(context: SeatContext) -> tuple[object, ...]:
     return (PushSumNode(context.learner, context.settings, context.topology, context.stop, context.journal),)
 
 
-def _needs(topology: Topology) -> str | None:
-    return None if topology.is_connected else "the graph must be connected"
-
-
-PUSHSUM = Algorithm(
-    "pushsum",
-    PushsumSettings,
-    (PushSumNode,),
-    _play,
-    lambda topology: tuple(range(topology.n)),
-    "ring",
-    _needs,
-    traits=Traits(server=False, rounds=False),
-)
+_TRAITS = Traits(server=False, rounds=False, invariants=("I12 of weights",))
+PUSHSUM = Algorithm("pushsum", PushsumSettings, (PushSumNode,), _play, everybody, "ring", connected, traits=_TRAITS)
 """Works over one-way links, and over links that lose messages. https://arxiv.org/abs/1811.10792"""

@@ -32,7 +32,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits
-from p2pfl.rounds.gossip.assemble import symmetric
+from p2pfl.rounds.gossip.assemble import everybody, symmetric
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import GossipSettings
@@ -152,14 +152,6 @@ def _play(context: SeatContext) -> tuple[object, ...]:
     return (SwiftNode(context.learner, context.settings, row, context.stop, context.journal),)
 
 
-SWIFT = Algorithm(
-    "swift",
-    SwiftSettings,
-    (SwiftNode,),
-    _play,
-    lambda topology: range(topology.n),
-    "ring",
-    symmetric,
-    traits=Traits(server=False, rounds=False),
-)
+_TRAITS = Traits(server=False, rounds=False)  # no I12: it averages models of different rounds
+SWIFT = Algorithm("swift", SwiftSettings, (SwiftNode,), _play, everybody, "ring", symmetric, traits=_TRAITS)
 """Asynchronous: nodes use the last model of each neighbour, and never wait. https://arxiv.org/abs/2210.14026"""

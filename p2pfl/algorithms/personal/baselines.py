@@ -15,7 +15,7 @@ from torch import Tensor
 
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import require
-from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
@@ -108,5 +108,5 @@ _REQUIRES = (
     Requirement({}, {"course.privacy": only("plain")}, "each round has the update of one client"),
     Requirement({"course.robust": SET}, {"course.robust.byzantine": UNSET}, "each round has the update of one client"),
 )
-POOLED = server_algorithm("pooled", PooledSettings, _pooled, traits=Traits(requires=_REQUIRES))
+POOLED = server_algorithm("pooled", PooledSettings, _pooled, traits=Traits(requires=_REQUIRES, invariants=AVERAGING))
 """To compare with: all data are in one place."""

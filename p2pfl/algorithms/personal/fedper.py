@@ -105,9 +105,10 @@ def _lgfedavg(learner: Learner, settings: LgFedAvgSettings) -> Strategy:
     )
 
 
-FEDBN = server_algorithm("fedbn", FedBnSettings, _fedbn, remembers=True, traits=Traits(whole=False))
+_TRAITS = Traits(whole=False, invariants=("I1", "I2", "I10", "I12"))  # I12 is about the shared part
+FEDBN = server_algorithm("fedbn", FedBnSettings, _fedbn, remembers=True, traits=_TRAITS)
 """Normalisation layers stay at the client. Helps if features have different scales. https://arxiv.org/abs/2102.07623"""
-FEDPER = server_algorithm("fedper", FedPerSettings, _fedper, remembers=True, traits=Traits(whole=False))
+FEDPER = server_algorithm("fedper", FedPerSettings, _fedper, remembers=True, traits=_TRAITS)
 """The last layers stay at the client. https://arxiv.org/abs/1912.00818"""
 LGFEDAVG = server_algorithm("lgfedavg", LgFedAvgSettings, _lgfedavg, remembers=True, traits=Traits(whole=False))
 """The first layers stay at the client. https://arxiv.org/abs/2001.01523"""

@@ -76,7 +76,8 @@ def _fedrep(learner: Learner, settings: FedRepSettings) -> Strategy:
     return shared(model, private, lambda: HeadThenBody(body, head, train))
 
 
-FEDREP = server_algorithm("fedrep", FedRepSettings, _fedrep, remembers=True, traits=Traits(whole=False))
+_TRAITS = Traits(whole=False, invariants=("I1", "I2", "I10", "I12"))
+FEDREP = server_algorithm("fedrep", FedRepSettings, _fedrep, remembers=True, traits=_TRAITS)
 """The last layers stay at the client, and are trained first. For many clients with few classes each.
 https://arxiv.org/abs/2102.07078
 """

@@ -9,12 +9,13 @@ Deviation: a cohort is drawn from the clients that are linked at the start of th
 
 from __future__ import annotations
 
-from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 
 __all__ = ["FEDAVG"]
 
-FEDAVG = server_algorithm("fedavg", FedAvgSettings, lambda learner, _: averaging(learner), traits=Traits(elects=True))
+_TRAITS = Traits(elects=True, invariants=AVERAGING)
+FEDAVG = server_algorithm("fedavg", FedAvgSettings, lambda learner, _: averaging(learner), traits=_TRAITS)
 """Clients train, the server averages their models. The baseline. https://arxiv.org/abs/1602.05629"""

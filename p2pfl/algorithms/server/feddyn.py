@@ -109,5 +109,6 @@ def _rule(learner: Learner, settings: FedDynSettings) -> Strategy:
 
 
 _PULL = Requirement({}, {"train.proximal": only(0)}, "course.alpha is the pull of this algorithm")
-FEDDYN = server_algorithm("feddyn", FedDynSettings, _rule, remembers=True, traits=Traits(requires=(_PULL,)))
+_TRAITS = Traits(requires=(_PULL,), invariants=("I1", "I2", "I9", "I10"))
+FEDDYN = server_algorithm("feddyn", FedDynSettings, _rule, remembers=True, traits=_TRAITS)
 """Adjusts the loss of each client. Helps if clients have different data. https://arxiv.org/abs/2111.04263"""

@@ -34,7 +34,7 @@ from torch import Tensor
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.algorithm import AVERAGING, RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
@@ -159,5 +159,6 @@ def _fedex(learner: Learner, settings: FedExSettings) -> Strategy:
     return Strategy(down, up, lambda: Learning(down, up, configurations), lambda: Exploring(down, up, trains))
 
 
-FEDEX = server_algorithm("fedex", FedExSettings, _fedex, compresses=False, traits=Traits(more=True))
+_TRAITS = Traits(more=True, invariants=AVERAGING)
+FEDEX = server_algorithm("fedex", FedExSettings, _fedex, compresses=False, traits=_TRAITS)
 """Tries several training settings during the course, and learns which are good. https://arxiv.org/abs/2106.04502"""

@@ -28,7 +28,7 @@ from torch import Tensor
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import learning_rate
-from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
@@ -99,7 +99,6 @@ def _fednova(learner: Learner, settings: FedNovaSettings) -> Strategy:
 
 
 _SGD = Requirement({}, {"train.optimizer": only("sgd")}, "it cannot count the steps of other optimizers")
-FEDNOVA = server_algorithm(
-    "fednova", FedNovaSettings, _fednova, traits=Traits(difference=True, more=True, requires=(_SGD,))
-)
+_TRAITS = Traits(difference=True, more=True, requires=(_SGD,), invariants=AVERAGING)
+FEDNOVA = server_algorithm("fednova", FedNovaSettings, _fednova, traits=_TRAITS)
 """Makes up for clients that take different numbers of steps. https://arxiv.org/abs/2007.07481"""

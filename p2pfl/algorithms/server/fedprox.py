@@ -20,7 +20,7 @@ from torch import Tensor
 
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.requirement import Requirement, only
@@ -80,5 +80,5 @@ def _rule(learner: Learner, settings: FedProxSettings) -> Strategy:
 
 
 _PULL = Requirement({}, {"train.proximal": only(0)}, "course.mu is the pull of this algorithm")
-FEDPROX = server_algorithm("fedprox", FedProxSettings, _rule, traits=Traits(requires=(_PULL,)))
+FEDPROX = server_algorithm("fedprox", FedProxSettings, _rule, traits=Traits(requires=(_PULL,), invariants=AVERAGING))
 """Keeps clients near the server's model. Slow clients may do less. https://arxiv.org/abs/1812.06127"""

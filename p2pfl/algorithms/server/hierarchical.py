@@ -19,7 +19,7 @@ from p2pfl.errors import ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.algorithm import AVERAGING, Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import check_robust
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.durable import RoundStore
@@ -221,7 +221,7 @@ HIERARCHICAL = Algorithm(
     _leaves,
     "hierarchy",
     _needs,
-    traits=Traits(requires=_REQUIRES),
+    traits=Traits(requires=_REQUIRES, invariants=AVERAGING),
     check=_check,
 )
 """Edge servers average their own clients, and one server averages the edges. https://arxiv.org/abs/1905.06641"""

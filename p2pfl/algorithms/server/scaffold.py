@@ -26,7 +26,7 @@ from torch.nn import functional
 
 from p2pfl.errors import require
 from p2pfl.learn.training.train import learning_rate
-from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.algorithm import AVERAGING, RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
@@ -131,7 +131,6 @@ _REQUIRES = (
         "scaffold divides by the learning rate",
     ),
 )
-SCAFFOLD = server_algorithm(
-    "scaffold", ScaffoldSettings, _rule, remembers=True, traits=Traits(more=True, requires=_REQUIRES)
-)
+_TRAITS = Traits(more=True, requires=_REQUIRES, invariants=AVERAGING)
+SCAFFOLD = server_algorithm("scaffold", ScaffoldSettings, _rule, remembers=True, traits=_TRAITS)
 """Corrects the direction of each client. Helps if clients have different data. https://arxiv.org/abs/1910.06378"""

@@ -43,8 +43,17 @@ from p2pfl.learn.columns.boosted_trees import Choice, Integers, best_split, binn
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, as_tensor
-from p2pfl.rounds.vertical.parties import Guest, Host, Noted, VerticalSettings, array_of, needs_star, rows_of, tensor_of
+from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
+from p2pfl.rounds.vertical.parties import (
+    Guest,
+    Host,
+    Noted,
+    VerticalSettings,
+    array_of,
+    rows_of,
+    tensor_of,
+    vertical_algorithm,
+)
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -462,23 +471,10 @@ def _sum_bits(rows: int) -> int:
     return 2 * _low_bits(rows) + 1
 
 
-def _play(context: SeatContext) -> tuple[object, ...]:
-    return (BoostHost(context) if context.seat else BoostGuest(context),)
-
-
 def _part(settings: BoostSettings) -> ModelSpec:
     shape: dict[str, Option] = {"trees": settings.rounds, "depth": settings.depth}
     return ModelSpec("p2pfl.learn.columns.boosted_trees:Trees", parameters=shape, loss="bce")
 
 
-VERTICAL_BOOST = Algorithm(
-    "vertical-boost",
-    BoostSettings,
-    (BoostGuest, BoostHost),
-    _play,
-    lambda topology: range(topology.n),
-    "star",
-    needs_star,
-    part=_part,
-)
+VERTICAL_BOOST = vertical_algorithm("vertical-boost", BoostSettings, BoostGuest, BoostHost, _part)
 """Gradient-boosted trees. https://arxiv.org/abs/1901.08755"""

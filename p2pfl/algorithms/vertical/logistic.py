@@ -49,7 +49,7 @@ from p2pfl.learn.columns.block_logistic import Block, Coefficients, Floats, mome
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, as_tensor
+from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.parties import (
     Guest,
@@ -57,9 +57,9 @@ from p2pfl.rounds.vertical.parties import (
     Integers,
     VerticalSettings,
     array_of,
-    needs_star,
     rows_of,
     tensor_of,
+    vertical_algorithm,
 )
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -406,18 +406,7 @@ def _mask(public: PublicKey, draw: Draw) -> int:
     return drawn % public.n - public.n // 2
 
 
-def _play(context: SeatContext) -> tuple[object, ...]:
-    return (LogisticHost(context) if context.seat else LogisticGuest(context),)
-
-
-VERTICAL_LOGISTIC = Algorithm(
-    "vertical-logistic",
-    LogisticSettings,
-    (LogisticGuest, LogisticHost),
-    _play,
-    lambda topology: range(topology.n),
-    "star",
-    needs_star,
-    part=lambda settings: ModelSpec("logistic", loss="bce"),
+VERTICAL_LOGISTIC = vertical_algorithm(
+    "vertical-logistic", LogisticSettings, LogisticGuest, LogisticHost, lambda _: ModelSpec("logistic", loss="bce")
 )
 """Logistic and linear regression over the columns of all parties. https://arxiv.org/abs/1711.10677"""

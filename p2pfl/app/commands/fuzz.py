@@ -103,8 +103,7 @@ def fuzz_command(arguments: list[str]) -> int:
     course, config, own = _course(options.course, options.code)
     asked = _names("--faults", options.faults, FAULTS)
     settings, privacy, compress = config.course, config.privacy, config.compress
-    holds = checked(course.name, settings, privacy, compress)
-    invariants = _names("--invariants", options.invariants, CHECKERS) or holds
+    invariants = _names("--invariants", options.invariants, CHECKERS) or checked(course, settings, privacy, compress)
     topologies = [_topology(text) for text in options.topologies.split(",")] if options.topologies else [own]
     trials = [
         Trial(course, settings, topology, invariants, metrics=config.metrics, privacy=privacy, compress=compress)

@@ -36,7 +36,6 @@ from p2pfl.rounds.compatibility import check_options
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure_settings import SecAggSpec
-from p2pfl.rounds.server.asynchronous import AsyncSettings
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.rounds.server.wrappers.partial import PartialSettings
@@ -44,7 +43,8 @@ from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.faults.checkers import Evidence, Violation, check
 from p2pfl.sim.faults.history import History, WatchedDisk, WatchedLedger
-from p2pfl.sim.faults.nemesis import FAULTS, Fault, Ground, haunt
+from p2pfl.sim.faults.invariants import checked
+from p2pfl.sim.faults.nemesis import FAULTS, Fault, Ground, Rot, haunt
 from p2pfl.sim.faults.tracer import Tracer
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.network import NetworkSpec
@@ -144,6 +144,11 @@ class Trial:
         return tuple(kind for kind in FAULTS if not forgetful or kind != "rot")
 
     @property
+    def _is_personal(self) -> bool:
+        traits = self.course.traits
+        return traits is not None and traits.stateful and "I9" not in (traits.invariants or ())
+
+    @property
     def _elects(self) -> bool:
         return getattr(self.settings, "coordinator", "fixed") == "elect"
 
@@ -189,10 +194,11 @@ class Trial:
         """
         history = self.play(seed, faults)
         equal = getattr(self.settings, "edge_rounds", 1) == 1  # a client that misses an edge's round weighs less
-        equal &= not isinstance(self.settings, AsyncSettings)  # so does a late client
-        equal &= self.compress.plain  # compression rounds the shares
+        equal &= "I12" in (*self.invariants, *checked(self.course, self.settings, self.privacy, self.compress))
+        # A client's own model exists nowhere else. After a damaged file, it may lack a round or have one twice.
+        lost = self._is_personal and any(isinstance(fault, Rot) for fault in faults)
         evidence = Evidence(
-            history, self._model.initial, self.leading, equal, self._plain,
+            history, self._model.initial, self.leading, equal, None if lost else self._plain,
             central=self.privacy.mode == "cdp", strategy=self._strategy, clients=self._clients,
             keeps_mean=self._keeps_mean,
         )  # fmt: skip

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.build import Setup
+from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.notebook import plot_rounds, rounds_table
 from p2pfl.compute.attempts import Attempts
@@ -135,7 +136,9 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
 def _balance(setup: Setup, told: Observer, before: RunTotals) -> Balance | None:
     """The check that averaging keeps the mean of all models, or None if the course need not keep it."""
     config, settings = setup.config, setup.config.course
-    holds = checked(setup.algorithm.name, settings, config.privacy, config.compress)
+    if setup.algorithm.name not in CATALOGUE:  # a user's variant of one of ours has its traits, but may move the mean
+        return None
+    holds = checked(setup.algorithm, settings, config.privacy, config.compress)
     if getattr(settings, "privacy", "plain") != "plain" or not {"I12 in sum", "I12 of weights"}.intersection(holds):
         return None
     if setup.adversary is not None:  # an attacker changes the mean

@@ -136,7 +136,8 @@ def server_algorithm(
     set.
     `server`: a server class that does not work round by round.
     `compresses`: updates are averaged linearly, so that [compress] is possible.
-    `traits`: all else that the compatibility table needs to know. By default, updates are models.
+    `traits`: all else that the compatibility table needs to know. By default, updates are models, and the
+    invariants are I1 and, with rounds, I2 and I10. I9 is added if clients keep no state and send whole models.
     """
 
     def checked(context: SeatContext) -> Strategy:
@@ -162,6 +163,9 @@ def server_algorithm(
 
     fits = compresses and server is Server  # compression needs updates that start from the model that was sent last
     traits = replace(traits or Traits(), rounds=server is Server, stateful=remembers)
+    if traits.invariants is None:
+        shared = ("I9",) if traits.whole and traits.alike and not remembers else ()
+        traits = replace(traits, invariants=(("I1", "I2", "I10") if traits.rounds else ("I1",)) + shared)
     algorithm = Algorithm(
         name, settings, (server, Trainer), play, clients_of, "star", star_needed, sleepers,
         compresses=fits, others=other_roles, privacy=COORDINATED if fits else (),

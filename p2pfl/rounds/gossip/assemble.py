@@ -60,13 +60,9 @@ def connected(topology: Topology) -> str | None:
     return None if topology.is_connected else "the graph must be connected"
 
 
-def symmetric(topology: Topology) -> str | None:
-    """Why the mean of all models would change on this graph, or None."""
-    return (
-        connected(topology)
-        if topology.is_symmetric
-        else "links must go both ways; otherwise mixing changes the mean of all models"
-    )
+def symmetric(topology: Topology, why: str = "; otherwise mixing changes the mean of all models") -> str | None:
+    """Why the mean of all models would change on this graph, or None. `why`: another reason for two-way links."""
+    return connected(topology) if topology.is_symmetric else f"links must go both ways{why}"
 
 
 def gossip_algorithm(
@@ -79,9 +75,10 @@ def gossip_algorithm(
     compresses: bool = False,
     traits: Traits | None = None,
 ) -> Algorithm:
-    """Declare an algorithm in which nodes train and mix in rounds. `steps(place)` creates the mixing strategy.
+    """Declare an algorithm in which nodes train and mix in rounds. `steps(context)` creates the mixing strategy.
 
-    `steps` raises ConfigError if the settings and the graph conflict. `traits`: see `server_algorithm`.
+    `steps` raises ConfigError if the settings and the graph conflict. `traits`: see `server_algorithm`. The default
+    invariant is I10. An algorithm that needs a `symmetric` graph must also keep the sum of all models.
     """
 
     def strategy(context: SeatContext) -> MixingStrategy:
@@ -94,6 +91,8 @@ def gossip_algorithm(
         return (Mixer(context.learner, context.settings, context.topology, context.stop, context.journal, steps=kept),)
 
     declared = replace(traits or Traits(), server=False)
+    if declared.invariants is None:
+        declared = replace(declared, invariants=("I10", "I12 in sum") if needs is symmetric else ("I10",))
     algorithm = Algorithm(
         name, settings, (Mixer,), play, everybody, family, needs, compresses=compresses, traits=declared, check=strategy
     )

@@ -16,7 +16,7 @@ from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import connected
+from p2pfl.rounds.gossip.assemble import everybody, symmetric
 from p2pfl.rounds.gossip.catch_up import Lead, begin, catch_up
 from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.own_pace import OwnPace
@@ -150,15 +150,16 @@ class AsyncGossip(OwnPace, ABC):
 
 def mutual(topology: Topology) -> str | None:
     """Why nodes cannot choose any neighbour on this graph, or None."""
-    return (
-        connected(topology)
-        if topology.is_symmetric
-        else "links must go both ways, because every node may choose any neighbour"
-    )
+    return symmetric(topology, ", because every node may choose any neighbour")
 
 
 def async_gossip_algorithm(
-    name: str, settings: type[GossipSettings], role: type[AsyncGossip], family: str = "full"
+    name: str,
+    settings: type[GossipSettings],
+    role: type[AsyncGossip],
+    family: str = "full",
+    *,
+    invariants: tuple[str, ...] = (),
 ) -> Algorithm:
     """Declare an algorithm in which every seat plays `role`."""
 
@@ -166,5 +167,5 @@ def async_gossip_algorithm(
         neighbors = context.topology.union.neighbors(context.seat)
         return (role(context.learner, context.settings, neighbors, context.stop, context.journal),)
 
-    traits = Traits(server=False, rounds=False)
-    return Algorithm(name, settings, (role,), play, lambda topology: range(topology.n), family, mutual, traits=traits)
+    traits = Traits(server=False, rounds=False, invariants=invariants)
+    return Algorithm(name, settings, (role,), play, everybody, family, mutual, traits=traits)

@@ -33,6 +33,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.gossip.activity_view import ActivityView, SharedView, sampled
+from p2pfl.rounds.gossip.assemble import everybody
 from p2pfl.rounds.gossip.catch_up import Lead, Pull, Pulled, begin, catch_up
 from p2pfl.rounds.gossip.node import Gossiping, RoundsDone, consensus_distance
 from p2pfl.rounds.gossip.settings import GossipSettings
@@ -462,19 +463,11 @@ def sampled_gossip_algorithm(name: str, settings: type[SamplingSettings], role: 
         neighbors = context.topology.union.neighbors(context.seat)
         return (role(context.learner, context.settings, neighbors, context.stop, context.journal),)
 
-    return Algorithm(
-        name, settings, (role,), play, _everybody, "full", _needs, rotates=True, traits=Traits(server=False)
-    )
-
-
-def _everybody(topology: Topology) -> tuple[int, ...]:
-    return tuple(range(topology.n))
+    traits = Traits(server=False, invariants=("I10", "I12"))
+    return Algorithm(name, settings, (role,), play, everybody, "full", _needs, rotates=True, traits=traits)
 
 
 def _needs(topology: Topology) -> str | None:
     full = all(topology.degree(seat) == topology.n - 1 for seat in range(topology.n)) and topology.is_symmetric
-    return (
-        None
-        if full
-        else "every two nodes must be linked, as in the family full, because any of them may be in a sample"
-    )
+    why = "every two nodes must be linked, as in the family full, because any of them may be in a sample"
+    return None if full else why

@@ -20,9 +20,9 @@ from __future__ import annotations
 import asyncio
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -35,11 +35,12 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError, CourseError, P2pflError, RemoteError, RemoteProtocolError, require
 from p2pfl.learn.columns.block_logistic import Floats, figures
 from p2pfl.learn.evaluation.metrics import measure
+from p2pfl.learn.specs import ModelSpec
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
-from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
+from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, as_tensor, below, prefixed
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import Finished
 from p2pfl.rounds.secure.session import signer_of
@@ -66,7 +67,7 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = [
     "Compare", "Compared", "EndVertical", "Guest", "Host", "Integers", "Match", "Noted", "VerticalSettings",
-    "array_of", "needs_star", "row_names", "rows_of", "tensor_of",
+    "array_of", "row_names", "rows_of", "tensor_of", "vertical_algorithm",
 ]  # fmt: skip
 
 ReplyT = TypeVar("ReplyT", bound=Message)
@@ -431,7 +432,24 @@ def _said(failure: P2pflError) -> str:
     return failure.reason.removeprefix("CourseError: ") if isinstance(failure, RemoteError) else str(failure)
 
 
-def needs_star(topology: Topology) -> str | None:
+def _needs_star(topology: Topology) -> str | None:
     """Why the topology does not let the guest ask all hosts, or None."""
     hub = topology.n > 1 and topology.neighbors(_GUEST) == tuple(range(1, topology.n))
     return None if hub else "seat 0, which has the labels, must be linked to every other seat, as in a star"
+
+
+def vertical_algorithm(
+    name: str,
+    settings: type[VerticalSettings],
+    active: type[Guest],
+    passive: type[Host],
+    part: Callable[[Any], ModelSpec],
+) -> Algorithm:
+    """Declare an algorithm in which seat 0 plays `active`, and all others `passive`. `part`: a party's model."""
+
+    def play(context: SeatContext) -> tuple[object, ...]:
+        return (passive(context) if context.seat else active(context),)
+
+    return Algorithm(
+        name, settings, (active, passive), play, lambda star: range(star.n), "star", _needs_star, part=part
+    )

@@ -54,7 +54,7 @@ class Evidence:
     leading: tuple[int, ...] = ()
     """Seats of servers; none in gossip."""
     equal: bool = True
-    """Whether all updates of a round have the same weight."""
+    """Whether all updates of a round have the same weight in the final models."""
     plain: History | None = None
     """The history of the same run without faults."""
     limits: SessionLimits = field(default_factory=SessionLimits)

@@ -577,7 +577,7 @@ SEEDS = int(os.environ.get("P2PFL_SEEDS", "200"))
 
 @cache
 def trial():
-    return Trial(DPSGD, DpsgdSettings(rounds=3, signed=True), build("ring", 6), checked("dpsgd"))
+    return Trial(DPSGD, DpsgdSettings(rounds=3, signed=True), build("ring", 6), checked(DPSGD))
 
 
 def stated_twice(history):

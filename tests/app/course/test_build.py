@@ -28,6 +28,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.server import Server
+from tests.app.course.test_identity import HASHES as RELEASED
 from tests.matrix.places import in_memory, on_hosts, simulated
 
 
@@ -101,7 +102,7 @@ def test_a_consistent_partition_deals_the_test_part_too() -> None:
 def test_models_lie_openly_where_clients_only_train() -> None:
     """As names, shapes and strides, for clients without torch."""
     whole = {name for name, course in ALGORITHMS.items() if course.part is None}
-    others = whole - {"fedbn"}  # which is for models with batch normalisation
+    others = (whole & RELEASED.keys()) - {"fedbn"}  # which is for models with batch normalisation
     plain = {name for name in others if prepare(config(course={"name": name})).plain_layout}
     assert plain == {"fedavg", "fedopt", "fedavgm", "fedswa", "fedasync", "diloco"}
     assert prepare(config()).plain_layout == prepare(config()).model.layout.schema

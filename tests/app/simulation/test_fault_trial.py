@@ -32,7 +32,7 @@ def settled() -> Iterator[None]:
 
 
 def star(rounds: int = 2) -> Trial:
-    return Trial(FEDAVG, FedAvgSettings(rounds=rounds), build("star", 4), checked("fedavg"))
+    return Trial(FEDAVG, FedAvgSettings(rounds=rounds), build("star", 4), checked(FEDAVG))
 
 
 def test_a_run_under_no_faults_ends_with_a_model_everywhere() -> None:
@@ -105,7 +105,7 @@ def test_a_course_that_cannot_run_on_a_topology_is_refused() -> None:
 )
 def test_where_a_part_of_the_model_stays_it_has_parts(course: Algorithm, settings: Any) -> None:
     """Whatever these are called in the model that the course is made for."""
-    trial = Trial(course, settings, build(course.family, 3), checked(course.name))
+    trial = Trial(course, settings, build(course.family, 3), checked(course, settings))
     found, history = trial.violations(1, schedule(1, trial.ground))
     assert not found and sorted(history.models) == [0, 1, 2]
 

@@ -58,7 +58,7 @@ def settled() -> Iterator[None]:
 def trial(course: Algorithm, *invariants: str, recast: Callable[[object], object] = lambda role: role) -> Trial:
     """The course with other roles, on its own topology of four."""
     changed = replace(course, play=lambda place: tuple(recast(role) for role in course.play(place)))
-    return Trial(changed, course.settings(rounds=2), build(course.family, 4), invariants or checked(course.name))
+    return Trial(changed, course.settings(rounds=2), build(course.family, 4), invariants or checked(course))
 
 
 def as_a(kind: type, of: type) -> Callable[[object], object]:
@@ -170,7 +170,7 @@ def secret(*invariants: str, recast: Callable[[object], object] = lambda role: r
     """Federated averaging of six that add up in secret."""
     changed = replace(FEDAVG, play=lambda place: tuple(recast(role) for role in FEDAVG.play(place)))
     settings = FEDAVG.settings(rounds=2, privacy=CONSISTENT, weights="equal", secagg=SecAggSpec(bits=20))
-    return Trial(changed, settings, build("star", 7), invariants or checked("fedavg", settings))
+    return Trial(changed, settings, build("star", 7), invariants or checked(FEDAVG, settings))
 
 
 @pytest.mark.parametrize("faults", [(), (Cut(0.5, 0.5, 0, 1),), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"])
@@ -229,7 +229,7 @@ def private(mode: str, *invariants: str, course: Algorithm = FEDAVG, **spec: Any
         given |= {"privacy": CONSISTENT, "secagg": SecAggSpec(dropouts=0.2)}
     settings = course.settings(rounds=2, **given)
     privacy = PrivacySpec(mode, noise_multiplier=2.0, **spec)
-    chosen = invariants or checked(course.name, settings, privacy)
+    chosen = invariants or checked(course, settings, privacy)
     return Trial(course, settings, build(course.family, 7), chosen, privacy=privacy)
 
 

@@ -311,11 +311,12 @@ def progress(evidence: Evidence) -> Iterator[Violation]:
 
 
 def unit_mass(evidence: Evidence) -> Iterator[Violation]:
-    """I12: in each model, the weights of a round add up to 1, or to 0 if the round had no updates."""
+    """I12: in each model, the weights of a round add up to 1, or to 0 without updates. Repeats of the last add more."""
+    last = max((event.round for _, event in evidence.history.of(RoundEnded)), default=0)
     for seat, shares in _shares(evidence):
         for round, row in enumerate(shares):
-            total = float(row.sum())
-            if float(row.min()) < -_TOLERANCE or min(abs(total), abs(total - 1)) > _TOLERANCE:
+            total, most = float(row.sum()), 1 + evidence.history.repeats * (round + 1 == last)
+            if float(row.min()) < -_TOLERANCE or _TOLERANCE < total < 1 - _TOLERANCE or total > most + _TOLERANCE:
                 sentence = (
                     f"the weights of round {round + 1} in the model of seat {seat} add up to {total:.4f}: {_shown(row)}"
                 )

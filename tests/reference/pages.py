@@ -17,6 +17,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from p2pfl.app.catalogue import MODULES
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import Config
 from p2pfl.app.site.disclosures import DISCLOSURES

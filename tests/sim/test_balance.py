@@ -89,12 +89,12 @@ def test_weights_that_differ_at_the_two_ends_of_a_link_are_told(monkeypatch: pyt
 
 
 def test_an_exchange_that_does_not_keep_the_sum_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(adpsgd.Pair, "_average", _half_an_exchange)
+    monkeypatch.setattr(adpsgd.AdpsgdNode, "_average", _half_an_exchange)
     _, told = run("adpsgd")
     assert len(told) == 1
 
 
-async def _half_an_exchange(self: adpsgd.Pair, node: object, round: int) -> None:
+async def _half_an_exchange(self: adpsgd.AdpsgdNode, node: object, round: int) -> None:
     self.params = self.params * 0.99
 
 

@@ -55,7 +55,7 @@ def test_alpha_moves_once_in_a_round_unless_told_otherwise():
 def test_the_own_model_and_its_weight_survive():
     played = small(APFL, ApflSettings(rounds=1)).play()
     half, learner = local_of(played, 1), played.learner(1)
-    other = played.world.seats[1].roles[0]._rule.local()
+    other = played.world.seats[1].roles[0]._strategy.local()
     assert other.state() == {}
     other.resume({})
     other.resume(half.state())

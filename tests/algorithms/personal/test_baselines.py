@@ -22,20 +22,20 @@ def test_local_clients_learn_alone():
 
 
 def test_nothing_of_a_local_model_is_sent():
-    rule = small(LOCAL, LocalSettings(rounds=1)).play().world.seats[1].roles[0]._rule
+    rule = small(LOCAL, LocalSettings(rounds=1)).play().world.seats[1].roles[0]._strategy
     assert rule.up.numel == rule.down.numel == 1
 
 
 async def test_what_goes_up_says_nothing():
     played = small(LOCAL, LocalSettings())
-    half = LOCAL.play(_place(played, 1))[0]._rule.local()
+    half = LOCAL.play(_place(played, 1))[0]._strategy.local()
     trained = await half.train(played.learner(1), torch.zeros(1), 0)
     assert trained.vector.tolist() == [0.0]
 
 
 def test_a_local_model_survives():
     played = small(LOCAL, LocalSettings(rounds=1)).play()
-    other = played.world.seats[1].roles[0]._rule.local()
+    other = played.world.seats[1].roles[0]._strategy.local()
     assert other.state() == {}
     other.resume(local_of(played, 1).state())
     assert torch.equal(served(other, played.learner(1), played.params[0]), played.params[1])

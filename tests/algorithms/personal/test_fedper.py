@@ -53,7 +53,7 @@ def test_what_is_private_is_trained_and_never_averaged(course, settings, private
 def test_only_what_is_shared_travels():
     layers = {"1": 64 * 6 + 6, "3": 6 * 10 + 10}
     played = small(FEDPER, FedPerSettings(rounds=1)).play()
-    rule = played.world.seats[1].roles[0]._rule
+    rule = played.world.seats[1].roles[0]._strategy
     assert rule.up.numel == rule.down.numel == layers["1"]
 
 

@@ -45,7 +45,7 @@ def test_on_skewed_clients_personal_models_serve_better():
 def test_the_personal_model_survives():
     played = small(PFEDME, PFedMeSettings(rounds=1)).play()
     half, learner = local_of(played, 1), played.learner(1)
-    other = played.world.seats[1].roles[0]._rule.local()
+    other = played.world.seats[1].roles[0]._strategy.local()
     assert other.state() == {}
     assert served(other, learner, played.params[0]) is played.params[0]
     other.resume(half.state())

@@ -24,7 +24,7 @@ class Curious(SecretServer):
 
     async def run(self, node: Node) -> None:
         await self._clients.assemble(node, len(self._clients.seats))
-        for ask in (Train(0, self._rule.down.tensors(self.params)), Split("another", [])):
+        for ask in (Train(0, self._strategy.down.tensors(self.params)), Split("another", [])):
             for peer in node.peers:
                 with pytest.raises(RemoteError, match=r"course.privacy forbids|not take part in this session"):
                     await peer.ask(ask)

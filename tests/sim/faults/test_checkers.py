@@ -200,7 +200,7 @@ class Curious(SecretServer):
     """Asks its clients for updates in the clear, before it plays by the rules."""
 
     async def lead(self, node: Node) -> str:
-        ask = Train(0, self._rule.down.tensors(self.params))
+        ask = Train(0, self._strategy.down.tensors(self.params))
         async with node.ask_all(node.peers, ask) as replies:
             async for _ in replies:
                 pass

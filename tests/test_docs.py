@@ -79,7 +79,7 @@ def test_a_command_line_is_taken(
     else:
         file = [EXAMPLE] if name in ("simulate", "tune") else []
         with pytest.raises(SystemExit) as end:
-            main([name, *file, "--help"])
+            main([name, *file, "--help", "all"])
         assert not end.value.code
         told = capsys.readouterr().out
         assert all(each in told for each in arguments if each.startswith("--"))

@@ -170,7 +170,7 @@ class ArrayClient:
         trains = TrainSpecs.of(train, nodes, tables["metrics"]["groups"])
         if self._check is None:  # else it has compared them with its own
             for name, shape in layout.shapes.items():
-                self._display.line(f"weights {name!r} {shape}")
+                self._display.detail(f"weights {name!r} {shape}")
         for note in _scaling_notes(course, tables["data"].get("standardise")):
             self._display.line(f"WARNING: {note}")
         if self._entered is not None:

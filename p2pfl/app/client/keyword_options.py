@@ -47,6 +47,7 @@ class NodeKeywords(TypedDict, total=False):
     fresh: bool
     track: TrackerName | Sequence[TrackerName]
     json: bool
+    verbose: bool
     log: Literal["text", "json"]
     log_level: Level
     metrics_open: bool

@@ -17,11 +17,14 @@ from p2pfl.app.client.flower import FlowerApp
 from p2pfl.app.course.options import last_value, parse
 from p2pfl.app.host.service.process import HostProgram, Preview, SiteOptions, run_program
 from p2pfl.app.site.policy_file import read_policy
+from p2pfl.app.terminal.help import HelpPage
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
 from p2pfl.topology.file import loads
 
 __all__ = ["ClientOptions", "client_command"]
+
+_HELP = HelpPage("peers fit score flower name network-key policy dry-run fresh verbose json")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +67,7 @@ class ClientOptions:
 def client_command(arguments: list[str]) -> int:
     """Run the command: parse options, run the client, handle signals. Returns the exit code; raises UserError."""
     usual = ClientOptions(node=SiteOptions(**read_policy(last_value("--policy", arguments))))
-    options = parse(ClientOptions, arguments, "p2pfl client", usual)
+    options = parse(ClientOptions, arguments, "p2pfl client", usual, _HELP)
     options.check()
     if options.flower.flower:
         app = FlowerApp(options.flower.flower, options.flower.run_config, options.flower.node_config)

@@ -2,46 +2,42 @@
 
 from __future__ import annotations
 
-import argparse
 from pathlib import Path
 
+from p2pfl.app.course.options import last_value, wants_help
+from p2pfl.app.host.options import Preset
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, HUB_PORT, hub_key
+from p2pfl.app.host.trainer_node import run_host
+from p2pfl.app.terminal.help import HelpPage
 from p2pfl.errors import require
 
-__all__ = ["host_arguments"]
+__all__ = ["hub_command", "hub_preset"]
 
 _COURSE = "course.toml"
-_LISTEN = f"0.0.0.0:{HUB_PORT}"
+_HELP = HelpPage(
+    "listen advertise name data.source without-data course.rounds course.privacy topology.n policy fresh verbose json",
+    "p2pfl host [COURSE.toml]",
+    f"Start the hub of a course: wait for the other sites, and show how they join. The course file is {_COURSE} by "
+    "default. The same command resumes after an interruption.",
+)
 
 
-def host_arguments(arguments: list[str]) -> list[str]:
-    """Complete the arguments of `p2pfl host` to those of `p2pfl node`, and make the network key if there is none.
+def hub_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError, and SystemExit after --help."""
+    return run_host(*hub_preset(arguments))
 
-    Options that the user gives count, because they come last. Raises UserError, and SystemExit after --help.
-    """
-    if {"-h", "--help"} & set(arguments):
-        _parser().parse_args(["--help"])
+
+def hub_preset(arguments: list[str]) -> tuple[list[str], Preset]:
+    """Separate the options from the course file, and make the network key if there is none. Raises UserError."""
     named = bool(arguments) and not arguments[0].startswith("-")
     course, rest = (arguments[0], arguments[1:]) if named else (_COURSE, arguments)
-    found = named or Path(course).exists()
-    require(found, f"there is no {course} in this folder; write one with `p2pfl init`, or name your file")
-    if not any(each.partition("=")[0] == "--network-key" for each in rest):
+    program = f"p2pfl host {course}" if named else "p2pfl host"
+    if not (named or Path(course).exists()):
+        require(
+            wants_help(rest), f"there is no {course} in this folder; write one with `p2pfl init`, or name your file"
+        )
+        course = "digits"  # the options of fedavg
+    if not (wants_help(rest) or last_value("--network-key", rest)):
         hub_key()
-    options = ["--listen", _LISTEN, "--identity", str(HUB_IDENTITY), "--network-key", str(HUB_KEY), "--invite"]
-    return ["--course", course, *options, *rest]
-
-
-def _parser() -> argparse.ArgumentParser:
-    """The most useful options, for the help."""
-    parser = argparse.ArgumentParser(
-        "p2pfl host",
-        usage="p2pfl host [COURSE.toml] [OPTIONS]",
-        description="Lead a course: wait for the other machines, and show how they join.",
-        epilog="All options of `p2pfl node --course COURSE.toml --help` work too. The same command resumes after an "
-        "interruption.",
-    )
-    parser.add_argument("course", metavar="COURSE.toml", help=f"the course file; by default {_COURSE} in this folder")
-    parser.add_argument("--listen", metavar="HOST:PORT", help=f"where to listen; by default {_LISTEN}")
-    parser.add_argument("--advertise", metavar="HOST:PORT", help="the address for the others, if it is another one")
-    parser.add_argument("--name", help="a name for this machine, which the others see")
-    return parser
+    values = {"listen": (f"0.0.0.0:{HUB_PORT}",), "identity": HUB_IDENTITY, "network_key": HUB_KEY, "invite": True}
+    return rest, Preset(program, _HELP, course, values)

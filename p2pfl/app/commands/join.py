@@ -2,55 +2,48 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 
+from p2pfl.app.course.options import wants_help
+from p2pfl.app.host.options import Preset
 from p2pfl.app.host.service.invitation import Invitation, is_invitation
-from p2pfl.app.host.service.network_access import accept, accepted_last, as_arguments, find_invitation
+from p2pfl.app.host.service.network_access import accept, accepted_last, find_invitation
+from p2pfl.app.host.trainer_node import run_host
+from p2pfl.app.terminal.help import HelpPage
 from p2pfl.errors import ConfigError
 
-__all__ = ["join_arguments"]
+__all__ = ["join_command", "join_preset"]
+
+_HELP = HelpPage(
+    "data.source data.label name policy dry-run code fresh verbose json",
+    "p2pfl join [INVITATION]",
+    "Train with others, on your own data. The data stay on this host. The same command resumes after an interruption."
+    "\n\nINVITATION is the text that begins with p2pfl1, a file with it, or - for standard input; by default the one "
+    "that you used last in this folder.",
+)
 
 
-def join_arguments(arguments: list[str]) -> list[str]:
-    """Complete the arguments of `p2pfl join` to those of `p2pfl node`, and store the invitation.
+def join_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError, and SystemExit after --help."""
+    return run_host(*join_preset(arguments))
 
-    Options that the user gives count, because they come last. Raises UserError, and SystemExit after --help.
-    """
-    if {"-h", "--help"} & set(arguments):
-        _parser().parse_args(["--help"])
+
+def join_preset(arguments: list[str]) -> tuple[list[str], Preset]:
+    """Separate the options from the invitation, and store the invitation. Raises UserError."""
     given, rest = _split(arguments)
+    if wants_help(rest):
+        return rest, Preset("p2pfl join", _HELP)
     if given == "-" and sys.stdin.isatty():
         invitation = _asked()
     else:
         invitation = find_invitation(given) if given else accepted_last() or _asked()
-    return [*as_arguments(accept(invitation)), *rest]
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        "p2pfl join",
-        usage="p2pfl join [INVITATION] [--data FILE] [OPTIONS]",
-        description="Train with others, on your own data. The data stay on this machine.",
-        epilog="All options of `p2pfl node --help` work too. The same command resumes after an interruption.",
-    )
-    parser.add_argument(
-        "invitation",
-        metavar="INVITATION",
-        help="the text that begins with p2pfl1, a file with it, or - for standard input; by default the one that you "
-        "used last in this folder",
-    )
-    parser.add_argument("--data", metavar="FILE", help="your table, or folder of images")
-    parser.add_argument("--label", metavar="COLUMN", help="the column to predict, if yours has another name")
-    parser.add_argument("--name", help="a name for this machine, which the others see")
-    parser.add_argument("--policy", metavar="FILE", help="the rules of this site; by default policy.toml, if it exists")
-    parser.add_argument("--dry-run", action="store_true", help="show what would leave this site, and do not join")
-    return parser
+    return rest, Preset("p2pfl join", _HELP, values=accept(invitation))
 
 
 def _split(arguments: list[str]) -> tuple[str, list[str]]:
     """Separate the invitation from the options. A line break in it has made several arguments of one."""
-    count = next((place for place, each in enumerate(arguments) if each.startswith("--")), len(arguments))
+    options = (place for place, each in enumerate(arguments) if each.startswith("--") or each in ("-h", "-v"))
+    count = next(options, len(arguments))
     if count:
         return " ".join(arguments[:count]), arguments[count:]
     place = next((place for place, each in enumerate(arguments) if is_invitation(each)), None)

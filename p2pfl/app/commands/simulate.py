@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from itertools import chain, islice
@@ -42,6 +42,8 @@ from p2pfl.app.simulation.report import figures_of
 from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.app.terminal.console import Display, spread_table, table
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.help import HelpPage
+from p2pfl.app.terminal.words import command_line, counted, measured
 from p2pfl.compute.processes import Processes
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of
@@ -68,6 +70,10 @@ _MAX_NAMED = 5  # failed seats to list by number
 _MAX_BYTES = 1 << 28  # of the seats' own models that a run folder has
 _SHOWN_OF_FIRST = (CourseEnded, RowsMatched)
 """Events that are equal for all seats, and printed for seat 0 only."""
+_HELP = HelpPage(
+    "course.name course.rounds topology.family topology.n data.source data.label partition.scheme model.name "
+    "train.epochs train.batch-size train.lr seed run resume live verbose json"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,11 +115,13 @@ class SimulateOptions(Generic[SettingsT]):
     live: bool = False
     """Serve a page that shows the run as seat 0 sees it, and print its address."""
     live_listen: str = ":0"
-    """The address of that page; by default a free port for this machine only."""
+    """The address of that page; by default a free port for this host only."""
     live_token: Path | None = None
-    """A file with the token that other machines need for that page; it is created if it does not exist."""
+    """A file with the token that other hosts need for that page; it is created if it does not exist."""
     live_round_seconds: float = 3.0
     """With --live, a round takes at least so many real seconds; 0: full speed. The result stays the same."""
+    verbose: bool = False
+    """Print more details, and a table of the rounds."""
 
     def __post_init__(self) -> None:
         sentence = f"--checkpoint-every is {self.checkpoint_every}; it must not be negative"
@@ -124,13 +132,13 @@ class SimulateOptions(Generic[SettingsT]):
         require(0 <= self.live_round_seconds <= 3600, pace)
         unused = "--live-listen and --live-token have no effect without --live; add it"
         require(self.live or (self.live_listen == ":0" and self.live_token is None), unused)
-        remote = f"--live-listen is {self.live_listen}, but other machines need a token; add --live-token FILE"
+        remote = f"--live-listen is {self.live_listen}, but other hosts need a token; add --live-token FILE"
         require(self.live_token is not None or is_loopback(parse_address(self.live_listen).host), remote)
 
 
 def simulate_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
-    options = parse_options(SimulateOptions, arguments, "p2pfl simulate")
+    options = parse_options(SimulateOptions, arguments, "p2pfl simulate", _HELP)
     where = Path(arguments[0])
     if options.resume and _tell_again(options, where):
         return Exit.DONE
@@ -149,17 +157,15 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
     Availability(options.config.availability, options.config.seed, setup.topology.n)
     if isinstance(compute, Processes):  # forks, so it comes before any threads
         compute.start([setup.model, setup.dataset])
-    display = Display(as_json=options.json, total=options.config.course.rounds)
+    display = Display(as_json=options.json, total=options.config.course.rounds, verbose=options.verbose)
     with (
         _live(options, display) as live,
         _folder(options, where, start) as folder,
         tracked(folder.path, options.track, display.line),
         display,
     ):
-        display.line(f"{setup.topology!r}, {setup.dataset!r}, {setup.model!r}")
-        display.line(f"training tier {setup.tier}, computed by {compute!r}")
-        for note in _notes(setup):
-            display.line(f"note: {note}")
+        display.log_to(folder.log)
+        _show_start(display, setup, compute)
         if start.standing.round:
             display.line(f"resuming after round {start.standing.round}")
         try:
@@ -176,32 +182,49 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
         except KeyboardInterrupt:
             display.line(f"interrupted; the rounds so far are in {folder.path}")
             if (folder.path / CHECKPOINT).exists():
-                display.line(f"to resume from the last checkpoint: p2pfl simulate {folder.path} --resume")
+                display.line(f"to resume from the last checkpoint: {command_line('simulate', folder.path, '--resume')}")
             raise
         finally:
             asyncio.run(compute.close())
         outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
         seconds = time.perf_counter() - started
-        figures = figures_of(setup, outcome, seconds) | device_figures(compute, seconds)
+        results: dict[str, Any] = figures_of(setup, outcome, seconds) | device_figures(compute, seconds)
         _keep_models(display, folder, setup, outcome)
         if profile is not None:
-            figures["profile"] = profile.figures()
-        folder.report(figures)
-    _show_end(display, outcome, figures, folder)
+            results["profile"] = profile.figures()
+        folder.report(results)
+        if reached := results["seconds_to_accuracy"]:
+            display.detail("accuracy " + ", ".join(f"{level} after {at:.2f} s" for level, at in reached.items()))
+    _show_end(display, outcome, results, folder)
     if (privacy := setup.report()) is not None:
         display.line(str(privacy))
+    return _exit_code(display, outcome, folder)
+
+
+def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
+    """Print why the run has failed, or else the next command."""
     for seat, reason in islice(outcome.hopeless.items(), _MAX_NAMED):
         display.line(f"FAILED: training failed on seat {seat} in every round; the last error: {reason}")
     if len(outcome.hopeless) > _MAX_NAMED:
         display.line(f"FAILED: so did training on {len(outcome.hopeless) - _MAX_NAMED} more seats")
     unbalanced = outcome.balance is not None and outcome.balance.broken
-    return Exit.FAILED if unbalanced or outcome.hopeless else Exit.DONE
+    if unbalanced or outcome.hopeless:
+        return Exit.FAILED
+    display.line(f"next: {command_line('view', folder.path)}")
+    return Exit.DONE
 
 
-def _notes(setup: Setup) -> Iterator[str]:
-    config = setup.config
+def _show_start(display: Display, setup: Setup, compute: object) -> None:
+    config, data = setup.config, setup.dataset
+    display.line(
+        f"{config.course.name} on {counted(setup.topology.n, 'node')} ({setup.topology.family}); data {data.name}, "
+        f"{len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
+    )
+    display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
+    display.detail(f"training tier {setup.tier}, computed by {compute!r}")
     of_config = (code_notes(config), topology_notes(config), privacy_notes(config), attack_notes(config))
-    return chain(*of_config, compression_notes(config), data_notes(setup), training_notes(setup))
+    for note in chain(*of_config, compression_notes(config), data_notes(setup), training_notes(setup)):
+        display.line(f"note: {note}")
 
 
 @contextmanager
@@ -255,13 +278,13 @@ def _can_go_on(setup: Setup, end: Checkpoint) -> bool:
 
 def _tell_again(options: SimulateOptions[Any], where: Path) -> bool:
     """Print the result of a run that has ended, if nothing was changed. Returns whether it has ended."""
-    figures = object_of(where / REPORT)
-    if not figures or options.config != load_config(where, code=options.code):
+    results = object_of(where / REPORT)
+    if not results or options.config != load_config(where, code=options.code):
         return False
     with Display(as_json=options.json, total=0) as display:
-        display.row("report", **figures, folder=str(where))
+        display.row("report", **results, folder=str(where))
         display.line("this run has ended; to go on, add --course.rounds with a higher number")
-        display.line(f"final model {figures['model_hash']}")
+        display.line(f"final model {results['model_hash']}")
     return True
 
 
@@ -285,7 +308,7 @@ def _start(options: SimulateOptions[Any], where: Path) -> Checkpoint:
     )
     start = Checkpoint.load(where)
     done = start.standing.round
-    require(done < rounds, f"{where} has played {done} rounds; to go on, write --course.rounds with a higher number")
+    require(done < rounds, f"{where} has run {done} rounds; to go on, write --course.rounds with a higher number")
     return start
 
 
@@ -304,17 +327,11 @@ def _folder(options: SimulateOptions[Any], where: Path, start: Checkpoint) -> Ru
 def _show_round(display: Display, folder: RunFolder, done: Round, classes: int) -> None:
     folder.metrics(**asdict(done))
     display.row("round", **asdict(done))
-    shown = "  ".join(f"{name} {value:.4f}" for name, value in _brief(done.metrics).items())
-    display.line(f"round {done.round:4d}  {done.virtual_seconds:10.2f} s  {done.bytes / 1e6:9.2f} MB  {shown}")
-    display.step(done.round, f"round {done.round}")
+    shown = measured(done.metrics)
+    display.progress(f"round {done.round:4d}  {done.virtual_seconds:10.2f} s  {done.bytes / 1e6:9.2f} MB  {shown}")
+    display.step(done.round, f"round {done.round}  {measured(done.metrics, 2)}")
     if warning := diverging(done.round, done.metrics, classes):
         display.line(warning)
-
-
-def _brief(metrics: Mapping[str, float]) -> dict[str, float]:
-    """The metrics without their spread over clients, which has a table of its own."""
-    spread = spread_names(metrics)
-    return {name: value for name, value in metrics.items() if name not in spread}
 
 
 def _told(display: Display, folder: RunFolder) -> Observer:
@@ -326,38 +343,44 @@ def _told(display: Display, folder: RunFolder) -> Observer:
         folder.log(f"{seconds:.6f} seat {seat}: {event}")
         if isinstance(event, ClientsEvaluated):
             folder.clients(event.round, event.clients)
-        if isinstance(event, _SHOWN) or (isinstance(event, _SHOWN_OF_FIRST) and seat == 0):
+        if isinstance(event, _SHOWN):
             display.line(f"{seconds:.2f} s  seat {seat}: {event}")
+        elif isinstance(event, _SHOWN_OF_FIRST) and seat == 0:
+            display.line(str(event))
 
     return told
 
 
-def _show_end(display: Display, outcome: Outcome, figures: dict[str, Any], folder: RunFolder) -> None:
-    if "profile" in figures:
-        profiled = figures.pop("profile")
+def _show_end(display: Display, outcome: Outcome, results: dict[str, Any], folder: RunFolder) -> None:
+    if "profile" in results:
+        profiled = results.pop("profile")
         display.row("profile", **profiled)
         display.table(profile_table(profiled))
-    display.row("report", **figures, folder=str(folder.path))
-    names = sorted({name for done in outcome.rounds for name in _brief(done.metrics)})
-    shown = outcome.rounds if len(outcome.rounds) <= 12 else [*outcome.rounds[:3], *outcome.rounds[-8:]]
-    rows = [
-        [str(done.round), f"{done.virtual_seconds:.2f}", f"{done.bytes / 1e6:.2f}"]
-        + [f"{done.metrics[name]:.4f}" if name in done.metrics else "" for name in names]
-        for done in shown
-    ]
-    display.table(table("report", ["round", "virtual s", "MB", *names], rows))
+    display.row("report", **results, folder=str(folder.path))
+    if display.verbose:
+        _show_rounds(display, outcome.rounds)
     if found := spreads(outcome.rounds[-1].metrics if outcome.rounds else {}):
         display.table(spread_table(found))
-    reached: dict[str, float] = figures["seconds_to_accuracy"]
-    if reached:
-        display.line("accuracy " + ", ".join(f"{level} after {at:.2f} s" for level, at in reached.items()))
     display.line(
-        f"{outcome.virtual_seconds:.2f} virtual seconds in {figures['seconds']:.2f} real ones, "
+        f"{outcome.virtual_seconds:.2f} virtual seconds in {results['seconds']:.2f} real ones, "
         f"{outcome.bytes / 1e6:.2f} MB"
     )
-    for line in device_lines(figures):
+    for line in device_lines(results):
         display.line(line)
     if outcome.balance is not None:
         display.line(str(outcome.balance))
-    display.line(f"final model {figures['model_hash']}  trace {outcome.trace}")
+    if metrics := next((done.metrics for done in reversed(outcome.rounds) if done.metrics), None):
+        display.line(f"result: {measured(metrics)}")
+    display.line(f"final model {results['model_hash']}  trace {outcome.trace}")
     display.line(f"run folder {folder.path}")
+
+
+def _show_rounds(display: Display, rounds: Sequence[Round]) -> None:
+    """Print a table of the first and the last rounds."""
+    names = sorted({name for done in rounds for name in done.metrics.keys() - spread_names(done.metrics)})
+    rows = [
+        [str(done.round), f"{done.virtual_seconds:.2f}", f"{done.bytes / 1e6:.2f}"]
+        + [f"{done.metrics[name]:.4f}" if name in done.metrics else "" for name in names]
+        for done in (rounds if len(rounds) <= 12 else [*rounds[:3], *rounds[-8:]])
+    ]
+    display.table(table("report", ["round", "virtual s", "MB", *names], rows))

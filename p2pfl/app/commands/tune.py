@@ -18,6 +18,8 @@ from p2pfl.app.course.options import parse_options
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.help import HelpPage
+from p2pfl.app.terminal.words import command_line
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
@@ -29,10 +31,12 @@ from p2pfl.sim.availability import Availability
 
 __all__ = ["tune_command"]
 
+_HELP = HelpPage("over scheduler trials workers metric course.rounds run verbose json")
+
 
 def tune_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
-    options: TuneOptions[Any] = parse_options(TuneOptions, arguments, "p2pfl tune")
+    options: TuneOptions[Any] = parse_options(TuneOptions, arguments, "p2pfl tune", _HELP)
     make_reproducible()
 
     def read(more: Sequence[str]) -> Config[Any]:
@@ -55,8 +59,8 @@ def tune_command(arguments: list[str]) -> int:
     # threads, such as that of the display.
     with (
         Record(options.runs / name, search) as record,
-        _players(options.workers) as players,
-        Display(as_json=options.json, total=planned.rounds) as display,
+        _workers(options.workers) as workers,
+        Display(as_json=options.json, total=planned.rounds, verbose=options.verbose) as display,
     ):
         notes = (*code_notes(options.config), *warnings_of(options.config, options.goal))
         for line in (*planned.lines(), *(f"note: {note}" for note in notes)):
@@ -64,10 +68,12 @@ def tune_command(arguments: list[str]) -> int:
         if record.findings:
             display.line(f"resuming {record.path}, which has the results of {len(record.findings)} steps")
         try:
-            TrialSearch(planned, variants, options.goal, record, display).run(players)
+            TrialSearch(planned, variants, options.goal, record, display).run(workers)
         except KeyboardInterrupt:
             display.line(f"interrupted; the same command resumes {record.path}")
             raise
+    code = ("--code", *options.code) if options.code else ()
+    display.line(f"the best settings: {command_line('simulate', record.path / 'best.toml', *code)}")
     return Exit.DONE
 
 
@@ -114,11 +120,11 @@ def _corners(points: Sequence[Point], space: Space) -> list[int]:
 
 
 @contextmanager
-def _players(count: int) -> Iterator[list[TrialWorker]]:
+def _workers(count: int) -> Iterator[list[TrialWorker]]:
     """Start `count` processes, which end with the block."""
-    players: list[TrialWorker] = []
+    workers: list[TrialWorker] = []
     with ExitStack() as ending:
         for _ in range(count):
-            players.append(TrialWorker(players))
-            ending.callback(players[-1].end)
-        yield players
+            workers.append(TrialWorker(workers))
+            ending.callback(workers[-1].end)
+        yield workers

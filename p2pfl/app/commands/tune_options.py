@@ -72,6 +72,8 @@ class TuneOptions(Generic[SettingsT]):
     """Name of the search folder. By default it depends on the search, so the same command finds it again."""
     json: bool = False
     """One JSON object per line on stdout instead of text."""
+    verbose: bool = False
+    """Print a line for each trial, also beside the progress bar."""
 
     def __post_init__(self) -> None:
         one_of = f"--scheduler is {self.scheduler!r}; it must be one of {', '.join(_SCHEDULERS)}"

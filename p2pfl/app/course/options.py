@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import io
 import re
+import sys
 from argparse import ArgumentParser
 from collections.abc import Iterable
-from contextlib import redirect_stderr, redirect_stdout, suppress
+from contextlib import redirect_stderr
 from dataclasses import replace
 from difflib import get_close_matches
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, get_origin
 
 import tyro
 
+from p2pfl.app.terminal.help import HelpPage, options_of
 from p2pfl.errors import ConfigError
 
-__all__ = ["add_code", "last_value", "parse", "parse_course", "parse_options"]
+__all__ = ["add_code", "last_value", "parse", "parse_course", "parse_options", "wants_help"]
 
 _ONLY_DOCSTRINGS = (tyro.conf.HelptextFromCommentsOff,)  # searching the comments for help texts would cost time
 
-_SHORT = {"--compute": "--compute.name", "--data": "--data.source", "--label": "--data.label"}
+_SHORT = {"--compute": "--compute.name", "--data": "--data.source", "--label": "--data.label", "-v": "--verbose"}
 
 _ONCE_SWITCHES = {
     "--data.standardise": ("--data.no-standardise", "auto"),
@@ -31,38 +33,42 @@ _ONCE_SWITCHES = {
 work."""
 
 
-def parse(options: Any, arguments: list[str], program: str, default: Any = None) -> Any:
+def parse(options: Any, arguments: list[str], program: str, default: Any = None, page: HelpPage | None = None) -> Any:
     """Parse arguments into the dataclass `options`. Raises ConfigError for a mistake, and SystemExit after --help."""
-    said = io.StringIO()
+    kind, said = get_origin(options) or options, io.StringIO()
+    if wants_help(arguments):
+        topic = last_value("--help", arguments) or last_value("-h", arguments)
+        topic = "" if topic.startswith("-") else topic
+        sys.stdout.write((page or HelpPage()).text(kind, default, program, topic, _SHORT))
+        sys.stdout.flush()  # a closed pipe must fail here, where the command handles it
+        raise SystemExit(0)
     try:
         with redirect_stderr(said):
             return tyro.cli(options, prog=program, args=_spelt_out(arguments), default=default, config=_ONLY_DOCSTRINGS)
     except SystemExit as end:
         if not end.code:
             raise
-        raise ConfigError(_sentence(said.getvalue(), program, _known(options, default))) from None
+        known = sorted(each.name for each in options_of(kind, default))
+        raise ConfigError(_sentence(said.getvalue(), program, known)) from None
 
 
-def _known(options: Any, default: Any) -> list[str]:
-    """All options, as the help lists them."""
-    help_text = io.StringIO()
-    with redirect_stdout(help_text), suppress(SystemExit):
-        tyro.cli(options, args=["--help"], default=default, config=_ONLY_DOCSTRINGS)
-    return sorted(set(re.findall(r"--[a-z][\w.-]*", help_text.getvalue())))
+def wants_help(arguments: list[str]) -> bool:
+    """Whether a command line asks for help."""
+    return any(each.partition("=")[0] in ("-h", "--help") for each in arguments)
 
 
-def parse_options(options: Any, arguments: list[str], program: str) -> Any:
+def parse_options(options: Any, arguments: list[str], program: str, page: HelpPage | None = None) -> Any:
     """Find the course file among the arguments, and parse the others.
 
     Raises ConfigError, and SystemExit after --help.
     """
     at = _place_of_course(arguments)
-    if at is None and {"-h", "--help"} & set(arguments):
-        return parse_course(options, Path("digits"), arguments, f"{program} COURSE.toml")  # the options of fedavg
+    if at is None and wants_help(arguments):
+        return parse_course(options, Path("digits"), arguments, f"{program} COURSE.toml", page)  # those of fedavg
     if at is None:
         raise ConfigError(f"the course file is missing; name one, or an example: {program} digits")
     rest = [*arguments[:at], *arguments[at + 1 :]]
-    return parse_course(options, Path(arguments[at]), rest, f"{program} {arguments[at]}")
+    return parse_course(options, Path(arguments[at]), rest, f"{program} {arguments[at]}", page)
 
 
 def _place_of_course(arguments: list[str]) -> int | None:
@@ -81,7 +87,9 @@ def _place_of_course(arguments: list[str]) -> int | None:
     return next(named, None)
 
 
-def parse_course(options: Any, file: Path, arguments: list[str], program: str, **defaults: Any) -> Any:
+def parse_course(
+    options: Any, file: Path, arguments: list[str], program: str, page: HelpPage | None = None, **defaults: Any
+) -> Any:
     """Parse arguments into the generic dataclass `options`. Its field `config` gets its defaults from the course file.
 
     `defaults`: those of its other fields.
@@ -96,7 +104,7 @@ def parse_course(options: Any, file: Path, arguments: list[str], program: str, *
     typed, code = last_value("--course.name", arguments), _all("--code", arguments)
     code += [name for each in defaults.values() for name in getattr(each, "code", ())]
     config = read_config(file, typed, last_value("--world.profile", arguments), check=False, code=code)
-    parsed = parse(options[type(config.course)], arguments, program, options(config=config, **defaults))
+    parsed = parse(options[type(config.course)], arguments, program, options(config=config, **defaults), page)
     check_config(parsed.config)  # and not the file alone: an option may resolve a conflict in it
     refuse_code_from_elsewhere(file, config, (*code, *([typed] if typed else [])), parsed.config)
     topology = parsed.config.topology

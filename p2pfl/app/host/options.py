@@ -1,7 +1,8 @@
-"""The options of `python -m p2pfl.node`, and the parser of its command line."""
+"""The options of `p2pfl node`, `host` and `join`, and the parser of their command lines."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Generic, TypeVar
@@ -13,18 +14,19 @@ from p2pfl.app.course.config import Config
 from p2pfl.app.course.options import last_value, parse, parse_course
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.site.policy_file import read_policy
+from p2pfl.app.terminal.help import HelpPage
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
 from p2pfl.privacy.ledger import Limit
 
-__all__ = ["Hosting", "Joining", "LocalData", "NodeOptions", "host_command"]
+__all__ = ["NODE", "Hosting", "Joining", "LocalData", "NodeOptions", "Preset", "host_command"]
 
 SettingsT = TypeVar("SettingsT")
 
 
 @dataclass(frozen=True, slots=True)
 class NodeOptions(SiteOptions):
-    """Options of a node that trains or leads a course: its connections, its data, and its privacy limits."""
+    """Options of a node of a course: its connections, its data, and its privacy limits."""
 
     invite: bool = False
     """Show others how to join with `p2pfl join`, and make the invitation that `p2pfl invite` prints. This needs
@@ -34,7 +36,7 @@ class NodeOptions(SiteOptions):
     """Start this node without training data. A client describes its data to it, and the clients evaluate the model."""
     gone: tuple[str, ...] = ()
     """Nodes that will not return, for example because their key is lost. Give the first characters of their peer ids.
-    On the node that gives the seats, this frees their seats for others. After the first round, course.min_clients then
+    On the hub, this frees their seats for others. After the first round, course.min_clients then
     does not wait for free seats."""
     keep_every: int = 0
     """Keep the model after every so many rounds, in the folder models of the run; 0: only the last one. A server has
@@ -72,7 +74,7 @@ class NodeOptions(SiteOptions):
 
 @dataclass(frozen=True, slots=True)
 class Hosting(Generic[SettingsT]):
-    """Run a node that has the course file. Without --peers, it is the first node and gives seats to the others."""
+    """Run a node that has the course file. Without --peers, it is the hub and gives seats to the others."""
 
     config: Annotated[Config[SettingsT], tyro.conf.arg(name="")]
     node: Annotated[NodeOptions, tyro.conf.arg(name="")] = field(default_factory=NodeOptions)
@@ -108,17 +110,38 @@ class Joining:
     model: LocalModel = field(default_factory=LocalModel)
 
 
-def host_command(arguments: list[str]) -> tuple[NodeOptions, Config[Any] | None, LocalData]:
+@dataclass(frozen=True, slots=True)
+class Preset:
+    """What a command knows about its node before the user's options, which override it."""
+
+    program: str
+    page: HelpPage
+    course: str | None = None
+    values: Mapping[str, Any] = field(default_factory=dict)
+    """Fields of NodeOptions."""
+
+
+NODE = Preset(
+    "python -m p2pfl.node",
+    HelpPage(
+        "peers listen name data.source data.label course.rounds topology.n network-key policy dry-run verbose json",
+        "python -m p2pfl.node [--course FILE]",
+    ),
+)
+
+
+def host_command(arguments: list[str], preset: Preset = NODE) -> tuple[NodeOptions, Config[Any] | None, LocalData]:
     """Parse the command line into the node's options, its own course if given, and its data. Raises ConfigError."""
-    rest, course = _without_course(arguments)
-    program = "python -m p2pfl.node"
-    node = NodeOptions(**read_policy(last_value("--policy", rest)))
+    rest, named = _without_course(arguments)
+    course = preset.course if named is None else named
+    node = NodeOptions(**read_policy(last_value("--policy", rest)), **preset.values)
     if course is None:
-        joining = parse(Joining, rest, program, Joining(node))
+        joining = parse(Joining, rest, preset.program, Joining(node), preset.page)
         if not joining.node.peers:
             raise ConfigError("give --course FILE to start a course, or --peers ADDRESS to join one")
         return joining.node, None, replace(joining.data, start=joining.model.start)
-    hosting = parse_course(Hosting, Path(course), rest, f"{program} --course {course}", node=node)
+    program = preset.program if named is None else f"{preset.program} --course {named}"
+    hosting = parse_course(Hosting, Path(course), rest, program, preset.page, node=node)
     if not hosting.node.listen and not hosting.node.peers:
         raise ConfigError(
             "this node has neither --listen nor --peers, so it could never connect; give one, such as --listen :7700"

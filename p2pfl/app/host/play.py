@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
+from typing import Any
 
 from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.resume import OpenRun, begun, resume_run
@@ -17,10 +18,10 @@ from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.divergence import diverging
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.words import command_line, measured
 from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
 from p2pfl.node.events import Event, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics
-from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 
@@ -44,6 +45,7 @@ async def play(node: Node, kept: OpenRun, display: Display, roles: Iterable[obje
     began = time.monotonic()
     recording = _Recording(node, kept.folder, display, classes)
     node.observe(recording)
+    display.log_to(kept.folder.log)
     if kept.mark.grant is None and node.transport.signer is not None:
         display.line(
             "WARNING: an older p2pfl began this run, so its seats are not signed; start a safer run with --fresh"
@@ -66,7 +68,7 @@ def report(
 ) -> None:
     """Write the final model and report.json. Call this when no other node waits for this one any more."""
     mark, folder = kept.mark, kept.folder
-    figures: dict[str, object] = {
+    results: dict[str, object] = {
         "course": mark.course,
         "run": mark.run,
         "model_hash": vector_hash(params),
@@ -78,8 +80,8 @@ def report(
         **asdict(played.statistics),
     }
     folder.model(layout, params)
-    folder.report(figures)
-    _tell(display, folder, figures)
+    folder.report(results)
+    _tell(display, folder, results)
 
 
 def print_saved_report(
@@ -90,22 +92,25 @@ def print_saved_report(
     Such a run needs no other nodes. `course`: consider only a course with this hash.
     """
     before = begun(options, peer, course)
-    if before is None or not (figures := before.figures):
+    if before is None or not (results := before.figures):
         return None
     with resume_run(display, before).folder as folder:
-        _tell(display, folder, figures)
+        _tell(display, folder, results)
     return folder
 
 
-def _tell(display: Display, folder: RunFolder, figures: Mapping[str, object]) -> None:
-    display.row("report", **figures, folder=str(folder.path))
-    display.line(f"final model {figures['model_hash']}")
+def _tell(display: Display, folder: RunFolder, results: Mapping[str, Any]) -> None:
+    display.row("report", **results, folder=str(folder.path))
+    if metrics := measured(results.get("metrics", {})):
+        display.line(f"result: {metrics}")
+    display.line(f"final model {results['model_hash']}")
     display.line(f"run folder {folder.path}")
+    display.line(f"next: {command_line('view', folder.path)}")
 
 
 @dataclass(slots=True, eq=False)
 class _Recording:
-    """Writes the events and rounds of this node to its run folder and to the screen."""
+    """Writes the metrics of this node to its run folder and to --json, and warns if they diverge."""
 
     node: Node
     folder: RunFolder
@@ -114,7 +119,6 @@ class _Recording:
     metrics: dict[str, float] = field(default_factory=dict)
 
     def push(self, event: Event) -> None:
-        self.folder.log(with_name(event, self.node.members))
         if isinstance(event, ClientsEvaluated):
             self.folder.clients(event.round, event.clients)
         if isinstance(event, RoundEnded):
@@ -123,10 +127,8 @@ class _Recording:
             traffic = counts.bytes_sent + counts.bytes_received + sum(row.get("bytes", 0) for row in before)
             self.folder.metrics(**asdict(event), time=round(time.time(), 3), bytes=traffic)
             self.display.row("round", **asdict(event))
-            self.display.line(str(event))
             if warning := diverging(event.round, event.metrics, self.classes):
                 self.display.line(warning)
-            self.display.step(event.round, f"round {event.round}")
 
     def finish(self) -> None:
         return None

@@ -1,6 +1,6 @@
 """`python -m p2pfl.node`: runs one node of a course on this host.
 
-The first node has the course file and gives seats. Other nodes get its address, or that of any other node, and ask
+The hub has the course file and gives seats. Other nodes get its address, or that of any other node, and ask
 there for the course. Data and model code always come from this host itself.
 """
 
@@ -23,7 +23,7 @@ from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.former_defaults import with_stored_defaults
-from p2pfl.app.host.options import LocalData, NodeOptions, host_command
+from p2pfl.app.host.options import NODE, LocalData, NodeOptions, Preset, host_command
 from p2pfl.app.host.play import Played, play, print_saved_report, report
 from p2pfl.app.host.service.process import HostProgram, NodeProcess, Preview, run_program
 from p2pfl.app.host.service.supervisor import supervise
@@ -46,7 +46,7 @@ from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import HoldsModel
-from p2pfl.rounds.durable import CheckpointFound, RoundCommitted
+from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.rounds.secure_settings import stranger_notes
 
@@ -67,24 +67,20 @@ class TrainerNode:
         self._options = options
         self._config = config
         self._data = data
-        self._station = NodeProcess(
-            options,
-            rounds=config.course.rounds if config else 0,
-            data=data.source or (config.data.source if config and options.peers else ""),
-            unsaid=(RoundCommitted,),  # people already see the end of each round
-        )
-        self._display = self._station.display
-        self._vetting = Vetting(self.node, options, self._display, self._station.board.sent)
+        source = data.source or (config.data.source if config and options.peers else "")
+        self._process = NodeProcess(options, data=source)
+        self._display = self._process.display
+        self._vetting = Vetting(self.node, options, self._display, self._process.board.sent)
 
     @property
     def node(self) -> Node:
-        """The node that plays the course."""
-        return self._station.node
+        """The node that runs the course."""
+        return self._process.node
 
     async def preview(self) -> None:
         """Print the terms of the course, without joining it. Raises PolicyError if this site would refuse it."""
         try:
-            async with self._station.up():
+            async with self._process.up():
                 review = await review_course(self._enrolment(self._config))
         finally:
             await self._compute.close()
@@ -94,10 +90,10 @@ class TrainerNode:
         return Enrolment(self.node, self._options, config, self._data, self._display, self._vetting)
 
     async def run(self) -> RunFolder:
-        """Play the course to its end. Returns the run folder."""
+        """Run the course to its end. Returns the run folder."""
         with ExitStack() as held:
             try:
-                async with self._station.up() as node:
+                async with self._process.up() as node:
                     config = with_stored_defaults(
                         self._options, node.id, self._config, self._display, self._options.code
                     )
@@ -128,11 +124,12 @@ class TrainerNode:
     def _roles(self, enrolled: Enrolled) -> tuple[object, ...]:
         setup, kept = enrolled.setup, enrolled.kept
         seat = kept.mark.seat
-        self._station.probed.course = course_hash(setup.config)
-        self._station.probed.model_bytes = 4 * setup.model.layout.numel  # float32
-        self._display.line(f"seat {seat} of {setup.topology!r}")
+        self._process.probed.course = course_hash(setup.config)
+        self._process.probed.model_bytes = 4 * setup.model.layout.numel  # float32
+        self._display.line(f"seat {seat} of {setup.topology.n} ({setup.topology.family})")
+        self._display.detail(repr(setup.topology))
         if seat in setup.shards:
-            self._display.line(f"training is computed by {self._compute!r}")
+            self._display.detail(f"training is computed by {self._compute!r}")
         exposed: list[str] = []
         if seat in setup.shards:
             exposed = [*privacy_notes(setup.config), *stranger_notes(setup.config.course, self._options.policies)]
@@ -164,7 +161,7 @@ class TrainerNode:
         return TrainSpecs.of(config.train, config.nodes, config.metrics.groups)[seat].checkpoint_seconds
 
     def _begin_status(self, enrolled: Enrolled, roles: tuple[object, ...]) -> None:
-        board, node, options = self._station.board, self.node, self._options
+        board, node, options = self._process.board, self.node, self._options
         board.begin(facts_of(enrolled.setup, enrolled.kept.mark.seat, roles), enrolled.kept.folder)
         if options.invite:  # the invitation itself contains the network key
             board.command = "p2pfl join INVITATION"
@@ -191,12 +188,12 @@ class TrainerNode:
         enrolled.kept.folder.adapter(setup.model.module)
 
 
-def run_host(arguments: list[str]) -> int:
+def run_host(arguments: list[str], preset: Preset = NODE) -> int:
     """Run the command: parse options, run the node, handle signals. Returns the exit code; raises UserError."""
     death = supervise(arguments)
     if isinstance(death, Exit):
         return death
-    options, config, data = host_command(arguments)
+    options, config, data = host_command(arguments, preset)
     make_reproducible()
 
     def make(given: NodeOptions) -> HostProgram:

@@ -285,9 +285,9 @@ class RunFolder:
         for seat, metrics in found.items():
             self._clients.add(orjson.dumps({"round": round, "seat": seat, **metrics}).decode())
 
-    def log(self, line: str) -> None:
-        """Add a line to log.txt, with the local date and time."""
-        self._log.add(f"{time.strftime('%Y-%m-%dT%H:%M:%S%z')} {one_line(line)}")
+    def log(self, line: str, moment: float | None = None) -> None:
+        """Add a line to log.txt, with the local date and time of `moment`, by default now."""
+        self._log.add(f"{time.strftime('%Y-%m-%dT%H:%M:%S%z', time.localtime(moment))} {one_line(line)}")
 
     def sent(self) -> Lines:
         """Open sent.jsonl, to add lines. Raises ConfigError or JournalError, as the constructor does."""

@@ -1,11 +1,13 @@
-"""Output of a run: a progress bar and one line per event on a terminal, plain lines elsewhere, or JSON."""
+"""Output of a run: a progress bar on a terminal, one line per round elsewhere, or JSON."""
 
 from __future__ import annotations
 
 import logging
 import os
 import sys
-from collections.abc import Iterator, Mapping
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
@@ -24,15 +26,20 @@ __all__ = ["Display", "plain_console", "spread_table", "table", "writing"]
 
 log = logging.getLogger("p2pfl.app")
 _WIDE = 240
+_MAX_EARLY = 1000  # lines that wait for the log of a run
 
 
 class Display:
     """The output of a command. With `as_json`, stdout has one JSON object per line and nothing else.
 
     `quiet`: print no text for people, who read the log instead. `bar`: show a progress bar on a terminal.
+    `verbose`: print details too.
     """
 
-    def __init__(self, *, as_json: bool, total: int, quiet: bool = False, bar: bool = True) -> None:
+    def __init__(
+        self, *, as_json: bool, total: int, quiet: bool = False, bar: bool = True, verbose: bool = False
+    ) -> None:
+        self.verbose = verbose
         self._json = as_json
         self._human = not (as_json or quiet)
         self._console = plain_console(stderr=as_json)
@@ -44,6 +51,8 @@ class Display:
         self._task: TaskID | None = None
         self._total = total
         self._heard = True
+        self._log: Callable[[str, float], None] | None = None
+        self._early: deque[tuple[str, float]] = deque(maxlen=_MAX_EARLY)
 
     @property
     def is_terminal(self) -> bool:
@@ -56,6 +65,30 @@ class Display:
             with self._lossy():
                 self._console.print(printable(text))
 
+    def detail(self, text: str) -> None:
+        """Write a line to the log of the run, and print it with -v."""
+        self.log(text)
+        if self.verbose:
+            self.line(text)
+
+    def progress(self, text: str) -> None:
+        """Print a line about progress, unless the bar shows it. With -v, print it in any case."""
+        if self.verbose or not (self._live and self._console.is_interactive):
+            self.line(text)
+
+    def log(self, text: str) -> None:
+        """Write a line to the log of the run, as soon as there is one."""
+        if self._log is None:
+            self._early.append((text, time.time()))
+        else:
+            self._log(text, time.time())
+
+    def log_to(self, write: Callable[[str, float], None]) -> None:
+        """Pass each line of the log and its time to `write`: those so far, and all others until the display ends."""
+        self._log = write
+        while self._early:
+            write(*self._early.popleft())
+
     def row(self, kind: str, **values: object) -> None:
         """Print one JSON object, with --json only."""
         if self._json:
@@ -67,7 +100,7 @@ class Display:
         """Advance the progress bar to `done`. `total`: the new total, if it has changed."""
         if self._live:
             if self._task is None:
-                self._task = self._progress.add_task("rounds", total=self._total)
+                self._task = self._progress.add_task(text, total=total or self._total)
             self._progress.update(self._task, completed=done, description=text, total=total)
 
     def table(self, table: Table) -> None:
@@ -95,6 +128,7 @@ class Display:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._log = None
         self._progress.stop()
 
 
@@ -130,9 +164,6 @@ def table(title: str, columns: list[str], rows: list[list[str]]) -> Table:
 
 def spread_table(found: Mapping[str, Mapping[str, float]]) -> Table:
     """Make a table of how metrics differ between clients; see p2pfl.learn.evaluation.fairness."""
-    figures = dict.fromkeys(figure for values in found.values() for figure in values)
-    rows = [
-        [figure, *(f"{values[figure]:.4f}" if figure in values else "" for values in found.values())]
-        for figure in figures
-    ]
+    names = dict.fromkeys(name for values in found.values() for name in values)
+    rows = [[name, *(f"{values[name]:.4f}" if name in values else "" for values in found.values())] for name in names]
     return table("spread over clients in the last round", ["", *found], rows)

@@ -1,11 +1,17 @@
-"""Formats times, sizes and names for the sentences of a status."""
+"""Formats times, sizes, names, metrics and commands for people."""
 
 from __future__ import annotations
 
+import shlex
+import shutil
+import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-__all__ = ["clock", "counted", "listed", "short", "size", "span"]
+from p2pfl.learn.evaluation.fairness import spread_names
+from p2pfl.text import plain
+
+__all__ = ["clock", "command_line", "counted", "listed", "measured", "short", "size", "span"]
 
 _NAME_CHARACTERS = 24
 _TODAY_SECONDS = 12 * 3600
@@ -57,6 +63,23 @@ def listed(names: Sequence[str], most: int = 3) -> str:
     if len(names) > most:
         shown[-1] = f"{len(names) - most + 1:,} more"
     return " and ".join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))
+
+
+def measured(metrics: Mapping[str, float], at_most: int | None = None) -> str:
+    """Metrics on one line, accuracy and loss first. Their spread over clients is left out.
+
+    >>> measured({"auc": 0.75, "loss": 0.25, "accuracy": 0.5}, 2)
+    'accuracy 0.5000  loss 0.2500'
+    """
+    spread = spread_names(metrics)
+    names = [name for name in dict.fromkeys(("accuracy", "loss", *metrics)) if name in metrics and name not in spread]
+    return "  ".join(f"{plain(name)} {metrics[name]:.4f}" for name in names[:at_most])
+
+
+def command_line(*arguments: object) -> str:
+    """A p2pfl command that works in the user's shell, even if the environment of this Python is not activated."""
+    program = ("p2pfl",) if shutil.which("p2pfl") else (sys.executable, "-m", "p2pfl")
+    return shlex.join((*program, *map(str, arguments)))
 
 
 def counted(count: int, noun: str) -> str:

@@ -114,7 +114,8 @@ class TrialSearch:
         figures = [f"{name} {value:.4f}" for name, value in self._shown(finding).items()]
         said = "  ".join([*figures, *(f"{name}={value}" for name, value in finding.settings.items())])
         failed = f"  failed: {finding.failure}" if finding.failure else ""
-        self.display.line(f"trial {finding.trial:3d}  round {finding.round:4d}  {said}{failed}")
+        say = self.display.line if failed else self.display.progress
+        say(f"trial {finding.trial:3d}  round {finding.round:4d}  {said}{failed}")
         self.display.row("trial", **asdict(finding))
 
     def _progress(self, trial: int, round: int) -> None:
@@ -146,7 +147,6 @@ class TrialSearch:
         with writing("--runs", path):
             write_owned(path, course_text(self.variants.config(best.settings)).encode())
         self.display.row("best", **asdict(best), course=str(path))
-        self.display.line(f"the best settings: p2pfl simulate {path}")
         return best
 
 

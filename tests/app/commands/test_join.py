@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.commands.host import host_arguments
-from p2pfl.app.commands.join import join_arguments
+from p2pfl.app.commands.host import hub_preset
+from p2pfl.app.commands.join import join_preset
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.service.invitation import Invitation
@@ -34,15 +34,18 @@ def test_the_hub_has_the_identity_and_key_of_the_invitation(capsys: pytest.Captu
     invitation = invited(capsys, "--address", "hub.example")
     assert invitation.address == "hub.example:7700"
     Path("course.toml").write_text('[course]\nname = "fedavg"')
-    assert host_arguments(["--name", "north"]) == host_arguments(["course.toml", "--name", "north"])
-    options, config, _ = host_command(host_arguments(["--name", "north", "--listen", ":7701"]))
+    assert host_command(*hub_preset(["--name", "north"])) == host_command(
+        *hub_preset(["course.toml", "--name", "north"])
+    )
+    assert host_command(*hub_preset([]))[0].listen == ("0.0.0.0:7700",)
+    options, config, _ = host_command(*hub_preset(["--name", "north", "--listen", ":7701"]))
     assert config is not None
     assert (options.name, options.listen, options.invite) == ("north", (":7701",), True)
     assert invited(capsys, "--address", "[fe80::1]:1") == Invitation("[fe80::1]:1", invitation.hub, invitation.key)
 
 
 def test_a_key_of_the_user_is_used_and_none_made() -> None:
-    assert host_arguments(["digits", "--network-key", "mine.key"])[-2:] == ["--network-key", "mine.key"]
+    assert host_command(*hub_preset(["digits", "--network-key", "mine.key"]))[0].network_key == Path("mine.key")
     assert not Path(".p2pfl").exists()
 
 
@@ -65,13 +68,20 @@ def test_every_way_to_give_an_invitation(
         "file": ["mail.txt", *options], "stdin": ["-", *options], "none": options,
     }  # fmt: skip
     if way == "none":
-        join_arguments([text])
-    node, config, data = host_command(join_arguments(given[way]))
+        join_preset([text])
+    node, config, data = host_command(*join_preset(given[way]))
     assert config is None
     assert (node.peers, node.name, data.source) == (("hub.example:7700",), "west", "my.csv")
     assert data.label == ("" if way == "last" else "ill")
     assert node.policies == ("network_key",)
     assert node.network_key is not None and node.network_key.parent == Path(".p2pfl/invitations")
+
+
+def test_an_invited_node_can_pin_its_course_and_be_verbose(capsys: pytest.CaptureFixture[str]) -> None:
+    text = invited(capsys, "--address", "hub.example").text
+    node, config, _ = host_command(*join_preset([text, "-v", "--course", "digits"]))
+    assert config is not None
+    assert (node.peers, node.verbose) == (("hub.example:7700",), True)
 
 
 class Terminal(io.StringIO):
@@ -84,15 +94,15 @@ def test_it_asks_for_the_invitation_on_a_terminal(
 ) -> None:
     text = invited(capsys, "--address", "hub.example").text
     monkeypatch.setattr(sys, "stdin", Terminal(f"{text[:80]}\n{text[80:]}\nmore"))
-    assert "hub.example:7700" in join_arguments(["--data", "my.csv"])
+    assert "hub.example:7700" in join_preset(["--data", "my.csv"])[1].values["peers"]
     assert "Paste the invitation" in capsys.readouterr().err
     monkeypatch.setattr(sys, "stdin", Terminal(f"{text}\nmore"))
-    join_arguments(["-"])  # although there is one from before
+    join_preset(["-"])  # although there is one from before
     assert "Paste the invitation" in capsys.readouterr().err
     Path(".p2pfl/invitations").rename("aside")
     monkeypatch.setattr(sys, "stdin", Terminal(f"{text[:80]}\n\n"))
     with pytest.raises(ConfigError, match="the invitation is incomplete"):
-        join_arguments([])
+        join_preset([])
 
 
 @pytest.mark.parametrize(

@@ -27,26 +27,28 @@ def test_without_a_command_it_lists_them(capsys: pytest.CaptureFixture[str]) -> 
 
 @pytest.mark.parametrize(
     "arguments",
-    [
-        ["simulate", DIGITS, "--help"], ["node", "--help"], ["node", "--course", DIGITS, "--help"], ["check", "--help"],
-        ["doctor", "--help"], ["client", "--help"], ["host", "--help"], ["join", "--help"], ["invite", "--help"],
-        ["topology", "--help"], ["topology", "show", "--help"], ["data", "--help"], ["key", "--help"], ["id", "--help"],
-    ],
+    [*([name] for name in COMMANDS), ["simulate", DIGITS], ["node", "--course", DIGITS], ["topology", "show"]],
     ids=" ".join,
 )  # fmt: skip
-def test_every_command_has_help(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_has_a_short_help(
+    arguments: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "80")
     with pytest.raises(SystemExit) as left:
-        main(arguments)
+        main([*arguments, "--help"])
     assert left.value.code in (0, None)
     said = capsys.readouterr()
     assert "usage: " in said.out
     assert said.out.endswith(f"\n{EXIT_CODES}\n")
     assert not said.err
+    assert said.out.count("\n") <= 80
+    assert not list(tmp_path.iterdir())
 
 
 def test_help_of_a_course_shows_its_own_fields_with_the_values_of_the_file(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        main(["simulate", DIGITS, "--help"])
+        main(["simulate", DIGITS, "--help", "all"])
     said = " ".join(capsys.readouterr().out.replace("│", " ").split())
     for option in ("--course.rounds", "--course.quorum", "--train.lr", "--partition.alpha", "--seed", "--runs"):
         assert option in said

@@ -109,7 +109,7 @@ def test_an_unknown_compute_is_a_mistake_with_its_mend(tmp_path: Path, capsys: p
 
 
 def test_the_time_to_each_accuracy_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    options = ("--course.rounds", "4", "--course.target-accuracy", "0.83")
+    options = ("--course.rounds", "4", "--course.target-accuracy", "0.83", "-v")
     report = run(tmp_path, "text", *options)
     reached = report["seconds_to_accuracy"]
     assert isinstance(reached, dict)

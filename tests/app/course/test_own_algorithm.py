@@ -126,7 +126,7 @@ def test_commands_take_it(name: str, tmp_path: Path, capsys: pytest.CaptureFixtu
         assert folder.path.name.startswith("mine-")
     small = ["--course.name", name, "--course.rounds", "1", "--topology.n", "3", "--data.subsample", "0.05"]
     with pytest.raises(SystemExit):
-        main(["simulate", "digits", "--course.name", name, "--help"])
+        main(["simulate", "digits", "--course.name", name, "--help", "course"])
     assert "--course.pull FLOAT" in capsys.readouterr().out
     assert main(["tune", "digits", *small, "--over", "course.pull=0.1,0.2", "--run", "tuned"]) == 0
     assert load_config(tmp_path / "runs" / "tuned" / "best.toml").course.name == name

@@ -201,7 +201,7 @@ def test_the_command_prolongs_a_finished_run(tmp_path, capsys):
         assert (tmp_path / "short" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
     assert [path.name for path in (tmp_path / "whole" / "models").iterdir()] == ["round-0003.safetensors"]
     assert main(["simulate", str(tmp_path / "short"), "--resume", "--course.rounds", "1"]) == 2
-    assert "short has played 4 rounds; to go on" in capsys.readouterr().err
+    assert "short has run 4 rounds" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

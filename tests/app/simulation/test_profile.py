@@ -243,5 +243,5 @@ def test_a_person_sees_a_table_and_is_told_of_the_option(tmp_path: Path, capsys:
     assert "where the time went" in shown
     assert all(purpose in shown for purpose in Purpose)
     with pytest.raises(SystemExit):
-        main(["simulate", str(tmp_path / "course.toml"), "--help"])
+        main(["simulate", str(tmp_path / "course.toml"), "--help", "general"])
     assert "--profile" in capsys.readouterr().out

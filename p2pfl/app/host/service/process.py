@@ -24,6 +24,7 @@ from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.isolation_timeout import patience
 from p2pfl.app.host.service.link_options import IdentityOptions, make_transport
 from p2pfl.app.host.service.logs import LogOptions, Patience, StderrLog
+from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.host.service.version_info import own_software
 from p2pfl.app.runs.run_folder import RunFolder
@@ -36,8 +37,8 @@ from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.peer_addresses import check_advertised
 from p2pfl.link.web.proxy import proxy_for
 from p2pfl.node.diagnostics.probe import Probed
-from p2pfl.node.events import Event, Listening, RoundAnswered, RoundEnded, RoundStarted
-from p2pfl.node.naming import peer_name, with_name
+from p2pfl.node.events import Listening, RoundEnded, RoundStarted
+from p2pfl.node.naming import peer_name
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
 from p2pfl.privacy.policy import Policy
@@ -54,7 +55,7 @@ class ProcessOptions(IdentityOptions):
     """Options of every node on a host: addresses, identity, trust, run folder and output."""
 
     listen: tuple[str, ...] = ()
-    """Addresses to listen on, such as :7700 (this machine only) or 0.0.0.0:7700. Without one, the node only dials
+    """Addresses to listen on, such as :7700 (this host only) or 0.0.0.0:7700. Without one, the node only dials
     out."""
     advertise: tuple[str, ...] = ()
     """Addresses at which others can dial this node, if they differ from --listen: behind a proxy, or behind a router
@@ -82,6 +83,8 @@ class ProcessOptions(IdentityOptions):
     such as MLFLOW_TRACKING_URI and WANDB_MODE; wandb is offline by default."""
     json: bool = False
     """One JSON object per line on stdout instead of text."""
+    verbose: bool = field(default=False, kw_only=True)
+    """Print every event, with peer ids. The run's log.txt always has them."""
     logs: Annotated[LogOptions, tyro.conf.arg(name="")] = field(default_factory=LogOptions)
     monitor: Annotated[MonitorOptions, tyro.conf.arg(name="")] = field(default_factory=MonitorOptions)
     loop: Literal["uvloop", "asyncio"] = "uvloop"
@@ -112,17 +115,8 @@ class SiteOptions(ProcessOptions, Policy):
 class NodeProcess:
     """A node with its monitor and its output, which start and end together."""
 
-    def __init__(
-        self,
-        options: ProcessOptions,
-        *,
-        rounds: int = 0,
-        bar: bool = True,
-        unsaid: tuple[type[Event], ...] = (),
-        data: str = "",
-    ) -> None:
-        """`rounds`: the number of rounds, if it is known; `bar`: whether to show a progress bar, which takes over the
-        terminal; `unsaid`: events that appear only in --json and logs; `data`: the source of its own data.
+    def __init__(self, options: ProcessOptions, *, bar: bool = True, data: str = "") -> None:
+        """`bar`: whether to show a progress bar, which takes over the terminal; `data`: the source of its own data.
 
         Raises UserError for addresses, keys, trust policies and certificates that cannot work.
         """
@@ -133,8 +127,8 @@ class NodeProcess:
         for address in options.advertise:
             check_advertised(address, name="--advertise")
         self._options = options
-        self._unsaid = (*unsaid, RoundAnswered)
-        self.display = Display(as_json=options.json, total=rounds, quiet=options.logs.log == "json", bar=bar)
+        quiet = options.logs.log == "json"
+        self.display = Display(as_json=options.json, total=0, quiet=quiet, bar=bar, verbose=options.verbose)
         self._twins = TwinGuard()
         transport, held = make_transport(options, _key_owner(options, data), self._twins.caps)
         with held:  # releases the identity if the node cannot be made
@@ -166,6 +160,8 @@ class NodeProcess:
     async def up(self) -> AsyncIterator[Node]:
         """Run the node during the block. Raises PeersLost in the block after too long without any peer."""
         with self._held, self.display, self.node.events() as events:
+            narrator = Narrator(self.node, self.display, lambda: self.board.tracker.facts.rounds)
+            self.node.observe(narrator)
             watching = asyncio.create_task(self._watch(events))
             try:
                 async with self._monitor, self.node as node, self._monitor.up():
@@ -177,6 +173,7 @@ class NodeProcess:
                         port = parse_address(self._monitor.where.removeprefix("http://"))
                         self._tell_of_page(port.host, port, allowed=True)
                     async with (
+                        narrator.telling(),
                         patience(node, self._options.patience_seconds, resuming=bool(self._remembered)),
                         interrupted_by(self._twins.proven, lambda: self._twins.dialled(node, self._options.peers)),
                     ):
@@ -188,8 +185,6 @@ class NodeProcess:
         patience = Patience()
         async for event in events:
             if patience.tells(event) and not isinstance(event, (RoundEnded, RoundStarted)):
-                if not isinstance(event, self._unsaid):
-                    self.display.line(with_name(event, self.node.members))
                 named = {"name": name} if (name := peer_name(event, self.node.members)) else {}
                 self.display.row("event", event=type(event).__name__, text=str(event), **named)
             if isinstance(event, Listening) and not self._monitor.where:
@@ -197,7 +192,7 @@ class NodeProcess:
                 self._tell_of_page(bound.host, own, allowed=self._monitor.open_here)
 
     def _tell_of_page(self, bound: str, port: Address, *, allowed: bool) -> None:
-        """Print the URL of the live page on a port that is `bound` to a host. `allowed`: this machine may open it."""
+        """Print the URL of the live page on a port that is `bound` to a host. `allowed`: this host may open it."""
         query = "?token=TOKEN" if self._options.monitor.live_token else ""
         if allowed or query:
             host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bound, bound)
@@ -218,31 +213,31 @@ def _key_owner(options: ProcessOptions, data: str) -> KeyOwner:
 
 
 def _with_host(address: str) -> str:
-    """Complete the short form `:7700`, which listens on this machine only."""
+    """Complete the short form `:7700`, which listens on this host only."""
     return f"127.0.0.1{address}" if address.startswith(":") else address
 
 
 class HostProgram(Protocol):
-    """A program that plays a course on a NodeProcess."""
+    """A program that runs a course on a NodeProcess."""
 
     @property
     def node(self) -> Node:
-        """The node that plays the course."""
+        """The node that runs the course."""
 
     async def run(self) -> RunFolder | None:
-        """Play the course to its end. Returns the run folder, if the caller shall mark it as ended."""
+        """Run the course to its end. Returns the run folder, if the caller shall mark it as ended."""
 
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """A player that only prints the terms of the course."""
+    """A program that only prints the terms of the course."""
 
     node: Node
     run: Callable[[], Coroutine[Any, Any, None]]
 
 
 def run_program(options: OptionsT, make: Callable[[OptionsT], HostProgram], *, supervised: bool = False) -> int:
-    """Make a player, run it and handle signals, until the process can end. Returns the exit code; raises UserError.
+    """Make a program, run it and handle signals, until the process can end. Returns the exit code; raises UserError.
 
     A client whose server has begun another run starts again and joins the new run, as the same command would.
     """
@@ -277,7 +272,7 @@ def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 async def _with_signals(program: HostProgram, *, supervised: bool = False) -> RunFolder | None:
-    """Run a player and handle signals.
+    """Run a program and handle signals.
 
     The first SIGINT or SIGTERM lets the node say goodbye, and leaves the run unfinished. The second one ends the
     process at once with exit code 130.

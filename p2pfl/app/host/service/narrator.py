@@ -1,0 +1,112 @@
+"""Tells people what happens at a node: a few calm lines by default, and every event with -v and in log.txt."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+
+from p2pfl.app.host.service.logs import Patience
+from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.words import measured
+from p2pfl.errors import LinkClosed
+from p2pfl.node import events
+from p2pfl.node.introductions import PeerRouted
+from p2pfl.node.naming import called, with_name, without_ids
+from p2pfl.node.node import Node
+from p2pfl.rounds.client_metrics import ClientsEvaluated
+from p2pfl.rounds.durable import RoundCommitted
+
+__all__ = ["Narrator"]
+
+_ROUTINE = (events.PeerNamed, PeerRouted, events.RoundStarted, events.RoundAnswered, RoundCommitted, ClientsEvaluated)
+
+
+class Narrator:
+    """An observer of a node. `rounds` returns the number of rounds of its course."""
+
+    def __init__(self, node: Node, display: Display, rounds: Callable[[], int]) -> None:
+        self._node, self._display, self._rounds = node, display, rounds
+        self._patience = Patience()
+        self._nameless: list[str] = []  # peers that have joined, and have neither a name nor a seat yet
+        self._goodbyes: list[str] = []  # peers also leave just before a run ends, so these lines wait until it goes on
+        self._over = False  # whether the run is over on this node, so that the loss of a peer is no news
+        self._ended = -1  # the last round whose end this node has reported
+
+    def push(self, event: events.Event) -> None:
+        """Called by the node."""
+        display, line = self._display, with_name(event, self._node.members)
+        display.log(line)
+        if isinstance(event, (events.Trouble, events.Waiting)) and not self._over:
+            self._tell_goodbyes()
+        if not self._patience.tells(event):
+            return
+        if display.verbose:
+            display.line(line)
+        else:
+            self._greet()
+            self._tell(event)
+
+    def finish(self) -> None:
+        """Called by the node after its last event."""
+
+    @asynccontextmanager
+    async def telling(self) -> AsyncIterator[None]:
+        """The run lasts as long as this block. If it fails, the peers that have left are reported."""
+        greeting = asyncio.create_task(self._keep_greeting())
+        try:
+            yield
+        except Exception:
+            self._tell_goodbyes()
+            raise
+        finally:
+            self._over = True
+            greeting.cancel()
+
+    async def _keep_greeting(self) -> None:
+        """Report each peer that has joined, as soon as it has a name or a seat."""
+        with suppress(LinkClosed):
+            while True:
+                self._greet()
+                await self._node.change()
+
+    def _tell_goodbyes(self) -> None:
+        while self._goodbyes:
+            self._display.line(self._goodbyes.pop(0))
+
+    def _greet(self) -> None:
+        for peer in tuple(self._nameless):
+            if name := called(peer, self._node.members):
+                self._nameless.remove(peer)
+                self._tell_goodbyes()
+                self._display.line(f"{name} joined")
+
+    def _tell(self, event: events.Event) -> None:
+        members = self._node.members
+        match event:
+            case events.PeerJoined(peer):
+                self._nameless.append(peer)
+                self._greet()
+            case events.PeerLost(peer) if peer in self._nameless:  # such as a dry run, or `p2pfl doctor`
+                self._nameless.remove(peer)
+            case events.PeerLost() if self._over:
+                pass
+            case events.PeerLost(peer) if self._node.peer(peer).has_left:
+                self._goodbyes.append(f"{called(peer, members) or peer[:10]} has left")
+            case events.RoundEnded(round, _, metrics):
+                self._ended = round
+                self._round(round, "", metrics)
+            case events.RoundAsked(round) if self._ended != round - 1:  # else the end of the round gives its line
+                self._round(round, "training for ", {})
+            case events.RoundAsked():
+                pass
+            case _ if not isinstance(event, _ROUTINE):
+                self._over |= isinstance(event, events.CourseEnded)
+                self._display.line(without_ids(event, members))
+
+    def _round(self, round: int, verb: str, metrics: dict[str, float]) -> None:
+        total = self._rounds()
+        if verb or round < total:
+            self._tell_goodbyes()
+        self._display.progress(f"{verb}round {round} of {total}  {measured(metrics)}".rstrip())
+        self._display.step(round, f"{verb}round {round}  {measured(metrics, 2)}".rstrip(), total)

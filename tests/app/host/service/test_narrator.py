@@ -1,0 +1,113 @@
+"""What people read about a node: one line per round, names instead of ids, and every loss in the middle of a run."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from p2pfl.app.host.service.narrator import Narrator
+from p2pfl.app.terminal.console import Display
+from p2pfl.errors import CourseError, LinkTruncated
+from p2pfl.link.memory import MemoryNetwork
+from p2pfl.node import events
+from p2pfl.node.node import Node
+from p2pfl.rounds.durable import RoundCommitted
+from tests.node.kit import QUIET
+
+ID = "abcdefghijklmnop"
+
+
+@asynccontextmanager
+async def linked(name: str = "", *, verbose: bool = False) -> AsyncIterator[tuple[Node, Node, list[str]]]:
+    """A narrated node in a course of three rounds, its peer in seat 2, and its log."""
+    network, log = MemoryNetwork(), list[str]()
+    hub = Node(transport=network.transport("hub"), listen="hub", name="hub", settings=QUIET)
+    display = Display(as_json=False, total=0, verbose=verbose)
+    hub.observe(narrator := Narrator(hub, display, lambda: 3))
+    peer = Node(transport=network.transport(ID), peers="hub", name=name, settings=QUIET)
+    async with hub, peer, narrator.telling():
+        await asyncio.sleep(1)
+        await peer.members.announce(seat=2)
+        await asyncio.sleep(1)
+        display.log_to(lambda line, _: log.append(line))
+        yield hub, peer, log
+
+
+def lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
+    return [line for line in capsys.readouterr().out.splitlines() if not line.startswith("listening")]
+
+
+@pytest.mark.parametrize(("name", "called"), [("north", "north"), ("", "seat 2")])
+async def test_peers_have_names_and_troubles_stay(name: str, called: str, capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked(name) as (hub, _, _):
+        assert lines(capsys) == [f"{called} joined"]
+        hub.emit(events.UpdateMissing(1, hub.peer(ID).label, "late", "late"))
+        hub.emit(events.Waiting(f"an answer of {ID[:10]}", 5))
+        missing, waiting = lines(capsys)
+        assert called in missing and called in waiting and ID[:10] not in missing + waiting
+        hub.emit(events.PeerMisbehaved(ID, "nonsense"))
+        assert lines(capsys)[0].startswith(f"{called} ({ID[:10]}) ")
+
+
+async def test_two_nodes_of_one_name_differ_by_their_seats(capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked("hub") as (hub, _, _):
+        hub.emit(events.Waiting(ID[:10], 5))
+    assert "hub (seat 2)" in lines(capsys)[-1]
+
+
+@pytest.mark.parametrize("verbose", [False, True])
+async def test_a_round_is_one_line_and_the_log_has_all(verbose: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    told = [
+        event
+        for round in (1, 2, 3)
+        for event in (events.RoundAsked(round, 3), events.RoundAnswered(round), RoundCommitted(round, None))
+    ]
+    async with linked(verbose=verbose) as (hub, _, log):
+        lines(capsys)
+        for event in told:
+            hub.emit(event)
+        assert lines(capsys) == list(map(str, told if verbose else told[::3]))
+    assert str(events.PeerJoined(ID)) in log, "it happened before there was a log"
+    assert set(map(str, told)) < set(log)
+
+
+async def test_goodbyes_at_the_end_are_only_logged(capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked() as (hub, peer, log):
+        lines(capsys)
+        await peer.stop()
+        hub.emit(events.RoundEnded(3, 1, {"loss": 0.5}))
+        hub.emit(ended := events.CourseEnded(3, "done"))
+    assert lines(capsys) == ["round 3 of 3  loss 0.5000", str(ended)]
+    assert any("is gone" in line for line in log)
+
+
+@pytest.mark.parametrize(
+    "then",
+    [events.RoundEnded(2, 1), events.RoundAsked(3, 3), events.Waiting("it", 5), events.AggregationFailed(3, "none")],
+    ids=lambda event: type(event).__name__,
+)
+async def test_a_goodbye_is_shown_if_the_run_goes_on(then: events.Event, capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked() as (hub, peer, _):
+        lines(capsys)
+        await peer.stop()
+        hub.emit(then)
+        assert lines(capsys)[:-1] == ["seat 2 has left"]
+
+
+async def test_a_goodbye_is_shown_if_the_run_fails(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(CourseError):
+        async with linked() as (_, peer, _):
+            await peer.stop()
+            raise CourseError("too few clients")
+    assert lines(capsys)[-1] == "seat 2 has left"
+
+
+async def test_a_crash_is_shown_at_once(capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked() as (hub, _, _):
+        lines(capsys)
+        hub.peer(ID).connection().link.abort(LinkTruncated("cut"))
+        await asyncio.sleep(0.001)
+        assert lines(capsys)[0].startswith("seat 2 is gone")

@@ -1,14 +1,15 @@
 """Trains in five processes, and compares the result with a simulation in one process: both models are the same.
 
-One server and four clients train over encrypted WebSockets on this machine. Each is `python -m p2pfl.node` with its own
-identity and its own part of the digits. Then the same course runs again, simulated in this process. Both models must be
-equal to the last bit, and the accuracy must be at least 0.93. Ctrl-C ends all processes properly.
+One server and four clients train over encrypted WebSockets on this host. Each is `python -m p2pfl.node` with its own
+identity and its own part of the digits. Then this process simulates the same course. Both models must be equal to the
+last bit, and the accuracy must be at least 0.93. -v prints every event. Ctrl-C ends all processes properly.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import signal
 import sys
 from asyncio.subprocess import PIPE, Process
@@ -28,6 +29,8 @@ from p2pfl.learn.params import model_hash
 COURSE = Path(__file__).with_name("digits.toml")
 CLIENTS = 4
 ACCURACY = 0.93
+ROUTINE = {"Listening", "PeerJoined", "PeerNamed", "RoundAsked", "RoundAnswered", "RoundCommitted"}  # kinds of events
+VERBOSE = not {"-v", "--verbose"}.isdisjoint(sys.argv)
 
 Row = dict[str, Any]  # one line of --json
 
@@ -35,27 +38,26 @@ Row = dict[str, Any]  # one line of --json
 async def main(home: Path) -> list[Row]:
     """Run the course in five processes. Returns their final reports, the server's first."""
     course = ("--course", str(COURSE), "--topology.n", str(CLIENTS + 1))
-    async with node(home / "coordinator", *course, "--listen", ":0") as coordinator:
-        rows = read(coordinator)
+    async with node(home, "server", *course, "--listen", ":0") as server:
+        rows = read(server, "server")
         address = (await anext(rows))["addresses"][0]
-        print(f"coordinator: process {coordinator.pid} listens at {address}")
+        print(f"the server listens at {address}; {CLIENTS} clients start, each in its own process")
         async with asyncio.TaskGroup() as group:
-            lead = group.create_task(follow(rows, "coordinator"))
-            clients = [group.create_task(client(home, number, address)) for number in range(1, CLIENTS + 1)]
-    return [task.result() for task in (lead, *clients)]
+            tasks = [group.create_task(follow(rows, "server"))]
+            tasks += [group.create_task(client(home, f"client {n + 1}", address)) for n in range(CLIENTS)]
+    return [task.result() for task in tasks]
 
 
-async def client(home: Path, number: int, address: str) -> Row:
-    async with node(home / f"client {number}", "--peers", address) as process:
-        print(f"client {number}: process {process.pid} dials")
-        return await follow(read(process), f"client {number}")
+async def client(home: Path, name: str, address: str) -> Row:
+    async with node(home, name, "--peers", address) as process:
+        return await follow(read(process, name), name)
 
 
 @asynccontextmanager
-async def node(home: Path, *options: str) -> AsyncIterator[Process]:
+async def node(home: Path, name: str, *options: str) -> AsyncIterator[Process]:
     """Run a process, and tell it to end if it is still running after the block. Its errors appear on our stderr."""
-    command = [sys.executable, "-m", "p2pfl.node", *options, "--json"]
-    command += ["--identity", str(home / "identity.key"), "--runs", str(home / "runs")]
+    command = [sys.executable, "-m", "p2pfl.node", *options, "--name", name, "--json"]
+    command += ["--identity", str(home / name / "identity.key"), "--runs", str(home / name / "runs")]
     # In its own session, so that Ctrl-C reaches only this process, which then ends the others one by one.
     process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, start_new_session=True)
     try:
@@ -71,12 +73,12 @@ async def node(home: Path, *options: str) -> AsyncIterator[Process]:
             await process.wait()
 
 
-async def read(process: Process) -> AsyncIterator[Row]:
+async def read(process: Process, name: str) -> AsyncIterator[Row]:
     assert process.stdout is not None
     async for line in process.stdout:
         yield json.loads(line)
     if await process.wait():
-        raise SystemExit(f"process {process.pid} failed with exit code {process.returncode}")
+        raise SystemExit(f"{name} failed with exit code {process.returncode}")
 
 
 async def follow(rows: AsyncIterator[Row], name: str) -> Row:
@@ -87,7 +89,7 @@ async def follow(rows: AsyncIterator[Row], name: str) -> Row:
             case "round":
                 accuracy = row["metrics"]["accuracy"]
                 print(f"round {row['round']:3}  accuracy {accuracy:.4f}  {'█' * round(40 * accuracy)}")
-            case "event":
+            case "event" if VERBOSE or not (row["event"] in ROUTINE or "said goodbye" in row["text"]):
                 print(f"{name}: {row['text']}")
             case "report":
                 report = row
@@ -105,6 +107,7 @@ def compare(reports: list[Row]) -> int:
     print(f"{len(reports)} processes  {', '.join(sorted(deployed))}")
     print(f"simulation   {simulated}")
     print(f"the models are {'EQUAL' if deployed == {simulated} else 'NOT EQUAL'}, test accuracy {accuracy:.4f}")
+    print(f"next: {shlex.quote(sys.executable)} -m p2pfl simulate digits --live")
     return 0 if deployed == {simulated} and accuracy >= ACCURACY else 1
 
 

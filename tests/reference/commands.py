@@ -13,6 +13,7 @@ from unittest import mock
 
 import tyro
 
+from p2pfl.app.commands import host, join
 from p2pfl.app.commands.client import ClientOptions
 from p2pfl.app.commands.main import COMMANDS, main
 from p2pfl.app.commands.simulate import SimulateOptions
@@ -22,6 +23,7 @@ from p2pfl.app.host.doctor.doctor import DoctorOptions
 from p2pfl.app.host.options import Joining
 from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.terminal.help import HelpPage
 from p2pfl.privacy.policy import Policy
 from tests.reference.fields import Option, cell, documents, kind_of, titled
 
@@ -33,6 +35,8 @@ DATACLASSES: dict[str, type] = {
     "doctor": DoctorOptions,
 }
 """The commands that parse into a dataclass. All others have an argparse parser."""
+OF_NODE = {"host": host._HELP, "join": join._HELP}
+"""The commands that are `node` with other defaults."""
 SHARED: dict[str, tuple[type, str]] = {
     "Compute options": (ComputeOptions, "compute."),
     "Link options": (IdentityOptions, ""),
@@ -41,11 +45,14 @@ SHARED: dict[str, tuple[type, str]] = {
 """Groups of options that several commands take, with their prefixes. The page lists each option once."""
 
 
-def parsers() -> Iterator[tuple[str, type | argparse.ArgumentParser]]:
+def parsers() -> Iterator[tuple[str, type | HelpPage | argparse.ArgumentParser]]:
     """Each command with its dataclass, or with the parser that answers its `--help`. Only this knows of main.py."""
     for name in COMMANDS:
         if name in DATACLASSES:
             yield name, DATACLASSES[name]
+            continue
+        if name in OF_NODE:
+            yield name, OF_NODE[name]
             continue
         helping = mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True)
         with helping as print_help, redirect_stdout(io.StringIO()), suppress(SystemExit):
@@ -58,7 +65,10 @@ def commands() -> str:
     """A section for each command, and one for each group of shared options."""
     sections = []
     for name, parser in parsers():
-        parts = _of_parser(parser) if isinstance(parser, argparse.ArgumentParser) else _of_dataclass(parser)
+        if isinstance(parser, HelpPage):
+            parts = [f"`{parser.usage}`", cell(parser.about), "It takes all options of [`p2pfl node`](#p2pfl-node)."]
+        else:
+            parts = _of_parser(parser) if isinstance(parser, argparse.ArgumentParser) else _of_dataclass(parser)
         sections += [f"## p2pfl {name}", *parts]
     listed: set[Option] = set()
     for title, group in SHARED.items():

@@ -247,7 +247,7 @@ def privacy_notes(config: Config[Any]) -> list[str]:
     """Notes about what others can learn from this node's updates, one line each; none if updates are hidden."""
     if not config.privacy.plain or getattr(config.course, "privacy", "plain") != "plain":
         return [*config.privacy.notes, *absence_notes(config.course, config.privacy.mode)]
-    usual = "privacy is plain: links are encrypted, and who gets a node's updates can learn of its examples from them"
+    usual = "privacy is plain: links are encrypted, but anyone who receives an update can infer training data"
     return str(getattr(config.course, "exposed", usual)).splitlines()
 
 
@@ -295,7 +295,7 @@ def training_notes(setup: Setup) -> list[str]:
     if len(setup.shards) < _MANY or not gains_together(model, train):
         return []
     sizes = [len(setup.shards[seat]) for seat in islice(setup.shards, _SOME)]
-    unequal = 2 * max(map(sizes.count, sizes)) < len(sizes)  # only who has as many examples is trained together
+    unequal = 2 * max(map(sizes.count, sizes)) < len(sizes)  # only clients of equal size are batched
     if unequal or training_flops(model, setup.dataset, train.batch_size) > _FEW_FLOPS:
         return []
     return [

@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeVar
 from p2pfl.app.host.inquiry import FetchDraft
 from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
 from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RemoteUnready
+from p2pfl.node.naming import called
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.records import Grant
@@ -69,9 +70,10 @@ async def fetch_course(
 
 
 def _refusal(peer: Peer, error: Exception) -> str:
+    name = called(peer.id, peer.node.members) or "a peer"
     if isinstance(error, RemoteUnready):
-        return f"{peer.name} is still starting; this node asks it for the course again"
-    return f"{peer.name} cannot send the course: {error}; this node keeps asking its peers"
+        return f"{name} is still starting; this node asks it for the course again"
+    return f"{name} cannot send the course: {error}; this node keeps asking its peers"
 
 
 async def _asked(peer: Peer, *, drafts: bool) -> CourseText:

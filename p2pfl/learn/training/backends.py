@@ -159,7 +159,7 @@ class Tiers:
 
 
 def _goes_on(work: Fit) -> bool:
-    """Whether the optimizer keeps its state from the last round. Every tier can keep the point that weights follow."""
+    """Whether the optimizer keeps its state from the last round. All backends support a moving proximal anchor."""
     return work.memory is not None and work.spec.follow == 0
 
 

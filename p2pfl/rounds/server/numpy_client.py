@@ -7,7 +7,7 @@ not notice the difference.
 The function receives those of these arguments that it has parameters for, by name:
 
     weights  the model's arrays by name, float32, its own to write to     spec   the table [train], a TrainSpec
-    params   the same memory as one vector, of shape (numel,)             seed   rules all that it draws
+    params   the same memory as one vector, of shape (numel,)             seed   the seed for all random draws
     round    from 0                                               seat   of this client
 
 The function returns the trained weights (a mapping or a vector), the number of examples and the mean loss. If it is a

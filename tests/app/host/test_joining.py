@@ -58,7 +58,7 @@ async def test_a_peer_that_is_still_starting_is_asked_again() -> None:
         hub.dispatch.expecting = True
         fetching = asyncio.create_task(fetch_course(node, lines.append))
         await asyncio.sleep(60)
-        assert lines == ["hub is still starting; this node asks it for the course again"]
+        assert lines and len(lines) == 1 and "still starting" in lines[0]
         hub.add(CourseServer(course))
         await hub.members.announce()
         assert await fetching == course

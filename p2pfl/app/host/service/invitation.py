@@ -30,7 +30,7 @@ _MEND = "copy all of it again, or ask for a new one"
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """Names the hub of a network, and contains the network's key. So everybody who has it can join."""
+    """Names the hub of a network, and contains the network's key. Anyone with it can join."""
 
     address: str
     """The address at which the hub listens, such as 192.168.1.20:7700."""

@@ -55,7 +55,7 @@ async def watch(node: Node, shown: dict[str, float]) -> None:
 
 
 async def join(setup: Setup, compute: Compute, seat: int, address: str) -> None:
-    """A client. On another machine this would be `python -m p2pfl.node --peers ...`."""
+    """A client. On another host this would be `python -m p2pfl.node --peers ...`."""
     async with Node(*setup.roles(seat, compute), peers=[address], seat=seat) as node:
         await node.run()
 

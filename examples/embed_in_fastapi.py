@@ -1,4 +1,4 @@
-"""Runs a node inside a FastAPI application: a page asks the linked machines, over the application's own port.
+"""Runs a node inside a FastAPI application: a page asks the linked hosts, over the application's own port.
 
 `mount` wraps any ASGI application, so Starlette, Django and Quart work in the same way. In production, start the server
 from the command line: `uvicorn --factory embed_in_fastapi:create_app`. It needs no option for the node.
@@ -23,11 +23,11 @@ class Temperature(Message):
 
 
 class Measure(Request[Temperature]):
-    """The application's request to each machine."""
+    """The application's request to each host."""
 
 
 class Thermometer:
-    """The role of a machine."""
+    """The role of a host."""
 
     def __init__(self, celsius: float) -> None:
         self.celsius = celsius

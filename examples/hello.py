@@ -1,4 +1,4 @@
-"""Sends a request and its reply between two nodes, over an encrypted WebSocket on this machine."""
+"""Sends a request and its reply between two nodes, over an encrypted WebSocket on this host."""
 
 from __future__ import annotations
 

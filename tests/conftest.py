@@ -19,7 +19,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for e
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
 # Hosts that tests start keep their privacy ledgers here, and never where the user has theirs.
 os.environ["XDG_DATA_HOME"] = _DATA_HOME = f"{tempfile.gettempdir()}/p2pfl-tests-{os.getpid()}"
-hypothesis.settings.register_profile("p2pfl", deadline=None)  # a machine may be busy
+hypothesis.settings.register_profile("p2pfl", deadline=None)  # a host may be busy
 hypothesis.settings.load_profile("p2pfl")
 
 

@@ -85,7 +85,7 @@ def test_another_order_of_batches_is_noticed(folder: Path) -> None:
 
 def test_a_report_compares_within_a_repetition() -> None:
     report = Report("digits", small("digits"), {"flower": "the package flwr is missing"})
-    for speed in (1.0, 4.0, 2.0):  # the machine is slow at times, for everybody
+    for speed in (1.0, 4.0, 2.0):  # the host is slow at times, for everybody
         report.add(BASELINE, Measured(10 * speed, 10 * speed, 0.5, 100, 2.0, 0.9))
         report.add("p2pfl", Measured(2 * speed, 5 * speed, 0.25, 80, 2.00001, 0.9))
     assert report.plain()["cpu_ratio"] == {BASELINE: 1.0, "p2pfl": 0.2}

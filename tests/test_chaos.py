@@ -38,7 +38,7 @@ hidden = [512] # an update of 150 kB
 batch_size = 64
 """
 HALF_AN_UPDATE = 70_000  # bytes
-SILENCE_SECONDS = 5 + 3  # until a silent peer is found out, and a margin for a busy machine
+SILENCE_SECONDS = 5 + 3  # until a silent peer is found out, and a margin for a busy host
 STOP_SECONDS = 5 + 3
 
 

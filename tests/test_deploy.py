@@ -63,7 +63,7 @@ def test_the_unit_starts_a_node_of_this_version(unit: ConfigParser) -> None:
     assert (Path(program).name, command) == ("p2pfl", "node")
     options, course, data = host_command(arguments)
     assert options.peers
-    assert options.monitor.metrics_listen.startswith(":")  # this machine only
+    assert options.monitor.metrics_listen.startswith(":")  # this host only
     assert course is None
     assert data.source
 
@@ -154,7 +154,7 @@ def test_compose_has_a_coordinator_and_clients_of_this_version() -> None:
 
 
 def _found_here(argument: str, mounted: dict[str, str]) -> str:
-    """An argument with a file of the container where it lies on this machine."""
+    """An argument with a file of the container where it lies on this host."""
     option, equals, value = argument.partition("=")
     source = mounted.get(value, "")
     return f"{option}={(DEPLOY / source).resolve()}" if equals and source.startswith(".") else argument

@@ -52,7 +52,7 @@ REGRESSIONS: dict[str, Found] = {
         801,
         (Crash(3.61, 6.6, 0, silently=True),),
     ),
-    "a voter that comes back to a course that was over before its coordinator had met it": (
+    "a voter that comes back to a course that was over before its server had met it": (
         "elected",
         1068,
         (Crash(0.364, 9.017, 0, silently=True), Crash(0.918, 1.096, 3, silently=True)),

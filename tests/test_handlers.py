@@ -51,7 +51,7 @@ from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.numpy_client import ArrayTrainer
-from p2pfl.rounds.vertical.prediction import PredictingHost
+from p2pfl.rounds.vertical.prediction import PredictingPassiveParty
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.wire.codec import decode
@@ -122,7 +122,7 @@ def roles_of(setup):
     """The classes of all roles that a host can have in a course."""
     played = {type(role) for seat in range(setup.topology.n) for role in setup.roles(seat, Inline())}
     played |= {ArrayTrainer} if accepts_own_code(setup) else set()
-    return {*played, *OF_EVERY_HOST, *OF_THE_HUB, *([PredictingHost] if setup.parts else [])}
+    return {*played, *OF_EVERY_HOST, *OF_THE_HUB, *([PredictingPassiveParty] if setup.parts else [])}
 
 
 def handlers(roles):

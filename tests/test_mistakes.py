@@ -194,7 +194,7 @@ async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(tmp
             source = str(tmp_path / "2.csv")
             on_a_host = await refusal("node", "--peers", address, "--data.source", source, *places(tmp_path / "client"))
             assert words in simulated, name
-            assert simulated.replace("seat 2", "this host").replace("seat 0", "the course's first host") == on_a_host
+            assert simulated.replace("seat 2", "this host").replace("seat 0", "the hub") == on_a_host
 
 
 @pytest.mark.sockets

@@ -24,7 +24,7 @@ from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.errors import UserError
 from p2pfl.link.encrypted.sealed import SealedLink
-from p2pfl.rounds.vertical.parties import Host
+from p2pfl.rounds.vertical.parties import PassiveParty
 
 # -- what is planted ---------------------------------------------------------------------------------------------------
 
@@ -333,12 +333,12 @@ async def test_no_planted_value_leaves_in_a_course(federation, engine, sums, noi
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", ["vertical-logistic", pytest.param("vertical-boost", marks=pytest.mark.full)])
 async def test_no_planted_value_leaves_in_a_vertical_course(federation, monkeypatch, name):
-    drawn = Host.drawn
+    drawn = PassiveParty.drawn
 
     def failing(host, rows):
         return fail() if host.round and not failures else drawn(host, rows)
 
-    monkeypatch.setattr(Host, "drawn", failing)
+    monkeypatch.setattr(PassiveParty, "drawn", failing)
     for seat in range(3):
         table = patients(seat, 120, rare=False)
         table["ward"] = [(RARE_WARD, WARDS[0])[row // 3 % 2] for row in range(120)]  # no value leaves, however common

@@ -1,4 +1,4 @@
-"""The quickstart, typed as a reader types it: three folders and three terminals on one machine."""
+"""The quickstart, typed as a reader types it: three folders and three terminals on one host."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.end_to_end.process import free_port
 
 ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs" / "quickstart.md").read_text("utf-8")
-_SECONDS = 200.0  # a busy machine needs some
+_SECONDS = 200.0  # a busy host needs some
 
 
 class Terminal:

@@ -45,7 +45,7 @@ class Ray:
     def __init__(self, address: str = "", workers: int = 0, device: str = "cpu", least: int = 0) -> None:
         """`address`: the address for `ray.init`, such as "auto".
 
-        If it is empty, a cluster is started on this machine, unless Ray is initialised already. `workers`: 0 means one
+        If it is empty, a cluster is started on this host, unless Ray is initialised already. `workers`: 0 means one
         per CPU of the cluster, or one per GPU if `device` names their type or is `auto`. `least`: see
         `accelerated.assigned`. Blocks until the cluster is ready.
 

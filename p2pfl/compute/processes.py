@@ -26,7 +26,7 @@ ResultT = TypeVar("ResultT")
 
 
 class Processes:
-    """Trains and evaluates in `workers` processes of this machine. Other jobs run on the local event loop.
+    """Trains and evaluates in `workers` processes of this host. Other jobs run on the local event loop.
 
     The processes are forked at `start` or at the first jobs, and again for models and data that they do not know. If a
     process dies, another one repeats its jobs. A job during which two processes have died raises ComputeError.

@@ -99,7 +99,7 @@ class JobOrder:
     drift: int | None = None
     memory: int | None = None
     own: tuple[str, ...] = ()  # the user's own metrics, for an evaluation
-    checkpoints: Checkpoints | None = None  # only for a worker on the same machine
+    checkpoints: Checkpoints | None = None  # only for a worker on the same host
 
 
 def orders_of(

@@ -1,4 +1,4 @@
-"""Runs jobs in worker processes that share the accelerators of this machine.
+"""Runs jobs in worker processes that share the accelerators of this host.
 
 CUDA cannot be used in a fork of a process that has touched it, and any backward pass does that. So these workers are
 new interpreters. Each gets a model or a data set once, through a private pipe.

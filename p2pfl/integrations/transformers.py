@@ -68,7 +68,7 @@ class FederatedCallback(TrainerCallback):
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, logs: Any = None, **more: Any
     ) -> None:
-        if state.global_step > self._step:  # else these are figures of the last round
+        if state.global_step > self._step:  # else these are values of the last round
             self._logged |= {name: value for name, value in (logs or {}).items() if isinstance(value, (int, float))}
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any) -> None:

@@ -31,7 +31,7 @@ class Contribution:
 class Certificate:
     """The record of a committed round.
 
-    `round` counts from 0. `term` is the coordinator's term: 1 if it never changes.
+    `round` counts from 0. `term` is the server's term: 1 if it never changes.
     """
 
     run: str

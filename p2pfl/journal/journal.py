@@ -35,7 +35,7 @@ class Commit:
 
     rounds: int
     state: State
-    certificate: Certificate | None = None  # None without a coordinator
+    certificate: Certificate | None = None  # None without a server
     metrics: Mapping[str, float] = field(default_factory=dict)
     final: bool = False  # these rounds cannot be repeated, so the previous state could not replace a damaged one
 

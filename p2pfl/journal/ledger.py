@@ -42,7 +42,7 @@ _PASSING = (
     sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_BUSY,
     sqlite3.SQLITE_NOMEM,
 )  # fmt: skip
-"""SQLite errors that are caused by the disk or the machine, and not by a damaged database."""
+"""SQLite errors that are caused by the disk or the host, and not by a damaged database."""
 
 
 def tables(version: tuple[int, ...]) -> str:

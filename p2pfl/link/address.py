@@ -72,7 +72,7 @@ def parse_address(text: str, *, tls: bool = False) -> Address:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host is certainly this machine: localhost or a loopback address."""
+    """Whether a host name certainly means this host: localhost or a loopback address."""
     address = ip_of(host)
     return host == "localhost" if address is None else address.is_loopback
 

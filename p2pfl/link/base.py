@@ -185,7 +185,7 @@ class DialsHearsay(Protocol):
     def heard(self, address: str, *, near: bool) -> str:
         """The address to dial for one from a peer's record. Raises PeerUnreachable if it is not allowed.
 
-        `near`: the peer runs on this machine, so all addresses of this machine are allowed.
+        `near`: the peer runs on this host, so all addresses of this host are allowed.
         """
 
     async def dial_heard(self, address: str, expect: str | None, *, near: bool) -> Link:
@@ -233,7 +233,7 @@ class Mountable(Protocol):
 
 @runtime_checkable
 class Local(Protocol):
-    """A link that knows whether both ends are on this machine."""
+    """A link that knows whether both ends are on this host."""
 
     here: bool
 
@@ -261,11 +261,11 @@ class Punching(Protocol):
 
 @runtime_checkable
 class Homebound(Protocol):
-    """A transport whose trust policy may allow links on this machine only."""
+    """A transport whose trust policy may allow links on this host only."""
 
     @property
     def only_here(self) -> str:
-        """The reason why links to other machines are not allowed, and the fix. Empty if they are."""
+        """The reason why links to other hosts are not allowed, and the fix. Empty if they are."""
 
 
 class CloseCode(IntEnum):

@@ -67,7 +67,7 @@ class TrustPolicy(Protocol):
 
     @property
     def only_here(self) -> str:
-        """The reason why peers on other machines may not dial this node, and the fix. Empty if they may."""
+        """The reason why peers on other hosts may not dial this node, and the fix. Empty if they may."""
         return ""  # most policies are safe on any network
 
     def check_listen(self, host: str) -> None:
@@ -219,8 +219,8 @@ class Tofu(TrustPolicy):
     """Trust on first use: the first peer id at a dialled address is pinned, and required there from then on.
 
     It protects only the addresses that this node dials. A peer that dials this node has no fixed address to pin, and is
-    admitted. So with this policy alone, only links from this machine are accepted. Add a network key or an allow list
-    for other machines.
+    admitted. So with this policy alone, only links from this host are accepted. Add a network key or an allow list
+    for other hosts.
     """
 
     def __init__(self, path: str | Path) -> None:

@@ -354,7 +354,7 @@ class Observers:
     def _may_tell(self) -> bool:
         """Whether another refusal may be reported now.
 
-        Those from this machine count as well, since they cost the peer nothing.
+        Those from this host count as well, since they cost the peer nothing.
         """
         now = asyncio.get_running_loop().time()
         if self._refusals is None:

@@ -3,8 +3,8 @@
 Each node signs its own record and raises its version. Other nodes pass records on, but cannot change or forge them. So
 a node that was given one address learns all others.
 
-A seat belongs to the node that has the registrar's grant for it. Programs that pass `seat` themselves have no
-registrar; their nodes claim seats. The first claim counts, and a claim from the node itself counts for more than one
+A seat belongs to the node that has the hub's grant for it. Programs that pass `seat` themselves have no
+hub; their nodes claim seats. The first claim counts, and a claim from the node itself counts for more than one
 that others passed on.
 """
 
@@ -52,7 +52,7 @@ class Membership:
         self._by_seat: dict[int, str] = {}
         self._sat: dict[str, int] = {}  # former seats of nodes that were restarted and have not announced a seat yet
         self._first_hand: set[str] = set()  # nodes that sent their record themselves, over a link
-        self._near: set[str] = set()  # nodes on this machine, whose loopback addresses are valid here
+        self._near: set[str] = set()  # nodes on this host, whose loopback addresses are valid here
         self._clocks_told: set[str] = set()  # nodes whose wrong clocks were reported
         self._heard_from: Counter[str] = Counter()  # the number of other nodes that each peer has told us about
         self._changed: Callable[[], None] = lambda: None
@@ -101,7 +101,7 @@ class Membership:
         return None if member is None or member.seat is None or self.at(member.seat) is not member else member.seat
 
     def is_near(self, peer_id: str) -> bool:
-        """Whether a node runs on this machine, according to the nodes on this machine."""
+        """Whether a node runs on this host, according to the nodes on this host."""
         return peer_id == self._own_id or peer_id in self._near
 
     def on_call(self, seat: int) -> bool:
@@ -204,7 +204,7 @@ class Membership:
         """Change this node's own record, and send it to all peers.
 
         `grant`: proves this node's seat in the run. From then on, a seat belongs only to a node with a grant of that
-        registrar.
+        hub.
         """
         own = self.own
         changed = replace(
@@ -246,9 +246,9 @@ class Membership:
             raise RemoteProtocolError(f"the record of {forged[0].id[:10]} has a wrong signature or seat grant")
 
     def _locate(self, roster: Roster, peer: Peer) -> set[str]:
-        """Note which nodes run on this machine. Gives the new ones, so that other nodes on it learn of them as well."""
+        """Note which nodes run on this host. Gives the new ones, so that other nodes on it learn of them as well."""
         if not peer.here:
-            self._near.discard(peer.id)  # it runs on another machine now
+            self._near.discard(peer.id)  # it runs on another host now
             return set()
         found = {peer.id, *roster.near} & self._table.keys() - self._near
         self._near |= found
@@ -291,15 +291,15 @@ class Membership:
             self._by_seat[member.seat] = member.id
 
     def _supersedes(self, member: Member, holder: Member) -> bool:
-        """Whether the registrar gave the seat of `holder` to `member` later. A claimed seat is never taken over."""
+        """Whether the hub gave the seat of `holder` to `member` later. A claimed seat is never taken over."""
         if self.own.grant is None or member.grant is None or holder.grant is None:
             return False
         return member.grant.number > holder.grant.number
 
     def _is_with_us(self, member: Member) -> bool:
-        """Whether a node is in this node's run, with a seat from the same registrar if there is one.
+        """Whether a node is in this node's run, with a seat from the same hub if there is one.
 
-        Without a registrar, a node that names no run belongs to every run. While this node has no run, all nodes belong
+        Without a hub, a node that names no run belongs to every run. While this node has no run, all nodes belong
         to it.
         """
         own = self._table[self._own_id]

@@ -36,7 +36,7 @@ def mount(app: web.Application | AsgiApp, node: Node, path: str = PATH) -> web.A
     `app` is an application of aiohttp, which is returned, or any ASGI application (FastAPI, Starlette, Django, Quart).
     For ASGI, serve the new application that is returned.
 
-    The node is entered before the application starts, and plays its roles, so do not call `node.run()`. It says goodbye
+    The node is entered before the application starts, and runs its roles, so do not call `node.run()`. It says goodbye
     and stops when the application shuts down. For this, an ASGI server must support the lifespan protocol, as uvicorn
     and hypercorn do. Raises ConfigError for a path without a leading slash.
     """

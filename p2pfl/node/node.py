@@ -55,7 +55,7 @@ def _runs(role: type) -> bool:
 
 
 class Node:
-    """Plays roles and links to peers: `async with Node(Trainer(...), transport=..., peers=["hub:7700"]) as node`.
+    """Runs roles and links to peers: `async with Node(Trainer(...), transport=..., peers=["hub:7700"]) as node`.
 
     It starts when the context is entered: then it listens and dials. It never changes signal handlers, the event loop
     policy, logging handlers or torch's threads. Any number of nodes can run in one loop.
@@ -73,7 +73,7 @@ class Node:
         settings: NodeSettings | None = None,
         advertise: str | Sequence[str] = (),
     ) -> None:
-        """`transport`: by default WebSockets on this machine only, with a new identity, which trust every peer.
+        """`transport`: by default WebSockets on this host only, with a new identity, which trust every peer.
 
         `listen`: addresses to listen on; `peers`: addresses to keep links to; `seat`: the place in a topology, if there
         is one; `members`: a complete membership table, which replaces the gossiped one.

@@ -84,7 +84,7 @@ class Peer:
 
     @property
     def here(self) -> bool:
-        """Whether the peer is linked and runs on this machine."""
+        """Whether the peer is linked and runs on this host."""
         link = None if self.active is None else self.active.link
         return isinstance(link, Local) and link.here
 

@@ -1,4 +1,4 @@
-"""Records about nodes, signed by the nodes themselves, and seat grants, signed by the registrar."""
+"""Records about nodes, signed by the nodes themselves, and seat grants, signed by the hub."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Verify = Callable[[str, bytes, str], bool]
 
 @dataclass(frozen=True)
 class Grant:
-    """A registrar's signed statement that a node has a seat in a run. The member record around it names all three."""
+    """A hub's signed statement that a node has a seat in a run. The member record around it names all three."""
 
     registrar: str
     """The id of the node that gave the seat and signed the grant."""
@@ -43,7 +43,7 @@ class Grant:
         return replace(bare, signature=signer.sign(bare._content(run, seat, holder)))
 
     def gives(self, run: str, seat: int | None, holder: str, verify: Verify) -> bool:
-        """Whether the registrar gave this seat of this run to this node."""
+        """Whether the hub gave this seat of this run to this node."""
         return seat is not None and verify(self.registrar, self._content(run, seat, holder), self.signature)
 
     def _content(self, run: str, seat: int, holder: str) -> bytes:
@@ -62,7 +62,7 @@ class Member:
     run: str = ""
     """The run that the node takes part in, and that its seat belongs to. Empty: any run."""
     grant: Grant | None = None
-    """Proves the seat if the run has a registrar that signs. None: the node claims its seat itself."""
+    """Proves the seat if the run has a hub that signs. None: the node claims its seat itself."""
     signature: str = ""
     """The node's signature of all other fields. Empty only where ids prove nothing, as between nodes of one process."""
 
@@ -71,7 +71,7 @@ class Member:
         return replace(self, signature=signer.sign(self._content))
 
     def is_genuine(self, verify: Verify) -> bool:
-        """Whether the record is signed by its node, and its grant by the registrar."""
+        """Whether the record is signed by its node, and its grant by the hub."""
         if not verify(self.id, self._content, self.signature):
             return False
         return self.grant is None or self.grant.gives(self.run, self.seat, self.id, verify)
@@ -88,7 +88,7 @@ class Roster(Message, reveals=Reveals.NODE):
 
     members: list[Member]
     near: list[str] = field(default_factory=list)
-    """Ids of nodes on the sender's machine. Only receivers on the same machine use this."""
+    """Ids of nodes on the sender's host. Only receivers on the same host use this."""
 
     def __post_init__(self) -> None:
         if len(self.members) > MAX_RECORDS:

@@ -49,7 +49,7 @@ class Tunnel(Message, tag="relay/tunnel", reveals=Reveals.NOTHING):
     number: int = 0
     window: int = 0  # bytes that an end may send before the other has read them
     refusal: str = ""
-    near: bool = False  # whether both ends are on the relay's machine
+    near: bool = False  # whether both ends are on the relay's host
 
 
 class OpenTunnel(Request[Tunnel], tag="relay/open", reveals=Reveals.NOTHING):
@@ -167,7 +167,7 @@ class Relay:
         socket = self._end_of(relay, tunnel.number, tunnel.window)
         if self._only_here and not tunnel.near:
             await socket.close(CloseCode.REFUSED)
-            raise PeerUnreachable(f"{peer_id[:10]} is on another machine, and {self._only_here}")
+            raise PeerUnreachable(f"{peer_id[:10]} is on another host, and {self._only_here}")
         return await node.transport.dial_over(socket, relay_id, peer_id)
 
     # -- to be reached ---------------------------------------------------------------------------------------------
@@ -187,7 +187,7 @@ class Relay:
         if not _is_straight(peer):
             return "tunnels cannot be nested"
         if self._only_here and not offer.near:
-            return "it accepts links from its own machine only"
+            return "it accepts links from its own host only"
         if source is not None and _is_straight(source):
             return "it has a direct link to you already"
         if sum(relay == peer.id for relay, _ in self.ends) >= self._node.settings.tunnels_per_peer:

@@ -1,7 +1,7 @@
 """Encodes float vectors as integers that can be added under masks, and decodes their sum as a mean of floats.
 
 An entry x of an update with weight w in [0, 1] becomes floor((clip(x w) + c) (2^b - 1) / 2c + u), with u uniform in [0,
-1). On average this is exact. Three figures come before the entries, on a scale from 0 to 1: the weight, the loss times
+1). On average this is exact. Three numbers come before the entries, on a scale from 0 to 1: the weight, the loss times
 the weight, and the share of entries that were clipped. So a sum gives the mean weighted by w, and only the client
 itself knows how many examples it has.
 

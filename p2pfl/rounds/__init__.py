@@ -1,1 +1,1 @@
-"""Plays the rounds of all algorithms: asks nodes, collects updates, evaluates, saves."""
+"""Runs the rounds of all algorithms: asks nodes, collects updates, evaluates, saves."""

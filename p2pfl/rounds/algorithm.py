@@ -1,4 +1,4 @@
-"""The declaration of an algorithm: its name, its settings, and the roles that each seat plays."""
+"""The declaration of an algorithm: its name, its settings, and the roles that each seat runs."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ class Traits:
     server: bool = True
     """Whether updates go to a server, or else to neighbours."""
     rounds: bool = True
-    """Whether all nodes send updates for the same round, or else play at their own pace."""
+    """Whether all nodes send updates for the same round, or else run at their own pace."""
     stateful: bool = False
     """Whether clients keep a state between rounds."""
     difference: bool = False
@@ -128,7 +128,7 @@ class Traits:
     splits: bool = True
     """Whether course.private can keep tensors of the model at their node; only for algorithms without a server."""
     elects: bool = False
-    """Whether clients can elect another coordinator, with course.coordinator = "elect"."""
+    """Whether clients can elect another server, with course.coordinator = "elect"."""
     requires: tuple[Requirement, ...] = ()
     """Requirements for a course file that are not in compatibility.TABLE, because only this algorithm has them."""
     invariants: tuple[str, ...] | None = None

@@ -47,9 +47,9 @@ TABLE = (
     Requirement(
         {"metrics.clients": SET},
         {"course.evaluate": only("clients", "both", "test")},
-        "these figures come from clients that evaluate",
+        "these metrics come from clients that evaluate",
     ),
-    # An elected coordinator
+    # An elected server
     Requirement(
         {"course.coordinator": only("elect")},
         {"algorithm.elects": SET},
@@ -131,15 +131,15 @@ TABLE = (
         "single updates are hidden, and the rule can only compare groups of clients",
     ),
     Requirement({"course.robust.groups": SET}, {"course.privacy": _SECRET}, "groups are for hidden updates only"),
-    # Figures about updates
+    # Diagnostics of updates
     Requirement({"course.diagnose": SET}, {"algorithm.alike": SET}, "its clients send updates of different things"),
-    Requirement({"course.diagnose": SET}, {"compress": UNSET}, "the figures are about updates as they were"),
+    Requirement({"course.diagnose": SET}, {"compress": UNSET}, "the metrics are about updates as they were"),
     Requirement(
         {"course.diagnose": SET, **_SERVER},
         {"privacy.mode": only("plain")},
-        "the figures would reveal what the noise hides",
+        "the metrics would reveal what the noise hides",
     ),
-    Requirement({"course.diagnose": SET, **_GOSSIP}, {"course.private": UNSET}, "the figures are of whole models"),
+    Requirement({"course.diagnose": SET, **_GOSSIP}, {"course.private": UNSET}, "the metrics are of whole models"),
     # Differential privacy
     *(
         Requirement(
@@ -153,7 +153,7 @@ TABLE = (
     Requirement(
         {"privacy.mode": _NOISY, **_SERVER},
         {"course.sampler": only("uniform"), "course.evaluate": _NOT_BY_CLIENTS},
-        "clients would tell the server figures without noise",
+        "clients would tell the server metrics without noise",
     ),
     Requirement(
         {"privacy.mode": _NOISY, **_SERVER},
@@ -331,7 +331,7 @@ _DECLARED = {
     "algorithm.alike": ("an algorithm with updates of one thing", ""),
     "algorithm.compresses": ("an algorithm that compresses", ""),
     "algorithm.difference": ("", "an algorithm that sends models, not differences"),
-    "algorithm.elects": ("an algorithm that can elect a coordinator", ""),
+    "algorithm.elects": ("an algorithm that can elect a server", ""),
     "algorithm.more": ("", "an algorithm that sends nothing but a model"),
     "algorithm.part": ("a vertical algorithm", "an algorithm for whole rows"),
     "algorithm.rounds": ("an algorithm with rounds", ""),

@@ -169,7 +169,7 @@ class Balance:
         }
 
     def figures(self) -> dict[str, object]:
-        """The figures for report.json."""
+        """The metrics for report.json."""
         mass = {} if self.mass is None else {"mass": self.mass}
         return {"mean_moved": self.moved, **mass, "broken_invariants": self.broken}
 

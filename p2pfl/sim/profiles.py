@@ -1,6 +1,6 @@
 """Ready-made profiles for the tables [network], [devices] and [availability] of a course file, by name.
 
-`lan`: machines in one room, without failures. All numbers are our own assumptions.
+`lan`: hosts in one room, without failures. All numbers are our own assumptions.
 
 `wan`: data centres or offices on different continents. All numbers are our own assumptions.
 

@@ -238,7 +238,7 @@ def activation(topology: Topology, budget: float = 0.5, steps: int = 300) -> tup
 
     It maximises λ2 of the expected Laplacian Σ p_j L_j, under 0 <= p <= 1 and Σ p = budget * number of matchings. This
     problem is concave. The method is projected gradient ascent on a soft minimum of the eigenvalues. Unlike a
-    subgradient of λ2, it does not depend on the basis that a machine chooses for equal eigenvalues. The result is
+    subgradient of λ2, it does not depend on the basis that a host chooses for equal eigenvalues. The result is
     rounded to 1e-4 for the same reason.
 
     J. Wang, A. K. Sahu, Z. Yang, G. Joshi, S. Kar: "MATCHA: Speeding Up Decentralized SGD via Matching Decomposition
@@ -286,7 +286,7 @@ def link_weight(topology: Topology, chances: Sequence[float]) -> float:
 
     As in MATCHA, it minimises the largest eigenvalue of E[W²] - J for W = I - alpha L. For a matching L_j² = 2 L_j, so
     E[W²] = I - 2 alpha A + alpha² (A² + 2 B), where A is the sum of p_j L_j and B is the sum of p_j (1 - p_j) L_j. This
-    eigenvalue is convex in alpha. The result is rounded, so that it is the same on all machines.
+    eigenvalue is convex in alpha. The result is rounded, so that it is the same on all hosts.
     """
     import numpy as np  # noqa: PLC0415 - nodes on fixed graphs do not need it
 

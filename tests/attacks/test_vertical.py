@@ -10,8 +10,8 @@ import numpy.typing as npt
 import pytest
 
 from p2pfl.algorithms.vertical import logistic
-from p2pfl.algorithms.vertical.boosting import BoostGuest
-from p2pfl.algorithms.vertical.logistic import LogisticGuest, LogisticHost, Weighed
+from p2pfl.algorithms.vertical.boosting import BoostActiveParty
+from p2pfl.algorithms.vertical.logistic import LogisticActiveParty, LogisticPassiveParty, Weighed
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
@@ -42,26 +42,26 @@ def shared(path: Path, own: Array, theirs: dict[str, Array], labels: Array, **co
 def gradients(monkeypatch: pytest.MonkeyPatch) -> list[Array]:
     """The sums that a host learns, as a list for each round."""
     found: list[Array] = []
-    unmasked = LogisticHost._unmasked
+    unmasked = LogisticPassiveParty._unmasked
 
-    def seen(self: LogisticHost, numbers: Any) -> Array:
+    def seen(self: LogisticPassiveParty, numbers: Any) -> Array:
         found.append(unmasked(self, numbers))
         return found[-1]
 
-    monkeypatch.setattr(LogisticHost, "_unmasked", seen)
+    monkeypatch.setattr(LogisticPassiveParty, "_unmasked", seen)
     return found
 
 
 def scores(monkeypatch: pytest.MonkeyPatch) -> list[Array]:
     """The values that the party with the labels learns for each row: a list for each round, and an initial one."""
     found: list[Array] = []
-    take = LogisticGuest._take
+    take = LogisticActiveParty._take
 
-    def seen(self: LogisticGuest, answers: Any) -> None:
+    def seen(self: LogisticActiveParty, answers: Any) -> None:
         take(self, answers)
         found.append(self._scores[1])
 
-    monkeypatch.setattr(LogisticGuest, "_take", seen)
+    monkeypatch.setattr(LogisticActiveParty, "_take", seen)
     return found
 
 
@@ -219,14 +219,14 @@ def test_the_guest_sees_in_a_split_who_has_a_rare_value(tmp_path: Path, monkeypa
     ):
         simulate(shared(tmp_path / "a.csv", own, {"rare": rare}, labels, **course))
     told: list[Array] = []
-    split = BoostGuest._split
+    split = BoostActiveParty._split
 
-    async def seen(self: BoostGuest, *given: Any) -> Any:
+    async def seen(self: BoostActiveParty, *given: Any) -> Any:
         right, nodes = await split(self, *given)
         told.append(self.rows[right > 0])
         return right, nodes
 
-    monkeypatch.setattr(BoostGuest, "_split", seen)
+    monkeypatch.setattr(BoostActiveParty, "_split", seen)
     simulate(shared(tmp_path / "a.csv", own, {"rare": rare}, labels, min_rows=0, **course))
     assert set(told[0].tolist()) == set(np.flatnonzero(rare).tolist())
 

@@ -1,6 +1,6 @@
 """All benchmarks, one after the other: `python -m tests.benchmarks [SCENARIO ...] [--json FILE]`.
 
-Ratios within one run are what counts: the machine is what it is. Run it on an idle one. Each has options of its own,
+Ratios within one run are what counts: the host is what it is. Run it on an idle one. Each has options of its own,
 as in `python -m tests.benchmarks.simulation --help`.
 """
 

@@ -4,7 +4,7 @@ D-PSGD on a random 8-regular graph, an MLP (by default of 50,826 parameters), on
 training is taken off; what remains is divided by the messages. Targets: 60 us of CPU a message, 1.5 GB. There are two
 baselines in the same run. One is the mixing alone, in a plain loop over vectors in memory, which no design can do
 without. The other is a round of federated averaging by hand, of the digits scenario, half of it before and half after.
-It took 39.6 ms on the machine that the target was set for; so a message can be told in the time of that machine, too.
+It took 39.6 ms on the host that the target was set for; so a message can be told in the time of that host, too.
 """
 
 from __future__ import annotations
@@ -120,8 +120,8 @@ def main(arguments: list[str] | None = None) -> list[tuple[str, str]]:
         ("parameters", f"{numel}"),
         ("mixing alone, us a message", f"{bare:.1f}"),
         ("p2pfl, us a message, median", f"{message:.1f}"),
-        ("a round by hand, to that of the target's machine", f"{speed:.2f}"),
-        ("p2pfl, us a message on that machine (target 60)", f"{message / speed:.1f}"),
+        ("a round by hand, to that of the target's host", f"{speed:.2f}"),
+        ("p2pfl, us a message on that host (target 60)", f"{message / speed:.1f}"),
         (
             f"peak memory with {options.nodes} nodes, MB (target {8000 if options.nodes > 1000 else 1500})",
             f"{memory:.0f}",

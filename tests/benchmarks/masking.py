@@ -2,7 +2,7 @@
 
 Masks of one client, against the raw cost of the same ChaCha20 streams, generated and added; target: 1.3 times. A whole
 round of a hundred clients, training excluded, against a plain one; target: 2.5 times. On hosts clients work side by
-side, so that a round takes what the coordinator does and what one client does: here they have two processes, are linked
+side, so that a round takes what the server does and what one client does: here they have two processes, are linked
 by encrypted WebSockets, and keep journals, as all nodes on hosts do. Clients that share a processor keep each other
 waiting for seconds, in which idle links would ping; that goes by the clock, and is turned off. In one simulation, where
 links cost nothing and all take turns, it is told beside it what the streams of masks alone take.
@@ -116,7 +116,7 @@ class Idle:
 
 
 def on_hosts(played: Played) -> float:
-    """Processor time of the coordinator and of one client in a round, over encrypted WebSockets."""
+    """Processor time of the server and of one client in a round, over encrypted WebSockets."""
     here, there = FORK.Pipe()
     with tempfile.TemporaryDirectory() as home:
         others = FORK.Process(target=lambda: uvloop.run(clients_of(played, there.recv(), Path(home))))
@@ -166,7 +166,7 @@ async def coordinator_of(played: Played, pipe: Connection, rounds: Rounds, home:
 
 
 async def clients_of(played: Played, addresses: tuple[str, ...], home: Path) -> None:
-    logging.getLogger("p2pfl.events").setLevel(logging.ERROR)  # they go on dialling when their coordinator has left
+    logging.getLogger("p2pfl.events").setLevel(logging.ERROR)  # they go on dialling when their server has left
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         for seat in range(1, played.topology.n):
             client = Node(*roles_of(played, seat, home), peers=addresses, seat=seat, settings=UNPINGED)

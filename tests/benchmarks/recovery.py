@@ -1,6 +1,6 @@
 """How long it takes: `python -m tests.benchmarks.recovery [closed silent rejoin] [--runs 3]`.
 
-Four processes elect their coordinator. `closed`: it is killed, and the system closes its links. `silent`: it is
+Four processes elect their server. `closed`: it is killed, and the system closes its links. `silent`: it is
 stopped, and its links stay open. Seconds until another has noticed, and until the next round is done, under another.
 `rejoin`: a client is killed and started again. Seconds, with the start of Python, until a round has all clients again.
 """
@@ -37,7 +37,7 @@ Found = dict[str, float]  # seconds
 
 
 async def lose(nodes: Cluster, number: signal.Signals) -> Found:
-    """Send this signal to the coordinator."""
+    """Send this signal to the server."""
     since, gone = {name: len(nodes.nodes[name].rows) for name in CLIENTS}, await _gone(nodes, HUB)
     nodes.hub.send_signal(number)
     return {

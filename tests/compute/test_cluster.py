@@ -1,4 +1,4 @@
-"""Jobs on a real Ray cluster of this machine, with two workers."""
+"""Jobs on a real Ray cluster of this host, with two workers."""
 
 from __future__ import annotations
 

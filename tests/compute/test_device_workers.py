@@ -100,7 +100,7 @@ def cluster_with_a_gpu(tmp_path: Path) -> Iterator[None]:
 @needs_ray
 @pytest.mark.usefixtures("cluster_with_a_gpu")
 async def test_two_actors_share_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(BACKEND, "present", False)  # the machine that starts the run needs none
+    monkeypatch.setattr(BACKEND, "present", False)  # the host that starts the run needs none
     compute = make_compute(ComputeOptions("ray", 2, "pretend"), auto="cohort")
     assert await shares_after_training(compute, tmp_path) == [("pretend:0", 0.45)] * 2
     monkeypatch.setattr("ray.cluster_resources", lambda: {"CPU": 2})

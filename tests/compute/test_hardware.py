@@ -28,7 +28,7 @@ OPTIONS = {
 
 @pytest.fixture
 def device(monkeypatch: pytest.MonkeyPatch) -> str:
-    """The type of this machine's accelerator."""
+    """The type of this host's accelerator."""
     found = devices_of("auto")
     if not found:
         pytest.skip("needs a real accelerator: torch finds no cuda, xpu or mps device")

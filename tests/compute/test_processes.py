@@ -1,4 +1,4 @@
-"""Workers on this machine: what they share, what they survive, and that they leave nothing behind."""
+"""Workers on this host: what they share, what they survive, and that they leave nothing behind."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ class Running:
 
     @property
     def complaints(self) -> str:
-        """The same, but for what took long: in dev mode asyncio tells of it, and this machine may be busy."""
+        """The same, but for what took long: in dev mode asyncio tells of it, and this host may be busy."""
         return "".join(line for line in self.stderr.splitlines(keepends=True) if " asyncio: Executing <" not in line)
 
     @property

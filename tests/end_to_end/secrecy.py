@@ -1,4 +1,4 @@
-"""A coordinator and eleven clients over real sockets, a process each; three kill themselves in the first round.
+"""A server and eleven clients over real sockets, a process each; three kill themselves in the first round.
 
 All are forked from one, so that torch is imported once. Prints what became of it, as JSON.
 """
@@ -66,7 +66,7 @@ ResultT = TypeVar("ResultT")
 
 
 def fork(played: Played, seat: int, doom: str) -> tuple[int, int]:
-    """A client's process, which reads from a pipe where the coordinator listens."""
+    """A client's process, which reads from a pipe where the server listens."""
     reading, writing = os.pipe()
     if child := os.fork():
         os.close(reading)

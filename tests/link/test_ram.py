@@ -17,7 +17,7 @@ def _afresh() -> Iterator[None]:
 
 
 def host(monkeypatch: pytest.MonkeyPatch, container: Path) -> None:
-    """A machine with 16 GiB."""
+    """A host with 16 GiB."""
     monkeypatch.setattr(ram.os, "sysconf", {"SC_PHYS_PAGES": 1 << 22, "SC_PAGE_SIZE": 4096}.__getitem__, raising=False)
     monkeypatch.setattr(ram, "_CONTAINER", container)
 

@@ -74,7 +74,7 @@ class Internet:
             self.run("trial", "ip link add near type veth peer name far")
             self._translate("trial", "symmetric")
         except subprocess.CalledProcessError as error:
-            pytest.skip(f"this machine allows no network namespaces with NAT: {error.stderr}")
+            pytest.skip(f"this host allows no network namespaces with NAT: {error.stderr}")
 
     def _add(self, name: str) -> None:
         subprocess.run(["ip", "netns", "add", self._prefix + name], check=True, capture_output=True)
@@ -121,7 +121,7 @@ class Internet:
             for here, there in ((1, 2), (2, 1)):
                 self.run("core", f"ip rule add iif site{here} to 198.18.{there}.2 table 7")
         except subprocess.CalledProcessError as error:
-            pytest.skip(f"this machine has no TUN devices or routing rules: {error.stderr}")
+            pytest.skip(f"this host has no TUN devices or routing rules: {error.stderr}")
         self.python("core", str(HERE / "delay.py"))
 
     def python(self, name: str, *arguments: str, **variables: str) -> subprocess.Popen[str]:

@@ -714,7 +714,7 @@ async def test_open_trust_makes_no_link_to_other_machines_through_others(anywher
         caller, called = await end(anywhere == "who calls"), await end(anywhere == "who is called")
         await until(lambda: len(carrying.peers) == 2 and caller.peers and called.peers)
         carrying.peer(caller.id).connection().link.here = False
-        why = "is on another machine" if anywhere == "who is called" else "it accepts links from its own machine only"
+        why = "is on another host" if anywhere == "who is called" else "it accepts links from its own host only"
         with pytest.raises(PeerUnreachable, match=why):
             await caller.relay.dial(f"relay:{carrying.id}/{called.id}")
         await until(lambda: not (carrying.relay.routes or caller.relay.ends or called.relay.ends))

@@ -50,7 +50,7 @@ class HierarchicalSettings(FedAvgSettings):
 
     name: str = "hierarchical"
     edge_rounds: int = 1
-    """The number of rounds that an edge plays with its clients in each round of the root."""
+    """The number of rounds that an edge runs with its clients in each round of the root."""
 
     def __post_init__(self) -> None:
         FedAvgSettings.__post_init__(self)

@@ -1,26 +1,26 @@
 """SecureBoost: gradient-boosted trees over columns of several parties, one of which has the labels.
 
 K. Cheng et al.: "SecureBoost: A Lossless Federated Learning Framework", IEEE Intelligent Systems 36(6), 2021,
-https://arxiv.org/abs/1901.08755. Each round grows one tree. The guest encrypts the derivatives of the loss for each
-row. Hosts add them up by bins of their columns, under encryption. The guest decrypts the sums and finds the best split
-of each node. A host stores the details of its splits, and tells the guest which rows go to which side. Both derivatives
-are in one ciphertext, and only the smaller of two siblings is added up, as in W. Chen et al.: "SecureBoost+: A High
-Performance Gradient Boosting Tree Framework for Large Scale Vertical Federated Learning", 2021,
-https://arxiv.org/abs/2110.10927.
+https://arxiv.org/abs/1901.08755. Each round grows one tree. The active party encrypts the derivatives of the loss for
+each row. Passive parties add them up by bins of their columns, under encryption. The active party decrypts the sums and
+finds the best split of each node. A passive party stores the details of its splits, and tells the active party which
+rows go to which side. Both derivatives are in one ciphertext, and only the smaller of two siblings is added up, as in
+W. Chen et al.: "SecureBoost+: A High Performance Gradient Boosting Tree Framework for Large Scale Vertical Federated
+Learning", 2021, https://arxiv.org/abs/2110.10927.
 
 The result is the same as for trees on the joined columns with the same bins.
 
 If all parties follow the protocol, they learn the following (see also parties.py):
-- The guest knows each column only by a number. It learns the sums of its own derivatives in the column's bins for each
-  node, and for each split which rows go to which side. Sums over few rows can identify these rows, so the guest may
-  find out in which bins of a column they lie. It does not learn the order of the bins, their values or the column's
-  name. A host has at least `min_rows` training rows in each bin, and on each side of its splits.
-- Hosts learn which rows lie in the same node. These rows are similar, and often have the same label. Hosts learn no
-  derivatives and no labels. No side of a split has fewer than `min_rows` rows.
-- Hosts learn nothing else about each other.
+- The active party knows each column only by a number. It learns the sums of its own derivatives in the column's bins
+  for each node, and for each split which rows go to which side. Sums over few rows can identify these rows, so the
+  active party may find out in which bins of a column they lie. It does not learn the order of the bins, their values or
+  the column's name. A passive party has at least `min_rows` training rows in each bin, and on each side of its splits.
+- Passive parties learn which rows lie in the same node. These rows are similar, and often have the same label. Passive
+  parties learn no derivatives and no labels. No side of a split has fewer than `min_rows` rows.
+- Passive parties learn nothing else about each other.
 
-For a prediction, the parties walk through the trees together, and each host answers for its own splits. This includes
-the test rows.
+For a prediction, the parties walk through the trees together, and each passive party answers for its own splits. This
+includes the test rows.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.vertical.parties import (
-    Guest,
-    Host,
+    ActiveParty,
     Noted,
+    PassiveParty,
     VerticalSettings,
     array_of,
     rows_of,
@@ -58,9 +58,9 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["VERTICAL_BOOST", "BoostGuest", "BoostHost", "BoostSettings"]
+__all__ = ["VERTICAL_BOOST", "BoostActiveParty", "BoostPassiveParty", "BoostSettings"]
 
-_GROWING = "growing"  # the name under which a host saves the splits of an incomplete tree
+_GROWING = "growing"  # the name under which a passive party saves the splits of an incomplete tree
 _FRACTION_BITS = 24  # precision of a derivative
 _MAX_DEPTH = 10
 
@@ -95,9 +95,9 @@ class BoostSettings(VerticalSettings):
         """Notes for the user about what others learn in this course."""
         return "\n".join(
             (
-                "seat 0 learns which rows lie on which side of each split of a host; it can work out in which of "
-                f"{self.bins} ranges each value of a host lies, but not the value",
-                "a host learns which rows the trees put together, and these mostly have the same label",
+                "seat 0 learns which rows lie on which side of each split of a passive party; it can work out in "
+                f"which of {self.bins} ranges each value of a passive party lies, but not the value",
+                "a passive party learns which rows the trees put together, and these mostly have the same label",
                 self.exposed_labels,
             )
         )
@@ -106,7 +106,8 @@ class BoostSettings(VerticalSettings):
     def least_weight(self) -> float:
         """The smallest sum of second derivatives on each side of a split.
 
-        No second derivative is above 1/4, so this guarantees `min_rows` rows, even if a host has miscounted them.
+        No second derivative is above 1/4, so this guarantees `min_rows` rows, even if a passive party has miscounted
+        them.
         """
         return max(self.min_child_weight, self.min_rows / 4)
 
@@ -200,7 +201,7 @@ class _Grove:
         self.splits, self.leaves = splits.reshape(self.splits.shape), leaves.reshape(self.leaves.shape)
 
 
-class BoostHost(Host):
+class BoostPassiveParty(PassiveParty):
     """A party without labels: adds up encrypted derivatives, and answers for its splits."""
 
     def __init__(self, context: SeatContext) -> None:
@@ -277,13 +278,13 @@ class BoostHost(Host):
             if sides.min() < self._least:
                 self._grove.forget(request.round, place)
                 raise RemoteProtocolError(f"a split with fewer than {self._least} rows on one side was requested")
-        # from now on, the guest relies on these splits
+        # from now on, the active party relies on these splits
         await self._durable.keep(peer.node, _GROWING, {"params": self.params})
         return Sides(tensor_of(right))
 
     @Keep.handler
     async def keep(self, request: Keep, peer: Peer) -> Noted:
-        """Complete the tree. If the guest did not get our answer, it asks again and gets the same answer."""
+        """Complete the tree. If the active party did not get our answer, it asks again and gets the same answer."""
         if request.round != self.round - 1:
             self.expect(peer, request.round)
             self.round += 1
@@ -295,7 +296,7 @@ Sums = dict[int, dict[int, Integers]]
 """By node, then by seat: the sums of both derivatives for each column and bin."""
 
 
-class BoostGuest(Guest):
+class BoostActiveParty(ActiveParty):
     """The party with the labels: grows the trees."""
 
     def __init__(self, context: SeatContext) -> None:
@@ -307,7 +308,7 @@ class BoostGuest(Guest):
 
     @property
     def params(self) -> Tensor:
-        """The owner of each split, the guest's own splits, and the leaves, in the form of `Trees`."""
+        """The owner of each split, the active party's own splits, and the leaves, in the form of `Trees`."""
         return self._grove.params
 
     def begin(self) -> None:
@@ -316,7 +317,7 @@ class BoostGuest(Guest):
             self._z = np.zeros(len(self.rows))
 
     async def admitted(self, node: Node, seats: Sequence[int]) -> None:
-        """Hosts have no state to report yet."""
+        """Passive parties have no state to report yet."""
 
     def kept(self) -> RoleState:
         return {"params": self.params, "z": torch.from_numpy(self._z)}
@@ -362,7 +363,9 @@ class BoostGuest(Guest):
     async def _tally(
         self, node: Node, nodes: Sequence[int], places: Integers, derivatives: Integers, above: Sums
     ) -> Sums:
-        """The sums for these nodes. Hosts only add up the smaller of two siblings; the other one is the difference."""
+        """The sums for these nodes. Passive parties only add up the smaller of two siblings; the other one is the
+        difference.
+        """
         if not nodes:
             return {}
         trained = places[self._rows]
@@ -382,7 +385,7 @@ class BoostGuest(Guest):
         return sums
 
     def _open(self, answer: Tallied, nodes: int) -> Integers:
-        """Decrypt the sums of a host, of shape (nodes, columns, bins, 2)."""
+        """Decrypt the sums of a passive party, of shape (nodes, columns, bins, 2)."""
         public, shape = self.sealer.public, (nodes, answer.columns, self._rules.bins)
         sealed = from_bytes(public, array_of(answer.sums, np.uint8).tobytes())
         numbers = unpack(public, map(self.sealer.decrypt, sealed), _sum_bits(len(self._rows)), int(np.prod(shape)))
@@ -410,7 +413,7 @@ class BoostGuest(Guest):
     ) -> tuple[Integers, list[int]]:
         """Split the nodes.
 
-        Returns which rows go to the right, and which nodes were split. Splits of lost hosts are left out.
+        Returns which rows go to the right, and which nodes were split. Splits of lost passive parties are left out.
         """
         by_owner: dict[int, list[tuple[int, int, int]]] = {}
         for each, (owner, choice) in choices.items():
@@ -476,5 +479,5 @@ def _part(settings: BoostSettings) -> ModelSpec:
     return ModelSpec("p2pfl.learn.columns.boosted_trees:Trees", parameters=shape, loss="bce")
 
 
-VERTICAL_BOOST = vertical_algorithm("vertical-boost", BoostSettings, BoostGuest, BoostHost, _part)
+VERTICAL_BOOST = vertical_algorithm("vertical-boost", BoostSettings, BoostActiveParty, BoostPassiveParty, _part)
 """Gradient-boosted trees. https://arxiv.org/abs/1901.08755"""

@@ -1,31 +1,32 @@
 """Vertical logistic regression over columns of several parties, one of which has the labels.
 
 S. Hardy et al.: "Private federated learning on vertically partitioned data via entity resolution and additively
-homomorphic encryption", 2017, https://arxiv.org/abs/1711.10677. There, a third party has the key. Here, the guest has
-it, as in S. Yang, B. Ren, X. Zhou, L. Liu: "Parallel Distributed Logistic Regression for Vertical Federated Learning
-without Third-Party Coordinator", 2019, https://arxiv.org/abs/1911.09824.
+homomorphic encryption", 2017, https://arxiv.org/abs/1711.10677. There, a third party has the key. Here, the active
+party has it, as in S. Yang, B. Ren, X. Zhou, L. Liu: "Parallel Distributed Logistic Regression for Vertical Federated
+Learning without Third-Party Coordinator", 2019, https://arxiv.org/abs/1911.09824.
 
-In a round, hosts send their scores to the guest: for each row, the sum of their columns times their coefficients. The
-guest adds them up and computes the exact residuals, not those of a Taylor series. It encrypts them with its key. Each
-host computes the sums of the residuals times its columns, under encryption, and adds a random mask. The guest decrypts
-the result, and the host removes the mask and gets its gradient. The result is the model of the joined columns, up to
-the rounding of fixed-point numbers.
+In a round, passive parties send their scores to the active party: for each row, the sum of their columns times their
+coefficients. The active party adds them up and computes the exact residuals, not those of a Taylor series. It encrypts
+them with its key. Each passive party computes the sums of the residuals times its columns, under encryption, and adds a
+random mask. The active party decrypts the result, and the passive party removes the mask and gets its gradient. The
+result is the model of the joined columns, up to the rounding of fixed-point numbers.
 
 If all parties follow the protocol, they learn the following (see also parties.py):
-- The guest learns the scores of each host. If a host changed its coefficients freely, scores from as many rounds as it
-  has columns would reveal the columns up to a linear map. Somebody who knows some rows of a column could then compute
-  all others. So a host reveals only one direction for every `columns_per_score` columns, and later moves only along
-  these. For example, a guest knows 60 of 600 values of a column with two values. With 4, it guesses 72% of the others
-  correctly, compared with 65% without any scores. With free coefficients, it finds all of them. A host with a single
-  column reveals it, up to a factor. Every host reveals which rows are equal in all of its columns.
-- A host learns its gradients: sums over all rows of its columns times the residuals. They show how its columns are
-  related to the labels. In the first round, residuals are 1/2 or -1/2, and a sum of 24-bit numbers over n rows reveals
-  about 24 + log2(n)/2 bits of the labels. If a column has fewer rows than that, only one set of labels fits all sums,
-  and it can be found: two columns reveal 40 labels in a second. So the guest requires `rows_per_column` rows. With 30,
-  several sets fit, up to some thousands of rows; with more rows, nobody can try them all. The best linear guess at a
-  label is then right in 57 of 100 cases, instead of 84 with 2 rows per column. A host learns no scores, residuals or
-  columns of others.
-- Hosts learn nothing about each other.
+- The active party learns the scores of each passive party. If a passive party changed its coefficients freely, scores
+  from as many rounds as it has columns would reveal the columns up to a linear map. Somebody who knows some rows of a
+  column could then compute all others. So a passive party reveals only one direction for every `columns_per_score`
+  columns, and later moves only along these. For example, an active party knows 60 of 600 values of a column with two
+  values. With 4, it guesses 72% of the others correctly, compared with 65% without any scores. With free coefficients,
+  it finds all of them. A passive party with a single column reveals it, up to a factor. Every passive party reveals
+  which rows are equal in all of its columns.
+- A passive party learns its gradients: sums over all rows of its columns times the residuals. They show how its columns
+  are related to the labels. In the first round, residuals are 1/2 or -1/2, and a sum of 24-bit numbers over n rows
+  reveals about 24 + log2(n)/2 bits of the labels. If a column has fewer rows than that, only one set of labels fits all
+  sums, and it can be found: two columns reveal 40 labels in a second. So the active party requires `rows_per_column`
+  rows. With 30, several sets fit, up to some thousands of rows; with more rows, nobody can try them all. The best
+  linear guess at a label is then right in 57 of 100 cases, instead of 84 with 2 rows per column. A passive party learns
+  no scores, residuals or columns of others.
+- Passive parties learn nothing about each other.
 
 Deviation: the steps need no learning rate. With `course.rows`, each step
 uses a sample of the rows.
@@ -52,9 +53,9 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.parties import (
-    Guest,
-    Host,
+    ActiveParty,
     Integers,
+    PassiveParty,
     VerticalSettings,
     array_of,
     rows_of,
@@ -65,7 +66,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["VERTICAL_LOGISTIC", "LogisticGuest", "LogisticHost", "LogisticSettings"]
+__all__ = ["VERTICAL_LOGISTIC", "LogisticActiveParty", "LogisticPassiveParty", "LogisticSettings"]
 
 _FRACTION_BITS = 24  # precision of a residual, and of a column's values relative to the largest one
 _SPARE_BYTES = 16  # extra random bytes, so that the remainder is uniform to 2^-128
@@ -80,13 +81,13 @@ class LogisticSettings(VerticalSettings):
     l2: float = 1.0
     """The strength with which all coefficients except the intercept are pulled towards zero; 1 / C in scikit-learn."""
     rows_per_column: int = 30
-    """The number of training rows that are required for each column of a host. With fewer rows, the host could compute
-    labels from its sums. 0: no limit. If hosts share their sums with each other, their columns count together: then use
-    a multiple.
+    """The number of training rows that are required for each column of a passive party. With fewer rows, the passive
+    party could compute labels from its sums. 0: no limit. If passive parties share their sums with each other, their
+    columns count together: then use a multiple.
     """
     columns_per_score: int = 4
-    """A host reveals one combination of its columns to seat 0 for every so many columns. 0: a new one in each round,
-    from which seat 0 can compute the columns.
+    """A passive party reveals one combination of its columns to seat 0 for every so many columns. 0: a new one in each
+    round, from which seat 0 can compute the columns.
     """
 
     def __post_init__(self) -> None:
@@ -98,15 +99,15 @@ class LogisticSettings(VerticalSettings):
     def exposed(self) -> str:
         """Notes for the user about what others learn in this course."""
         if self.columns_per_score:
-            scores = f"one number for every {self.columns_per_score} columns of a host, and at least one"
-            solved = "it learns the column of a host that has only one"
+            scores = f"one number for every {self.columns_per_score} columns of a passive party, and at least one"
+            solved = "it learns the column of a passive party that has only one"
         else:
-            scores = f"a number from each host in each of {self.rounds} rounds"
-            solved = "it can solve for the columns of a host that has no more columns than that"
+            scores = f"a number from each passive party in each of {self.rounds} rounds"
+            solved = "it can solve for the columns of a passive party that has no more columns than that"
         return "\n".join(
             (
                 f"seat 0 learns, for each row, {scores}; {solved}",
-                "a host learns how each of its columns is related to the labels, from sums over all rows",
+                "a passive party learns how each of its columns is related to the labels, from sums over all rows",
                 self.exposed_labels,
             )
         )
@@ -119,13 +120,13 @@ class Scores(Message, reveals=Reveals.ROW_VALUES):
 
 
 class GiveScores(Request[Scores], reveals=Reveals.NOTHING):
-    """Asks for the current scores of a host."""
+    """Asks for the current scores of a passive party."""
 
     round: int
 
 
 class Weighed(Message, reveals=Reveals.COLUMN_SUMS):
-    """The packed sums for all columns, encrypted with the guest's key and masked by the host."""
+    """The packed sums for all columns, encrypted with the active party's key and masked by the passive party."""
 
     columns: int
     sums: Tensors
@@ -143,7 +144,7 @@ class Weigh(Request[Weighed], reveals=Reveals.RESIDUALS):
 
 
 class Step(Request[Scores], reveals=Reveals.COLUMN_SUMS):
-    """The decrypted sums. The host makes its step, and moves ahead by `momentum`."""
+    """The decrypted sums. The passive party makes its step, and moves ahead by `momentum`."""
 
     round: int
     sums: Tensors
@@ -203,7 +204,7 @@ def _found(state: RoleState, prefix: str = "") -> Coefficients:
     return Coefficients(*(as_tensor(state[f"{prefix}{name}"]).numpy() for name in ("settled", "ahead")))
 
 
-class LogisticHost(Host):
+class LogisticPassiveParty(PassiveParty):
     """A party without labels: computes its gradient under encryption."""
 
     def __init__(self, context: SeatContext) -> None:
@@ -227,7 +228,7 @@ class LogisticHost(Host):
         return self._part.params
 
     def combines(self, rows: int) -> bool:
-        """Whether there are enough rows. If not, the guest refuses anyway, and says how many rows it needs."""
+        """Whether there are enough rows. If not, the active party refuses anyway, and says how many rows it needs."""
         return rows >= self._rows_per_column * self.table.x.flatten(1).shape[1]
 
     def begin(self, round: int) -> None:
@@ -275,7 +276,7 @@ class LogisticHost(Host):
 
     @Step.handler
     async def step(self, request: Step, peer: Peer) -> Scores:
-        """Make a step. If the guest did not get our answer, it asks again and gets the same answer."""
+        """Make a step. If the active party did not get our answer, it asks again and gets the same answer."""
         if request.round != self.round - 1 or not self.training:
             self.expect(peer, request.round)
             numbers = array_of(request.sums, np.uint8, rows=len(self._masks))
@@ -313,7 +314,7 @@ class LogisticHost(Host):
         return np.ldexp(np.array(sums, np.float64), -2 * _FRACTION_BITS) * self._scale
 
 
-class LogisticGuest(Guest):
+class LogisticActiveParty(ActiveParty):
     """The party with the labels: computes the residuals."""
 
     def __init__(self, context: SeatContext) -> None:
@@ -321,11 +322,11 @@ class LogisticGuest(Guest):
         self._l2, self._parties, self._rounds = context.settings.l2, context.topology.n, context.settings.rounds
         self._rows_per_column: int = context.settings.rows_per_column
         self._part = _Part(self.table.x.flatten(1).shape[1], intercept=True)
-        self._scores: dict[int, Floats] = {}  # the last scores of each host
+        self._scores: dict[int, Floats] = {}  # the last scores of each passive party
 
     @property
     def params(self) -> Tensor:
-        """The coefficients of the guest, in the form of a linear layer."""
+        """The coefficients of the active party, in the form of a linear layer."""
         return self._part.params
 
     def begin(self) -> None:
@@ -360,9 +361,9 @@ class LogisticGuest(Guest):
         return self.figures(self._total())
 
     def _refuse_to_tell(self, seat: int, answer: Weighed, rows: int) -> None:
-        """Raise CourseError if a host would get enough sums to compute labels from them.
+        """Raise CourseError if a passive party would get enough sums to compute labels from them.
 
-        The guest counts the sums itself, because it cannot see what a host has added up.
+        The active party counts the sums itself, because it cannot see what a passive party has added up.
         """
         columns, public = answer.columns, self.sealer.public
         sums = -(-columns // room(public, _width(rows)))
@@ -385,7 +386,7 @@ class LogisticGuest(Guest):
         return rows_of(to_bytes(self.sealer.public, map(self.sealer.encrypt, numbers)), len(numbers))
 
     def _open(self, weighed: Mapping[int, Weighed]) -> dict[int, npt.NDArray[np.uint8]]:
-        """Decrypt the sums of the hosts. The masks make them meaningless to the guest."""
+        """Decrypt the sums of the passive parties. The masks make them meaningless to the active party."""
         public, opened = self.sealer.public, dict[int, npt.NDArray[np.uint8]]()
         size = (public.n.bit_length() + 7) // 8
         for seat, answer in weighed.items():
@@ -407,6 +408,10 @@ def _mask(public: PublicKey, draw: Draw) -> int:
 
 
 VERTICAL_LOGISTIC = vertical_algorithm(
-    "vertical-logistic", LogisticSettings, LogisticGuest, LogisticHost, lambda _: ModelSpec("logistic", loss="bce")
+    "vertical-logistic",
+    LogisticSettings,
+    LogisticActiveParty,
+    LogisticPassiveParty,
+    lambda _: ModelSpec("logistic", loss="bce"),
 )
 """Logistic and linear regression over the columns of all parties. https://arxiv.org/abs/1711.10677"""

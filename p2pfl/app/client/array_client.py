@@ -80,27 +80,27 @@ class ArrayClient:
         self._score = score
         self._check = check
         self._entered = entered
-        self._station = NodeProcess(options, bar=False)  # the user's functions may print
-        self._display = self._station.display
-        self._vetting = Vetting(self.node, options, self._display, self._station.board.sent)
+        self._process = NodeProcess(options, bar=False)  # the user's functions may print
+        self._display = self._process.display
+        self._vetting = Vetting(self.node, options, self._display, self._process.board.sent)
 
     @property
     def node(self) -> Node:
-        """The node that plays the course."""
-        return self._station.node
+        """The node that runs the course."""
+        return self._process.node
 
     async def preview(self) -> None:
         """Print the terms of the course, without joining it. Raises PolicyError if this site would refuse it."""
-        async with self._station.up() as node:
+        async with self._process.up() as node:
             course = await course_to_play(node, self._options, self._display.line, begun(self._options, node.id))
         with readable():
             terms = Terms(checked_tables(course))
             self._vetting.show(terms, self._facts(course, self._options.seat), self._vetting.changes(terms, course))
 
     async def run(self) -> RunFolder:
-        """Play the course to its end. Returns the run folder."""
+        """Run the course to its end. Returns the run folder."""
         with ExitStack() as held:
-            async with self._station.up() as node:
+            async with self._process.up() as node:
                 if (told := print_saved_report(self._options, node.id, self._display)) is not None:
                     return told
                 over = await asyncio.to_thread(self._conclude)
@@ -109,7 +109,7 @@ class ArrayClient:
                 held.enter_context(tracked(kept.folder.path, self._options.track, self._display.line))
                 trainer = self.trainer = self._trainer(course, kept)
                 self._display.line(f"seat {kept.mark.seat}")
-                self._station.board.begin(CourseFacts.of_client(checked_tables(course), kept.mark.seat), kept.folder)
+                self._process.board.begin(CourseFacts.of_client(checked_tables(course), kept.mark.seat), kept.folder)
                 played = await play(node, kept, self._display, (CourseServer(course), trainer))
             if trainer.params is None:
                 raise CourseError("this node stopped before the course had a result; start it again")
@@ -128,7 +128,7 @@ class ArrayClient:
         return course, resume_run(self._display, before)
 
     async def _join(self, node: Node) -> tuple[CourseText, OpenRun]:
-        """Ask a peer for the course, and the run's first node for a seat. A restarted client keeps its seat."""
+        """Ask a peer for the course, and the hub for a seat. A restarted client keeps its seat."""
         options = self._options
         course = await course_to_play(node, options, self._display.line, begun(options, node.id))
         tables = checked_tables(course)
@@ -189,13 +189,13 @@ class ArrayClient:
 
 def _scaling_notes(course: CourseText, standardise: object) -> list[str]:
     """A note on how the training function must scale its data, which it reads itself; empty if no scaling is needed."""
-    if standardise != "auto":  # the first host has decided against common scaling
+    if standardise != "auto":  # the hub has decided against common scaling
         return []
     scaling = None if course.data is None else course.data.scaling
     figures = "its report.json has them" if scaling is None else str(scaling.by_name(course.columns))
     return [
         "this course standardises large features, so your function must do the same: subtract the mean of each feature "
-        f"and divide by its deviation ({figures}); or set data.standardise to false on the first host"
+        f"and divide by its deviation ({figures}); or set data.standardise to false on the hub"
     ]
 
 

@@ -157,7 +157,7 @@ class ClientThread:
         await asyncio.wait([playing])
 
     async def _play(self) -> None:
-        """Play the course to its end. If the server begins another run, join that one."""
+        """Run the course to its end. If the server begins another run, join that one."""
         score = self._score if self._evaluates else None
         while True:
             try:

@@ -18,7 +18,7 @@ from p2pfl.app.runs.tracker_processes import TrackerName
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import ConfigError, IdentityError, P2pflError, require, unknown
 
-__all__ = ["NodeKeywords", "as_keywords", "station_options"]
+__all__ = ["NodeKeywords", "as_keywords", "process_options"]
 
 
 class NodeKeywords(TypedDict, total=False):
@@ -70,7 +70,7 @@ class NodeKeywords(TypedDict, total=False):
     epsilon_delta: float
 
 
-def station_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> SiteOptions:
+def process_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> SiteOptions:
     """Convert the keywords. `peers`: addresses, an invitation, or the path of a file with an invitation.
 
     Raises ConfigError for an unknown name and for a value of the wrong type, IdentityError if an invitation cannot be

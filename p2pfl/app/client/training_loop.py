@@ -23,7 +23,7 @@ from p2pfl.app.client.client_thread import (
     TrainingReply,
     TrainingRequest,
 )
-from p2pfl.app.client.keyword_options import NodeKeywords, as_keywords, station_options
+from p2pfl.app.client.keyword_options import NodeKeywords, as_keywords, process_options
 from p2pfl.errors import ConfigError, P2pflError, require
 from p2pfl.learn.own_weights import OwnArrays, OwnWeights
 from p2pfl.learn.seeded import reseed, seeded
@@ -70,9 +70,9 @@ def join(
         from p2pfl.learn.own_module import OwnModule  # noqa: PLC0415 - a dict of arrays does not need torch
 
         weights = OwnModule(model)
-    station = station_options(peers, options)
-    require(bool(station.peers), "peers is empty; give the address of a node of the course, such as 'hub:7700'")
-    client = ClientThread(station, weights, evaluates=evaluate is not None)
+    process = process_options(peers, options)
+    require(bool(process.peers), "peers is empty; give the address of a node of the course, such as 'hub:7700'")
+    client = ClientThread(process, weights, evaluates=evaluate is not None)
     return Rounds(client, weights, None if evaluate is None else lambda: evaluate(model))
 
 

@@ -92,7 +92,7 @@ def _label(table: Path) -> str:
 
 
 def _fitting(tables: dict[str, Any]) -> tuple[Config[Any], list[str]]:
-    """A course that can be played, and notes about its data. If the labels are numbers, the task is a regression."""
+    """A course that can be run, and notes about its data. If the labels are numbers, the task is a regression."""
     try:
         config = from_mapping(tables)
         return config, data_notes(prepare(config))
@@ -112,7 +112,7 @@ def _commands(folder: Path, source: str, algorithm: str) -> str:
     lines += [
         ("p2pfl simulate course.toml", "try it alone, in one process"),
         ("p2pfl host course.toml", "lead the course, and show the invitation for the others"),
-        (f"p2pfl join INVITATION{own}", "on each of the other machines"),
+        (f"p2pfl join INVITATION{own}", "on each of the other hosts"),
     ]
     width = max(len(command) for command, _ in lines)
     return "".join(f"    {command:<{width}}  {f'# {what}' if what else ''}".rstrip() + "\n" for command, what in lines)

@@ -17,7 +17,7 @@ __all__ = ["invite_command"]
 def invite_command(arguments: list[str]) -> int:
     """Print the invitation to the hub of this folder. Whoever has this line can join, so send it in a safe way."""
     parser = argparse.ArgumentParser("p2pfl invite", description=invite_command.__doc__)
-    words = "the address at which others reach this machine; by default its IP address"
+    words = "the address at which others reach this host; by default its IP address"
     parser.add_argument("--address", metavar="HOST[:PORT]", default="", help=words)
     address: str = parser.parse_args(arguments).address
     invitation, start = offered(), ""
@@ -26,7 +26,7 @@ def invite_command(arguments: list[str]) -> int:
         address = f"{address}:{port}"
     if invitation is None:  # the hub has not been started yet
         host = own_host()
-        require(bool(address or host), "this machine has no address in a network; give one with --address")
+        require(bool(address or host), "this host has no address in a network; give one with --address")
         invitation, start = new_invitation(address or f"{host}:{port}"), "; `p2pfl host` starts the hub"
     elif address:
         invitation = replace(invitation, address=address)

@@ -104,8 +104,8 @@ def _of_parties(options: argparse.Namespace, rest: list[str]) -> tuple[int, Foun
     leads = mark is not None and mark.seat == 0
     require(leads or options.to is None, "--to is for seat 0, which gets the predictions; leave it out here")
     require(not leads or options.to is not None, "--to is missing; name the file for the predictions of all rows")
-    station = parse(ProcessOptions, rest, "p2pfl predict RUN DATA")
-    code, found = predict_jointly(station, options.run, options.data, options.code)
+    process = parse(ProcessOptions, rest, "p2pfl predict RUN DATA")
+    code, found = predict_jointly(process, options.run, options.data, options.code)
     return code, None if found is None else (found.cells, predictions(found.scores, found.classes), found.whole)
 
 

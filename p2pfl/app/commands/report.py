@@ -45,7 +45,7 @@ def report_command(arguments: list[str]) -> int:
         "--tolerance", type=float, default=0.01, help="without --target: when it is so close to its best (0.01)"
     )
     parser.add_argument("--html", type=Path, metavar="FILE", help="write one self-contained page with charts")
-    parser.add_argument("--csv", type=Path, metavar="FILE", help="write all figures, one line per run; - for stdout")
+    parser.add_argument("--csv", type=Path, metavar="FILE", help="write all metrics, one line per run; - for stdout")
     parser.add_argument("--json", action="store_true", help="print one JSON object per run instead of the table")
     options = parser.parse_args(arguments)
     require(options.tolerance >= 0, f"--tolerance is {options.tolerance}; it must not be negative")

@@ -37,10 +37,10 @@ def view_command(arguments: list[str]) -> int:
     add("--metric", default="", help="the metric to compare; by default accuracy, or else loss")
     add("--best", choices=BETTER, default="auto", help="which value is best; auto: lowest for a loss, else highest")
     add("--target", type=float, default=0.0, help="compare the way to this value; by default one that all runs reach")
-    add("--listen", default=":0", metavar="HOST:PORT", help="where to serve; by default a free port for this machine")
+    add("--listen", default=":0", metavar="HOST:PORT", help="where to serve; by default a free port for this host")
     add("--no-browser", action="store_true", help="only print the address of the page")
     options = parser.parse_args(arguments)
-    require("/" not in options.listen, f"--listen is {options.listen!r}; write HOST:PORT, or :PORT for this machine")
+    require("/" not in options.listen, f"--listen is {options.listen!r}; write HOST:PORT, or :PORT for this host")
     address, goal = parse_address(options.listen), Goal(options.metric, options.best, target=options.target)
     folders, chosen = _folders(options.runs or [Path("runs")])
     if chosen:

@@ -28,7 +28,7 @@ class ComputeOptions:
 
     name: str = "auto"
     """`auto`, `inline` (one job after the other), `cohort` (all waiting jobs as one batch), `threads`, `processes` (all
-    CPUs of this machine) or `ray` (a cluster). auto: cohort in a simulation, threads on a host. Short form: `--compute
+    CPUs of this host) or `ray` (a cluster). auto: cohort in a simulation, threads on a host. Short form: `--compute
     NAME`."""
     workers: int = 0
     """Number of threads, processes or Ray workers; 0: one thread, or one process or worker per CPU or accelerator."""
@@ -36,7 +36,7 @@ class ComputeOptions:
     """`cpu`, `cuda`, `cuda:1`, `xpu` or `mps`: the device that trains and evaluates. `auto`: an accelerator if there is
     one, for large models and for many small ones. With processes and ray, the workers share all devices of a type."""
     address: str = ""
-    """Address of the Ray cluster, such as auto or ray://host:10001; empty: start one on this machine."""
+    """Address of the Ray cluster, such as auto or ray://host:10001; empty: start one on this host."""
 
     def __post_init__(self) -> None:
         require(self.workers >= 0, f"--compute.workers is {self.workers}; it must not be negative")

@@ -163,7 +163,7 @@ def read_config(path: Path, course: str, profile: str, *, check: bool, code: Col
 def stored_course(folder: Path, code: Collection[str] = ()) -> Config[Any]:
     """The course of a run's folder. It is complete, so no file that it names is opened. Raises ConfigError.
 
-    It was played, so its options worked together in the version that played it. It may have come from a peer. `code`:
+    It was run, so its options worked together in the version that run it. It may have come from a peer. `code`:
     import paths of algorithms that it may have.
     """
     given = _read(folder / "course.json")

@@ -87,7 +87,7 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
     """The hash of a course, given as nested tables: 32 hex digits that must be equal on all nodes.
 
     The hash leaves out tables that only matter in simulation, the paths of local files, and the time between
-    checkpoints. It treats "auto" in `data.standardise` like `false`, because the first host decides this.
+    checkpoints. It treats "auto" in `data.standardise` like `false`, because the hub decides this.
     """
     course = portable(course)
     agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
@@ -144,5 +144,5 @@ def _differences(given: Mapping[str, Any], usual: Mapping[str, Any], where: str)
         value, other = given[name], usual[name]
         if value and other and isinstance(value, Mapping) and isinstance(other, Mapping):
             yield from _differences(value, other, f"{where}{name}.")
-        elif value != other and (value, other) != (False, "auto"):  # the first host has replaced "auto" by `false`
+        elif value != other and (value, other) != (False, "auto"):  # the hub has replaced "auto" by `false`
             yield f"{where}{name}={orjson.dumps(value).decode()}"  # a peer wrote it: no control characters

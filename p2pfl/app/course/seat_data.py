@@ -71,8 +71,8 @@ def of_files(
 ) -> SeatData:
     """Read the seats' own files. The whole training part of a file is the shard of its seat.
 
-    A host reads its own file only, and `like` describes the data of the first host. A simulation reads all files,
-    starting with seat 0 if it has one, because hosts also adapt to the data of the first host. `data`: the examples by
+    A host reads its own file only, and `like` describes the data of the hub. A simulation reads all files,
+    starting with seat 0 if it has one, because hosts also adapt to the data of the hub. `data`: the examples by
     seat, if they are in memory.
     """
 
@@ -141,14 +141,14 @@ def told_kind(config: Config[Any], dataset: Dataset) -> DataKind:
     """The description of the data that other hosts receive.
 
     It leaves out the means of features where one data set is partitioned, because every host has the whole set, and
-    the mean of ratings where the course hides such figures.
+    the mean of ratings where the course hides such statistics.
     """
     kind = replace(kind_of(dataset), level=0.0) if hides_figures(config) else kind_of(dataset)
     return kind if config.partition.scheme == "own" else replace(kind, scaling=None)
 
 
 def settled(config: Config[Any], dataset: Dataset, *, blank: bool) -> Config[Any]:
-    """The course as the first host passes it on. `data.standardise` stays "auto" only if other hosts have to scale.
+    """The course as the hub passes it on. `data.standardise` stays "auto" only if other hosts have to scale.
 
     A host without data (`blank`) cannot decide this where one data set is partitioned, and leaves "auto".
     """

@@ -23,7 +23,7 @@ __all__ = ["check_model", "draft_of", "likeness_of", "read_course", "text_of"]
 
 
 def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
-    """The course for other nodes, as far as it is known without data. `hub`: the peer id of its registrar."""
+    """The course for other nodes, as far as it is known without data. `hub`: the peer id of its hub."""
     source = config.data.source
     if is_local_source(source):  # others need not know the files of this host
         source = "./data.txt" if config.data.is_plain_text else "./data"
@@ -53,7 +53,7 @@ def check_model(setup: Setup, course: CourseText) -> None:
     """Raise ConfigError if this host's model differs from that of the hub. It takes long for a large model."""
     require(
         course.shape in ("", setup.model.layout.digest),
-        "this host's data have another number of features or classes than those of the first host, so the model does "
+        "this host's data have another number of features or classes than those of the hub, so the model does "
         "not fit; adjust data.labels, data.categories or data.drop",
     )
     started = bool(orjson.loads(course.text)["model"].get("start"))
@@ -61,12 +61,12 @@ def check_model(setup: Setup, course: CourseText) -> None:
     require(
         unsent == course.frozen or not started,
         "the course starts from existing weights that each host needs, and those of this host differ; copy the "
-        "first host's file, and name it with --model.start FILE",
+        "hub's file, and name it with --model.start FILE",
     )
     require(
         unsent == course.frozen,
         f"the frozen weights of model {setup.config.model.name!r} differ: {unsent[:8] or 'none'} on this host, "
-        f"{course.frozen[:8] or 'none'} on the first host; use the same files on both",
+        f"{course.frozen[:8] or 'none'} on the hub; use the same files on both",
     )
 
 
@@ -103,4 +103,4 @@ def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:
 
 def likeness_of(course: CourseText) -> Likeness | None:
     """The data that a peer's course needs; None for a draft."""
-    return None if course.draft else Likeness(course.kind, "the course's first host")
+    return None if course.draft else Likeness(course.kind, "the hub")

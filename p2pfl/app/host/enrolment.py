@@ -56,7 +56,7 @@ _NO_FILE = "./no-data"  # the source of a node without data; the hash of the cou
 
 @dataclass(frozen=True, slots=True)
 class Enrolled:
-    """A host that is ready to play: its course, the role that passes the course on, and its stored run."""
+    """A host that is ready for a run: its course, the role that passes the course on, and its stored run."""
 
     setup: Setup
     courier: CourseServer
@@ -86,7 +86,7 @@ class Enrolment:
         self.site = SiteData(options, data, display, own_course=config is not None)
 
     async def enrol(self) -> Enrolled:
-        """Become the first node of a course, or join or resume a run. Raises UserError, CourseError."""
+        """Become the hub of a course, or join or resume a run. Raises UserError, CourseError."""
         if self.config is not None and not self.options.peers:
             return await self._found(self.config)
         if (over := await self._conclude()) is not None:
@@ -103,7 +103,7 @@ class Enrolment:
         return await self._join(course)
 
     async def _found(self, config: Config[Any]) -> Enrolled:
-        """Be the first node, which passes on the course and gives seats. Or resume a run without its first node."""
+        """Be the hub, which passes on the course and gives seats. Or resume a run without its hub."""
         before = begun(self.options, self.node.id, course_hash(config))
         if before is None and (
             sentence := await asyncio.to_thread(left_behind, self.options, self.node.id, to_mapping(config))
@@ -136,7 +136,7 @@ class Enrolment:
     async def _found_without_data(
         self, config: Config[Any], run: str, own: OwnSeat, before: StoredRun | None
     ) -> Enrolled:
-        """Be the first node and give seats before there is a model. The model needs a client's description of data."""
+        """Be the hub and give seats before there is a model. The model needs a client's description of data."""
         kept = await self._folder(config, run, own, before)
         registrar = self.node.id if own.grant is None else own.grant.registrar
         draft = draft_of(config, registrar, run).signed(self.node.transport.signer)
@@ -211,7 +211,7 @@ class Enrolment:
         return setup
 
     def first_seat(self, config: Config[Any]) -> OwnSeat:
-        """The seat of the first node, from its options or the topology file."""
+        """The seat of the hub, from its options or the topology file."""
         kept = _kept_seats(config)
         ours = [member.seat for member in kept if member.id == self.node.id or member.name == self.options.name]
         seat = self.options.seat if self.options.seat is not None else next(iter(ours), 0)
@@ -224,7 +224,7 @@ class Enrolment:
         return OwnSeat(seat, None)
 
     async def _join(self, course: CourseText) -> Enrolled:
-        """Join a peer's course. A new node gets a seat from the first node; a restarted one keeps its seat."""
+        """Join a peer's course. A new node gets a seat from the hub; a restarted one keeps its seat."""
         before = begun(self.options, self.node.id, course.hash, course.run)
         async with self.vetting.declining(course.registrar, new=before is None):
             config = self.own_part(course)
@@ -258,7 +258,7 @@ class Enrolment:
             setup = await self.site.read(config, seat, likeness_of(course), blank=True)
         setup = setup or await self._prepared(config, seat, likeness_of(course))
         for name in await different_sources(self.node, course.registrar, config):
-            sentence = f"{name} differs from that of the first host, so results may differ; use the same file on all"
+            sentence = f"{name} differs from that of the hub, so results may differ; use the same file on all"
             self.display.line(f"WARNING: {sentence}")
             self.display.row("warning", text=sentence)
         await asyncio.to_thread(check_model, setup, course)
@@ -451,7 +451,7 @@ def _as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any
     agreement = Agreement.of(before.journal)
     if agreement is None:  # begun by an older p2pfl, which standardised only if data.standardise was true
         return replace(config, data=replace(config.data, standardise=config.data.standardise is True)), None
-    like = Likeness(agreement.kind, "the course's first host") if agreement.kind.shape else None
+    like = Likeness(agreement.kind, "the hub") if agreement.kind.shape else None
     return replace(config, data=replace(config.data, standardise=agreement.standardise)), like
 
 

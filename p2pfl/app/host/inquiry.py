@@ -1,4 +1,4 @@
-"""Lets the first host of a course start without data: a client describes its data to it.
+"""Lets the hub of a course start without data: a client describes its data to it.
 
 This is the client in the first seat that trains. Nothing here needs torch.
 """

@@ -1,4 +1,4 @@
-"""Joins a course that other nodes have begun: asks a peer for the course, and the first node for a seat.
+"""Joins a course that other nodes have begun: asks a peer for the course, and the hub for a seat.
 
 Nothing here needs torch.
 """
@@ -38,7 +38,7 @@ async def fetch_course(
 ) -> CourseText:
     """Ask the linked peers for the course until one sends it. `say` prints a line if a peer does not.
 
-    `drafts`: also accept the draft of a course whose first host waits for a description of data.
+    `drafts`: also accept the draft of a course whose hub waits for a description of data.
 
     Only peers at the addresses `named` may choose the course, by default those at all addresses that the node was
     given. Any peer may send the course of the run that this host has `begun`, given by its name and the hash of its

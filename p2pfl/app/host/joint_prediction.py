@@ -30,8 +30,8 @@ from p2pfl.node.node import Node
 from p2pfl.rounds.vertical.comparison import Integers
 from p2pfl.rounds.vertical.prediction import (
     Ask,
-    PredictingGuest,
-    PredictingHost,
+    PredictingActiveParty,
+    PredictingPassiveParty,
     scores_of,
     sides_of,
     summed,
@@ -89,22 +89,22 @@ class _Party:
         self._names = [names[row] for row in self._kept]
         twice = next((name for name in names if names.count(name) > 1), None) if len(set(names)) < len(names) else None
         require(twice is None, f"{data} has two rows with {spec.group} {twice!r}; remove one of them")
-        self._station = NodeProcess(options)
-        self.sent = self._station.board.sent
+        self._process = NodeProcess(options)
+        self.sent = self._process.board.sent
         if self.node.id != mark.peer:
-            self._station.close()
-            needed = f"this node is {self.node.id[:10]}, but {mark.peer[:10]} has played the run"
+            self._process.close()
+            needed = f"this node is {self.node.id[:10]}, but {mark.peer[:10]} has made the run"
             raise ConfigError(f"{needed}; give its key with --identity, or start in the same folder")
 
     @property
     def node(self) -> Node:
         """The node of this party."""
-        return self._station.node
+        return self._process.node
 
     async def run(self) -> None:
         """Predict together. `found` has the result."""
-        mark, display = self._mark, self._station.display
-        async with self._station.up() as node:
+        mark, display = self._mark, self._process.display
+        async with self._process.up() as node:
             for address in mark.addresses:
                 node.dialler.want_address(address, heard=True)
             role = self._host() if mark.seat else self._guest()
@@ -114,7 +114,7 @@ class _Party:
             if not mark.seat:
                 display.line("the other parties now run p2pfl predict, each with its own run folder and table")
             await node.run()
-        if isinstance(role, PredictingHost):
+        if isinstance(role, PredictingPassiveParty):
             display.line(f"seat 0 has the predictions of {role.rows} rows")
             return
         whole = np.zeros(len(self._x), np.bool_)
@@ -123,12 +123,12 @@ class _Party:
         self.found = JointPrediction(self._rows.cells, torch.from_numpy(role.scores), classes, whole)
         display.line(f"{len(role.common)} of {len(whole)} rows are in all tables")
 
-    def _host(self) -> PredictingHost:
+    def _host(self) -> PredictingPassiveParty:
         part, x = self._model.parts[self._mark.seat], self._x[self._kept]
         apply = sides_of(part, x.numpy()) if isinstance(part, Trees) else scores_of(self._scores(x))
-        return PredictingHost(self._names, apply)
+        return PredictingPassiveParty(self._names, apply)
 
-    def _guest(self) -> PredictingGuest:
+    def _guest(self) -> PredictingActiveParty:
         config, part = self._model.config, self._model.parts[self._mark.seat]
         hosts = range(1, build_topology(config.topology, ALGORITHMS[config.course.name]).n)
 
@@ -138,7 +138,7 @@ class _Party:
                 walked(part, x.numpy(), ask) if isinstance(part, Trees) else summed(self._scores(x), hosts, ask)
             )
 
-        return PredictingGuest(self._names, hosts, together)
+        return PredictingActiveParty(self._names, hosts, together)
 
     def _scores(self, x: Tensor) -> Floats:
         with torch.no_grad():

@@ -1,4 +1,4 @@
-"""Decides which course a joining node plays: the copy that it has stored, or one that the hub vouches for.
+"""Decides which course a joining node runs: the copy that it has stored, or one that the hub vouches for.
 
 Any node may pass a course on, but none can change it. Nothing here needs torch.
 """

@@ -61,9 +61,9 @@ class CourseText(Message, reveals=Reveals.COURSE):
     """The rest of the description of the data, for hosts without data. None in a draft, from an older p2pfl, and where
     every host has columns of its own."""
     draft: bool = False
-    """Whether the course is incomplete: the first host has no data, and waits for a client to describe its own."""
+    """Whether the course is incomplete: the hub has no data, and waits for a client to describe its own."""
     signature: str = ""
-    """The registrar's signature of all other fields, so that any node can pass the course on. Empty from an older
+    """The hub's signature of all other fields, so that any node can pass the course on. Empty from an older
     p2pfl, and where ids prove nothing."""
 
     def for_peer(self, *, placeholders: bool) -> CourseText:
@@ -73,13 +73,13 @@ class CourseText(Message, reveals=Reveals.COURSE):
         return self
 
     def signed(self, signer: Signer | None) -> CourseText:
-        """The same course, signed if `signer` belongs to its registrar."""
+        """The same course, signed if `signer` belongs to its hub."""
         if signer is None or signer.peer_id != self.registrar:
             return self
         return replace(self, signature=signer.sign(self._content))
 
     def is_genuine(self, verify: Verify) -> bool:
-        """Whether the registrar has signed exactly this course."""
+        """Whether the hub has signed exactly this course."""
         return verify(self.registrar, self._content, self.signature)
 
     @property

@@ -32,7 +32,7 @@ def following(node: Node, run: str, journal: Journal, roles: Iterable[object]) -
     """Raise RunReplaced in the block when the server of these roles takes part in another run than `run`.
 
     Raises PeersLost if the server is lost, and a node with another identity has its address. Roles without a server
-    follow the first node of the run until they have committed a round. A node that has the result follows nobody.
+    follow the hub of the run until they have committed a round. A node that has the result follows nobody.
     """
     follower = _Follower(node, run, journal, next((role.server for role in roles if isinstance(role, _Served)), None))
     return interrupted_by(follower.replaced, follower.displaced)
@@ -61,7 +61,7 @@ class _Follower:
             anew = "" if present == self.leader else f", with the new identity {present[:10]}"
             return RunReplaced(f"the server has begun another run and left this one{anew}")
         if self.seat is None:
-            log.warning("the first node has begun another run; this one goes on without it; to join, use --fresh")
+            log.warning("the hub has begun another run; this one goes on without it; to join, use --fresh")
         return None
 
     async def displaced(self) -> PeersLost | None:

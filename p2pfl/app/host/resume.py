@@ -74,7 +74,7 @@ def begun(options: ProcessOptions, peer: str, course: str | None = None, run: st
 
 
 def concluded(options: ProcessOptions, peer: str, course: str | None = None) -> StoredRun | None:
-    """The unfinished run of the node `peer` if it had played its last round. Such a run needs no other nodes to end."""
+    """The unfinished run of the node `peer` if it had run its last round. Such a run needs no other nodes to end."""
     found = begun(options, peer, course)
     last = None if found is None else found.journal.last()
     return None if last is None or not last.final else found
@@ -91,7 +91,7 @@ def interrupted(options: ProcessOptions, peer: str) -> StoredRun | None:
 
 
 def left_behind(options: ProcessOptions, peer: str, course: Mapping[str, Any]) -> str:
-    """A warning about the unfinished run that a first node abandons by a new run; empty if there is none.
+    """A warning about the unfinished run that a hub abandons by a new run; empty if there is none.
 
     `course`: the course of the new run, as nested tables.
     """

@@ -60,7 +60,7 @@ class SiteData:
         return True
 
     async def read(self, config: Config[Any], seat: int, like: Likeness | None, *, blank: bool = False) -> Setup:
-        """Prepare the course for this seat, and settle what the course file leaves to the first host."""
+        """Prepare the course for this seat, and settle what the course file leaves to the hub."""
 
         def prepared() -> Setup:
             spec = self._own(config)

@@ -69,7 +69,7 @@ def inputs_of(setup: Setup) -> dict[str, ModelInputs]:
 
 
 def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> ModelInputs:
-    """`whole`: with the figures that the course hides."""
+    """`whole`: with the statistics that the course hides."""
     fills = config.data.missing == "fill"
     hidden = hides_figures(config) and (dataset.standardised is not None or fills) and not whole
     if hidden:
@@ -182,7 +182,7 @@ def inputs_in(folder: Path, config: Config[Any]) -> Mapping[str, ModelInputs]:
     stored = read_inputs(folder)
     if stored and not any(part.hidden for part in stored.values()):
         return stored
-    why = "leaves out figures of its data, because the course hides them" if stored else f"has no {INPUTS}"
+    why = "leaves out statistics of its data, because the course hides them" if stored else f"has no {INPUTS}"
     try:
         setup = prepared_again(folder, config)
     except UserError as error:
@@ -194,7 +194,7 @@ def inputs_in(folder: Path, config: Config[Any]) -> Mapping[str, ModelInputs]:
 
 
 def prepared_again(folder: Path, config: Config[Any]) -> Setup:
-    """Read the data of a run again, and prepare its course as it was played, on this host or in a simulation."""
+    """Read the data of a run again, and prepare its course as it was run, on this host or in a simulation."""
     mark = read_mark(folder)
     if mark is None:
         return prepare(config)
@@ -203,7 +203,7 @@ def prepared_again(folder: Path, config: Config[Any]) -> Setup:
 
 def _agreed(folder: Path, mark: RunMark) -> Likeness | None:
     agreement = Agreement.of(Journal(Folder(folder), mark.run))
-    return None if agreement is None or not agreement.kind.shape else Likeness(agreement.kind, "the first host")
+    return None if agreement is None or not agreement.kind.shape else Likeness(agreement.kind, "the hub")
 
 
 def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:

@@ -20,7 +20,7 @@ _KEPT = "agreement"
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """The description of all hosts' data, and the value of `data.standardise` that the first host has chosen."""
+    """The description of all hosts' data, and the value of `data.standardise` that the hub has chosen."""
 
     kind: DataKind
     standardise: bool | Literal["auto"]

@@ -31,7 +31,7 @@ class ModelInputs:
     means: dict[str, float] = field(default_factory=dict)
     """With `data.missing = "fill"`, the number that replaces an empty cell of each column."""
     hidden: bool = False
-    """Whether figures of the data are left out, because the course hides them."""
+    """Whether statistics of the data are left out, because the course hides them."""
 
 
 def read_inputs(folder: Path) -> dict[str, ModelInputs]:

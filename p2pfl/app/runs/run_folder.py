@@ -13,7 +13,7 @@ runs/fedavg-1a2b3c-20260102-030405/
     model.safetensors    the final model, by parameter names
     seats.safetensors    simulation only: the models of seats that end with one of their own, by seat and parameter
     data.json            the columns, classes and scale of the data that the model needs; see model_inputs.py
-    report.json          figures of the whole run, with the model's hash
+    report.json          metrics of the whole run, with the model's hash
 
 Nothing here needs torch.
 """
@@ -88,7 +88,7 @@ class RunMark:
     addresses: tuple[str, ...] = ()  # the latest addresses of other nodes of the run
     ended: bool = False  # on this host: the same command then begins a new run
     grant: Grant | None = None  # proves the seat; None in a run with unsigned seats
-    peers: tuple[str, ...] = ()  # the addresses that the user gave; empty for the first node, and for older runs
+    peers: tuple[str, ...] = ()  # the addresses that the user gave; empty for the hub, and for older runs
 
     @property
     def is_first(self) -> bool:

@@ -5,7 +5,7 @@ broken tracker never disturbs the run. It ends when its standard input does, whi
 nothing if it can be resumed. What it prints is for the user.
 
 All trackers get the same names: `train/loss`, `eval/accuracy`, `client/accuracy` for what clients have measured, and
-`round/bytes` for figures of a round. The step is the round.
+`round/bytes` for measurements of a round. The step is the round.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _QUIET = {
 """The environment of a tracker, where the user has set nothing else. Nothing leaves this host by default."""
 
 Point = tuple[int, dict[str, float]]
-"""A round, and its figures by name."""
+"""A round, and its metrics by name."""
 
 
 class Tracker(Protocol):

@@ -50,7 +50,7 @@ def simulate(
     examples, such as `(x, y)`, a data frame or a torch `Dataset`; see `prepare`. `ended`: is called after each round.
     Other arguments are those of p2pfl.app.simulation.run.simulate.
 
-    Raises ConfigError for a course that cannot be played.
+    Raises ConfigError for a course that cannot be run.
     """
     setup = _prepared(course, settings or {}, data)
     work = partial(play, setup, compute, told=told, start=start, **more)

@@ -29,7 +29,7 @@ __all__ = ["Checkpoint", "RunTotals"]
 class RunTotals:
     """The progress and the totals of a run so far."""
 
-    round: int = 0  # rounds that have been played
+    round: int = 0  # rounds that have been run
     every: int = 0  # rounds between two checkpoints; 0: no checkpoints
     seconds: float = 0.0  # virtual
     packets: int = 0

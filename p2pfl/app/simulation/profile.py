@@ -147,7 +147,7 @@ class Profile:
 
 
 def profile_table(figures: Mapping[str, Mapping[str, float]]) -> Table:
-    """Make a table of a profile's figures."""
+    """Make a table of a profile's measurements."""
     kinds = {"seconds": ".2f", "share": ".1%", "cpu_seconds": ".2f", "cpu_share": ".1%"}
     rows = [[name, *(format(row[kind], style) for kind, style in kinds.items())] for name, row in figures.items()]
     return table("where the time went", ["", "seconds", "share", "CPU seconds", "share"], rows)

@@ -15,7 +15,7 @@ __all__ = ["figures_of"]
 
 
 def figures_of(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, object]:
-    """Collect the figures of a whole run. `seconds`: its duration in real time."""
+    """Collect the metrics of a whole run. `seconds`: its duration in real time."""
     target = getattr(setup.config.course, "target_accuracy", 0.0)
     return {
         "course": course_hash(setup.config),

@@ -95,7 +95,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     - `compute`: runs the training; by default on the event loop's own thread.
     - `start`: the checkpoint to continue from.
     - `saved`: is called with each new checkpoint; `start.standing.every` sets their distance in rounds.
-    - `until`: stop at the checkpoint after this round, as if the process were interrupted there; 0: play to the end.
+    - `until`: stop at the checkpoint after this round, as if the process were interrupted there; 0: run to the end.
     - `learned`: is called after each round, counted from 1, with the model that the nodes have then.
     - `made`: is called for each new node, before it starts.
 
@@ -159,7 +159,7 @@ def _balance(setup: Setup, told: Observer, before: RunTotals) -> Balance | None:
 
 @dataclass(frozen=True, slots=True)
 class _Stretch:
-    """Plays the rounds of one simulated world: the whole course, or the part between two checkpoints."""
+    """Runs the rounds of one simulated world: the whole course, or the part between two checkpoints."""
 
     setup: Setup
     compute: Compute
@@ -182,7 +182,7 @@ class _Stretch:
         return held[0] if self.coordinated else torch.stack(held).mean(0)
 
     def play(self, start: Checkpoint) -> tuple[Recorder, dict[int, Tensor], Checkpoint]:
-        """Play on from `start`. Returns the record of the rounds, the final models by seat, and the new checkpoint."""
+        """Run on from `start`. Returns the record of the rounds, the final models by seat, and the new checkpoint."""
         setup, before, balance = self.setup, start.standing, self.balance
         meter = FlopMeter(before.flops)
         world = self._world(start, meter)

@@ -89,10 +89,10 @@ def _receiver(course: Mapping[str, Any], view: Viewpoint) -> str:
     if view == "gossip":
         return "Its neighbours"
     if course.get("coordinator") == "elect":
-        return "Any elected coordinator"
+        return "Any elected server"
     if entry_of(course.get("name", "")).receivers == "edge":
         return "The server above it"
-    return "The coordinator" if view == "client" else "This machine"
+    return "The server" if view == "client" else "This host"
 
 
 def _colluders(table: Mapping[str, Any]) -> str:

@@ -92,7 +92,7 @@ def columns_of(features: Iterable[str], policy: Policy) -> tuple[str, ...]:
 
 
 def _abilities(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
-    """A client never plays a course whose protection it cannot give, whatever its hub offers."""
+    """A client never runs a course whose protection it cannot give, whatever its hub offers."""
     promised = {
         f"course.privacy is {terms.sums!r}": bool(terms.sums),
         f"privacy.mode is {terms.noise.mode!r}": not terms.noise.plain,

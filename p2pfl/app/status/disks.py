@@ -44,7 +44,7 @@ class DiskReports:
         self._failures: dict[int, DiskFailure] = {}
 
     def failing(self) -> dict[int, DiskFailure]:
-        """The failures by seat. One is over when its node has played a whole round without another."""
+        """The failures by seat. One is over when its node has run a whole round without another."""
         self._failures = {seat: each for seat, each in self._failures.items() if self._played(seat) <= each.round + 1}
         return self._failures
 

@@ -69,7 +69,7 @@ class CourseFacts:
         return self.below if self.above is None else (self.above, *self.below)
 
     def follow(self, leader: int) -> None:
-        """Note that a coordinator was elected."""
+        """Note that a server was elected."""
         if leader == self.seat:
             self.view, self.above, self.below = "server", None, [seat for seat in range(self.seats) if seat != leader]
         else:

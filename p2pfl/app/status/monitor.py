@@ -38,20 +38,20 @@ _LATELY_SECONDS = 15.0  # for so long after such a delay, the node is reported a
 
 @dataclass(frozen=True, slots=True)
 class MonitorOptions:
-    """Choose which machines can read /healthz, /metrics and the live page."""
+    """Choose which hosts can read /healthz, /metrics and the live page."""
 
     metrics_open: bool = False
-    """Serve /healthz and /metrics on the node's own port to other machines as well, not only to this one."""
+    """Serve /healthz and /metrics on the node's own port to other hosts as well, not only to this one."""
     metrics_off: bool = False
-    """Do not serve them on the node's own port at all. This is needed behind a proxy on this machine that forwards
-    requests without the usual headers, because these look like requests of this machine. The live page then needs
+    """Do not serve them on the node's own port at all. This is needed behind a proxy on this host that forwards
+    requests without the usual headers, because these look like requests of this host. The live page then needs
     --live-token."""
     metrics_listen: str = ""
-    """Serve the pages on a port of their own, for a node that only dials out. :9400 is for this machine only.
-    0.0.0.0:9400 opens /healthz and /metrics to all machines that can reach it."""
+    """Serve the pages on a port of their own, for a node that only dials out. :9400 is for this host only.
+    0.0.0.0:9400 opens /healthz and /metrics to all hosts that can reach it."""
     live_token: Path | None = None
     """A file with a token; it is created if it does not exist. The live page and p2pfl status ADDRESS then need the
-    token, and work from any machine. Without it, they work only for this user on this machine."""
+    token, and work from any host. Without it, they work only for this user on this host."""
 
     def __post_init__(self) -> None:
         both = self.metrics_open and self.metrics_off
@@ -69,7 +69,7 @@ class Monitor:
     ) -> None:
         """Starts to observe `node`. Raises UserError for an invalid address or token.
 
-        `runs`: has the run folders. `proxied`: whether a proxy on this machine may forward requests to the node's port.
+        `runs`: has the run folders. `proxied`: whether a proxy on this host may forward requests to the node's port.
         """
         self.progress = CourseProgress()
         node.observe(self.progress)
@@ -160,5 +160,5 @@ def _parsed(address: str) -> Address | None:
     if not address:
         return None
     if "/" in address:
-        raise ConfigError(f"--metrics-listen is {address!r}; write HOST:PORT, or :PORT for this machine only")
+        raise ConfigError(f"--metrics-listen is {address!r}; write HOST:PORT, or :PORT for this host only")
     return parse_address(address)

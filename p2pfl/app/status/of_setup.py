@@ -13,7 +13,7 @@ __all__ = ["facts_of"]
 
 
 def facts_of(setup: Setup, seat: int, roles: Iterable[object]) -> CourseFacts:
-    """The facts at a seat that plays these roles."""
+    """The facts at a seat that runs these roles."""
     settings, traits, graph = setup.config.course, setup.algorithm.traits, setup.topology.union
     facts = CourseFacts(
         tables=to_mapping(setup.config),

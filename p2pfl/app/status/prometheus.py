@@ -34,7 +34,7 @@ __all__ = ["CONTENT_TYPE", "NodeMetrics"]
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 MAX_PEERS = 100  # peers with metrics of their own; the others count in the totals only
 MAX_WORDS = 30  # names of one kind that roles choose: metrics of a round, reasons to wait
-_ORDINARY_WAITS = ("the end of the course", "neighbours that have not finished", "nodes that have rounds to play")
+_ORDINARY_WAITS = ("the end of the course", "neighbours that have not finished", "nodes that have rounds to run")
 """Healthy nodes wait for these for hours."""
 
 _HAPPENED: Mapping[type[Event], tuple[str, str]] = {

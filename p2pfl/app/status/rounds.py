@@ -58,7 +58,7 @@ class RoundTracker:
         self.asked: set[int] = set()
         self.arrived: set[int] = set()
         self.failed: set[int] = set()
-        self.through: set[int] = set()  # neighbours that have played all rounds
+        self.through: set[int] = set()  # neighbours that have run all rounds
         self.histories: defaultdict[int, SeatHistory] = defaultdict(SeatHistory)
         self.curve = MetricCurve()
         self.latest: tuple[str, float | None] = ("", None)
@@ -134,7 +134,7 @@ class RoundTracker:
         facts, said = self.facts, content.fields.get("round")
         round = said + 1 if isinstance(said, int) and 0 <= said < facts.rounds else None
         if facts.view == "client" and facts.above is None and content.tag in _ASKS:
-            facts.follow(seat)  # an elected coordinator asks before this node reports the election
+            facts.follow(seat)  # an elected server asks before this node reports the election
         if seat == facts.above:
             self._obey(content, round)
         elif facts.view != "gossip":
@@ -152,7 +152,7 @@ class RoundTracker:
         """Follow a message of the server above."""
         if content.tag == "Finish" and isinstance(rounds := content.fields.get("rounds"), int):
             self.round, self.open = max(self.round, min(rounds, self.facts.rounds)), False
-            self.reason = "the coordinator has sent the final model"
+            self.reason = "the server has sent the final model"
             self.say("the run ended")
         elif round is None:
             return

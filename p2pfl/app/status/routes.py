@@ -57,7 +57,7 @@ def live_routes(
     - `status`: the status now; None if there are only stored runs.
     - `runs(names)`, `sent(run, skip)`: called on another thread. They raise LookupError for an unknown run.
     - `token`: admits readers from anywhere. `local`: whether this process's user is admitted without it, on
-      this machine. Where the system does not tell who connects, all its users get the status, and none the stored runs.
+      this host. Where the system does not tell who connects, all its users get the status, and none the stored runs.
     - `ended`: once it is set, each stream sends a last event.
     """
     routes: dict[str, PageRoute] = {"/live": _page, "/live/runs": partial(_runs, runs)}
@@ -85,7 +85,7 @@ async def _guarded(route: PageRoute, token: str, request: web.BaseRequest, *, lo
 
 
 async def _why_not_for_user(request: web.BaseRequest) -> str:
-    """The reason why a request from this machine needs the token. Other users cannot read the run folders either."""
+    """The reason why a request from this host needs the token. Other users cannot read the run folders either."""
     if request.path == "/live":  # the page has no data, and shows the reason
         return ""
     if not tells_users():
@@ -95,7 +95,7 @@ async def _why_not_for_user(request: web.BaseRequest) -> str:
 
 
 def _is_local(request: web.BaseRequest) -> bool:
-    """Whether a request comes from this machine, and not from another site in its browser. Links to the page work."""
+    """Whether a request comes from this host, and not from another site in its browser. Links to the page work."""
     headers = request.headers
     if why_foreign(headers, peer_host(request)) and not _at_own_address(request):
         return False

@@ -1,4 +1,4 @@
-"""Records what has left this machine, in sent.jsonl of the run folder."""
+"""Records what has left this host, in sent.jsonl of the run folder."""
 
 from __future__ import annotations
 

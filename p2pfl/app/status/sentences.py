@@ -66,7 +66,7 @@ def _starting(
         following = "next" if status.round or status.view == "client" or facts.rotates else "first"
         return [Phrase(f"Waiting for the {following} round")], "This node is ready."
     if status.view == "client":
-        return [Phrase("Waiting for "), *_names(gone, "")], "This node has no link to its coordinator yet."
+        return [Phrase("Waiting for "), *_names(gone, "")], "This node has no link to its server yet."
     everybody = counted(len(facts.partners), "neighbour" if status.view == "gossip" else "node")
     detail = f"Not here yet: {listed([member.name for member in gone], 6)}."
     if status.round:
@@ -112,7 +112,7 @@ def _progress(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatu
     what = "this node finishes" if status.view == "gossip" else "the run ends"
     outlook = "" if status.ends is None else f" At this pace {what} at about {clock(status.ends)}."
     if status.view == "client":
-        return f"The coordinator is connected.{outlook}"
+        return f"The server is connected.{outlook}"
     if facts.rotates:
         return f"Only a few nodes work in each round.{outlook}"
     coming = sum(member.state in ("training", "sending") for member in status.members)
@@ -125,7 +125,7 @@ def _progress(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatu
 def _need(status: NodeStatus, facts: CourseFacts) -> str:
     round = f"Round {status.round} of {status.rounds}"
     if status.coordinator is not None and status.coordinator.link == "none":
-        return f"{round} was the last that this node heard of. It goes on by itself when it has a coordinator again."
+        return f"{round} was the last that this node heard of. It goes on by itself when it has a server again."
     if status.view == "gossip":
         return f"{round} has {status.here:,} of {counted(status.expected, 'model')}. It waits for the rest."
     if status.needed is None or _between_rounds(status):

@@ -106,7 +106,7 @@ class CurvePoint(Struct, frozen=True):
 
 
 class SentItem(Struct, kw_only=True):
-    """Something that left this machine: the messages of one kind in one round."""
+    """Something that left this host: the messages of one kind in one round."""
 
     time: float
     round: int
@@ -137,7 +137,7 @@ class BudgetStatus(Struct, frozen=True, kw_only=True):
 
 
 class PrivacyStatus(Struct, frozen=True, kw_only=True):
-    """What has left this machine, who can read one update, and the budget that is spent."""
+    """What has left this host, who can read one update, and the budget that is spent."""
 
     left: PrivacyAnswer = field(default_factory=PrivacyAnswer)
     readers: PrivacyAnswer = field(default_factory=PrivacyAnswer)
@@ -169,7 +169,7 @@ class NodeStatus(Struct, kw_only=True):
     run: str = ""
     """The name of the run."""
     about: str = ""
-    """For example "12 nodes train one model, each on its own data. Seen from the coordinator."."""
+    """For example "12 nodes train one model, each on its own data. Seen from the server."."""
     name: str = ""
     id: str = ""
     seat: int | None = None
@@ -199,7 +199,7 @@ class NodeStatus(Struct, kw_only=True):
     coordinator: MemberStatus | None = None
     """At a client or an edge server: the node that gets its updates."""
     members: list[MemberStatus] = []
-    """All but the node in the middle, by seat. At a client that is the coordinator, and one member is `own`."""
+    """All but the node in the middle, by seat. At a client that is the server, and one member is `own`."""
     metric: str = "accuracy"
     curve_title: str = ""
     """What the curve shows, for example "Accuracy of this node's own model"."""

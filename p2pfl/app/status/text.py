@@ -43,7 +43,7 @@ def _figures(status: NodeStatus) -> Iterator[tuple[str, ...]]:
     yield "disk", _sizes("{} free", machine.disk_free_bytes)
     yield "memory", _sizes("{} of {}", machine.memory_bytes, machine.memory_total_bytes)
     for name, said in (
-        ("has left this machine", privacy.left),
+        ("has left this host", privacy.left),
         ("who can read one update", privacy.readers),
         ("privacy budget spent", privacy.spent),
     ):

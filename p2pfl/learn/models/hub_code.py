@@ -84,7 +84,7 @@ def without_hub_code() -> Iterator[None]:
 
 
 def _refuse_kernel(name: str, *_: object, **__: object) -> NoReturn:
-    """The libraries take this error to mean that there is no such kernel for this machine."""
+    """The libraries take this error to mean that there is no such kernel for this host."""
     raise FileNotFoundError(f"p2pfl runs no code from the hub, such as {name}")
 
 

@@ -31,7 +31,7 @@ _DIVIDED = 0.9  # of a device's memory is divided among its workers; the driver 
 
 
 def parse_device(name: str) -> torch.device:
-    """The device with this name, on any machine. Raises ConfigError for an unknown name."""
+    """The device with this name, on any host. Raises ConfigError for an unknown name."""
     try:
         return torch.device(name)
     except RuntimeError as error:
@@ -41,8 +41,8 @@ def parse_device(name: str) -> torch.device:
 def devices_of(name: str) -> list[torch.device]:
     """The accelerators that `--compute.device` names: all of a type, unless the name has a number.
 
-    There are none for `cpu`, and for `auto` on a machine without one. Raises ConfigError for an unknown name, and for a
-    device that this machine does not have.
+    There are none for `cpu`, and for `auto` on a host without one. Raises ConfigError for an unknown name, and for a
+    device that this host does not have.
     """
     device = parse_device(next(filter(_count, _TYPES), "cpu") if name == "auto" else name)
     if device.type == "cpu":

@@ -75,7 +75,7 @@ class SealedLink:
         self.remote_caps = channel.remote_caps
         self.suite = channel.suite
         self.relay = ""
-        self.here = False  # whether both ends are on this machine, as far as this node can tell
+        self.here = False  # whether both ends are on this host, as far as this node can tell
         self.endpoints: Endpoints | None = None  # see `endpoints_of`
         self.channel_id = channel.channel_id
         self.statistics = LinkStatistics()

@@ -76,13 +76,13 @@ class Doorkeeper:
         self._lines = TokenBucket(LINES_PER_SECOND / 2, LINES_PER_SECOND / 2, clock())
 
     def may_log(self) -> bool:
-        """Whether a line about a stranger may be logged now. Strangers on this machine count as well."""
+        """Whether a line about a stranger may be logged now. Strangers on this host count as well."""
         return self._lines.take(self._clock())
 
     def enter(self, connection: socket.socket, host: str) -> None:
         """Count a new connection until it starts a handshake or is closed.
 
-        Raises Turned (503) if there are too many. Connections from this machine are always accepted, because its health
+        Raises Turned (503) if there are too many. Connections from this host are always accepted, because its health
         checks must not fail when strangers use up the limit.
         """
         host, exempt = self._known(host)
@@ -144,7 +144,7 @@ class Doorkeeper:
 
 
 def _neighbourhood(host: str) -> tuple[str, bool]:
-    """The key under which a host is counted, and whether it is this machine. All of an IPv6 /64 counts as one host."""
+    """The key under which a host is counted, and whether it is this host. All of an IPv6 /64 counts as one host."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:

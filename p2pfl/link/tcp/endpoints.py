@@ -56,7 +56,7 @@ def foreign_ip(label: str) -> Address | None:
 
 
 def network_ip(label: str) -> Address | None:
-    """Parse "IP:port" of this or another machine. None for a host name, and for all that other machines do not dial."""
+    """Parse "IP:port" of this or another host. None for a host name, and for all that other hosts do not dial."""
     try:
         told = heard_address(label, tls=False, near=True)
         host = str(ipaddress.ip_address(told.host))

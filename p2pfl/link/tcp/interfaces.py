@@ -1,4 +1,4 @@
-"""Finds the network addresses of this machine. It asks only the system, and sends nothing."""
+"""Finds the network addresses of this host. It asks only the system, and sends nothing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _ANY_PORT = 9
 
 
 def own_host() -> str:
-    """The IPv4 address of this machine in its network; empty if it is in none.
+    """The IPv4 address of this host in its network; empty if it is in none.
 
     On Linux, the interface of the default route comes first, before those of containers and virtual machines.
     """
@@ -40,7 +40,7 @@ def own_host() -> str:
 
 
 def is_own_address(host: str) -> bool:
-    """Whether an IP address belongs to any interface of this machine now. Raises OSError if the system cannot tell."""
+    """Whether an IP address belongs to any interface of this host now. Raises OSError if the system cannot tell."""
     address = ip_of(host)
     if address is None:
         return False

@@ -1,4 +1,4 @@
-"""Finds the user at the other end of a TCP connection within this machine. Only Linux tells, in its socket tables."""
+"""Finds the user at the other end of a TCP connection within this host. Only Linux tells, in its socket tables."""
 
 from __future__ import annotations
 

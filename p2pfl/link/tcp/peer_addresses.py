@@ -2,8 +2,8 @@
 
 A peer can choose only the host and the port. Addresses from the user are not checked here.
 
-Services of this machine often trust what comes from the machine itself. So only a peer on this machine may name a
-loopback address. Any peer may name a network address of this machine, but only with a port at which a node listens.
+Services of this host often trust what comes from the host itself. So only a peer on this host may name a
+loopback address. Any peer may name a network address of this host, but only with a port at which a node listens.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def check_advertised(text: str, *, name: str = "advertise") -> None:
 def heard_address(text: str, *, tls: bool, near: bool) -> Address:
     """The address to dial for one that a peer passed on. Raises PeerUnreachable if it is not allowed.
 
-    `tls`: always use TLS; `near`: the node with this address runs on this machine.
+    `tls`: always use TLS; `near`: the node with this address runs on this host.
 
     >>> str(heard_address("ws://hub.example:80/admin?", tls=True, near=False))
     'wss://hub.example:80/p2pfl/v1'
@@ -80,13 +80,13 @@ async def resolve_heard(told: Address, *, near: bool) -> Address:
 
 
 def why_not_own(target: Address) -> str:
-    """The reason not to dial an IP address for a peer elsewhere: it may lead to another service of this machine."""
+    """The reason not to dial an IP address for a peer elsewhere: it may lead to another service of this host."""
     try:
         if not is_own_address(target.host) or node_listens_at(target.host, target.port):
             return ""
     except OSError as error:
-        return f"the system does not tell whether it is an address of this machine ({error.strerror})"
-    return "it is an address of this machine, and no node is known at that port; if one is there, add it to --peers"
+        return f"the system does not tell whether it is an address of this host ({error.strerror})"
+    return "it is an address of this host, and no node is known at that port; if one is there, add it to --peers"
 
 
 def _check_resolved(target: Address, near: bool) -> None:
@@ -98,7 +98,7 @@ def _why_not(target: Address, near: bool, *, resolved: bool = False) -> str:
     """The reason why an address from a peer is not dialled. Empty if it may be."""
     if is_loopback(target.host) or target.host.endswith(".localhost"):
         mend = "let it listen on an address of its network, or --advertise one"
-        return "" if near else f"only the peer's own machine can reach this address; {mend}"
+        return "" if near else f"only the peer's own host can reach this address; {mend}"
     if (address := ip_of(target.host)) is None:
         return "it is not an IP address" if resolved else ""
     if address.is_link_local or address.is_unspecified or address.is_multicast or address.is_reserved:

@@ -1,6 +1,6 @@
-"""Tells the nodes of one machine at which of its ports a node listens, without a connection to that port.
+"""Tells the nodes of one host at which of its ports a node listens, without a connection to that port.
 
-A listener binds a Unix socket whose name contains its address. Only a process of this machine can do that, and the sign
+A listener binds a Unix socket whose name contains its address. Only a process of this host can do that, and the sign
 ends with the process. On Linux, all users of a network namespace see it. Elsewhere, it is in the temporary folder.
 """
 
@@ -36,12 +36,12 @@ def put_up_signs(bound: Iterable[socket.socket]) -> ExitStack:
                 signs.callback(Path(name).unlink, missing_ok=True)
             sign.bind(name)
         except OSError as error:
-            log.info("other nodes of this machine may need a relay to reach port %d: %s", port, error)
+            log.info("other nodes of this host may need a relay to reach port %d: %s", port, error)
     return signs
 
 
 def node_listens_at(host: str, port: int) -> bool:
-    """Whether a node listens at this port of an IP address of this machine, or of all its addresses."""
+    """Whether a node listens at this port of an IP address of this host, or of all its addresses."""
     address = ip_of(host)
     if address is None or not _UNIX:
         return False

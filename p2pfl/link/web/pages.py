@@ -39,8 +39,8 @@ class Page:
 class Pages:
     """The functions that create pages, by path. They run on the event loop at each request.
 
-    Unless `public` is set, only this machine gets the pages; others get a 404. A request through a proxy does not count
-    as one from this machine. Neither does one that a foreign web site sends through a local browser under the site's
+    Unless `public` is set, only this host gets the pages; others get a 404. A request through a proxy does not count
+    as one from this host. Neither does one that a foreign web site sends through a local browser under the site's
     own host name.
     """
 

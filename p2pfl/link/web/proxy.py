@@ -76,7 +76,7 @@ class HttpProxy:
 
 
 def proxy_for(target: Address) -> HttpProxy | None:
-    """The proxy that the environment names for an address; none for this machine. Raises ConfigError."""
+    """The proxy that the environment names for an address; none for this host. Raises ConfigError."""
     text = _variable("HTTPS_PROXY")
     exempt = _variable("NO_PROXY").lower().replace(",", " ").split()
     if not text or _is_this_machine(target.host) or any(_covers(entry, target) for entry in exempt):
@@ -93,7 +93,7 @@ def proxy_for(target: Address) -> HttpProxy | None:
 
 
 def _is_this_machine(host: str) -> bool:
-    """Whether a host means this machine, in any spelling. A proxy would take most of them for itself."""
+    """Whether a host name means this host, in any spelling. A proxy would take most of them for itself."""
     host = host.removesuffix(".")
     with suppress(OSError, ValueError):
         host = socket.inet_ntoa(socket.inet_aton(host))  # such as 127.1

@@ -87,13 +87,13 @@ def check_visitor(headers: Mapping[str, str], peer: str, trust: TrustPolicy) -> 
             "web pages may not link to this node", "the request has an Origin header, which only browsers send"
         )
     if trust.only_here and (foreign := why_foreign(headers, peer)):
-        raise Unwelcome("this node accepts links from its own machine only", f"{foreign}, and {trust.only_here}")
+        raise Unwelcome("this node accepts links from its own host only", f"{foreign}, and {trust.only_here}")
 
 
 def why_foreign(headers: Mapping[str, str], peer: str) -> str:
-    """The reason to assume that a request does not come from a program on this machine. Empty if there is none.
+    """The reason to assume that a request does not come from a program on this host. Empty if there is none.
 
-    The Host header must name this machine as well. A web page whose host name resolves to 127.0.0.1 sends no Origin
+    The Host header must name this host as well. A web page whose host name resolves to 127.0.0.1 sends no Origin
     header when it reads from its own host (DNS rebinding). A local proxy may add no header, but keep the original Host.
     """
     given = {name.lower(): value for name, value in headers.items()}

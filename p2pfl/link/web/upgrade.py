@@ -36,7 +36,7 @@ class Upgrade:
     def __init__(self, target: Address, given: TlsSettings | None, *, named: bool, near: bool | None) -> None:
         """`named`: check that the certificate contains the host. It cannot do so for a host that a link came from.
 
-        `near`: for an address from a peer, whether it may lead to this machine; None for other addresses.
+        `near`: for an address from a peer, whether it may lead to this host; None for other addresses.
         """
         self._target = target
         self.proxy = proxy_for(target) if named else None

@@ -126,7 +126,7 @@ class WebSocketTransport:
 
     @property
     def only_here(self) -> str:
-        """The reason why the trust policy allows links on this machine only; see Homebound."""
+        """The reason why the trust policy allows links on this host only; see Homebound."""
         return self._security.at_the_door.only_here
 
     def check_address(self, address: str) -> None:
@@ -145,7 +145,7 @@ class WebSocketTransport:
     async def dial_heard(self, address: str, expect: str | None, *, near: bool) -> SealedLink:
         """Dial an address that a peer passed on; see DialsHearsay."""
         target = heard_address(address, tls=self._tls is not None, near=near)
-        # a host name may resolve to another machine by now
+        # a host name may resolve to another host by now
         near = near and (expect is not None or is_loopback(target.host))
         return await self._dial(target, expect, target.place, near=near)
 
@@ -156,9 +156,9 @@ class WebSocketTransport:
         if wire is None or not source:
             raise PeerUnreachable("the host that the link came from is unknown")
         if is_loopback(source) and not self._established[wire].here:
-            raise PeerUnreachable("the link came through a proxy on this machine, so the peer's own address is unknown")
+            raise PeerUnreachable("the link came through a proxy on this host, so the peer's own address is unknown")
         target = Address(source, port, tls=self._tls is not None)
-        # the link may have come through a proxy on this machine, which dialled one of its network addresses
+        # the link may have come through a proxy on this host, which dialled one of its network addresses
         if not self._established[wire].here and (why := why_not_own(target)):
             raise PeerUnreachable(f"{target.label} is not dialled: {why}")
         await (await self._dial(target, link.remote, None)).close()

@@ -55,7 +55,7 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
 
 
 def _elected(context: SeatContext) -> tuple[object, ...]:
-    """The roles of a seat that may become the coordinator."""
+    """The roles of a seat that may become the server."""
     from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - loads what few courses need
 
     candidate = Candidate(context, clients_of(context.topology.union))

@@ -1,7 +1,7 @@
-"""A seat of a course with an elected coordinator. It works as a client, and coordinates while it is elected.
+"""A seat of a course with an elected server. It works as a client, and coordinates while it is elected.
 
-Before a round is committed, a quorum has saved its model to disk. So any later coordinator can continue from it.
-council.py explains the election, and why two coordinators cannot both commit a round.
+Before a round is committed, a quorum has saved its model to disk. So any later server can continue from it.
+council.py explains the election, and why two servers cannot both commit a round.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _HELD = "held-"
 _MAX_MODELS = 4  # the model of the last round, and those that were proposed after it in several terms
 _LINGER_SECONDS = 5.0
 _RETRY_SECONDS = 1.0  # wait before asking a node again that could not save the end; its disk may have been full
-_OBEY_SECONDS = 5.0  # time to learn about a new coordinator that already sends requests
+_OBEY_SECONDS = 5.0  # time to learn about a new server that already sends requests
 
 
 class Fetched(Message, reveals=Reveals.COMMON_MODEL):
@@ -94,7 +94,7 @@ class Elected(Leader):
 
 
 class Candidate:
-    """Votes, trains when the coordinator asks, and coordinates while it is elected."""
+    """Votes, trains when the server asks, and coordinates while it is elected."""
 
     def __init__(self, context: SeatContext, clients: Collection[int]) -> None:
         """`clients`: the seats that train."""
@@ -110,7 +110,7 @@ class Candidate:
         self.voters = range(context.topology.n)
         self._over = asyncio.Event()
         self._began = 0.0  # on the event loop's clock
-        self._reason = "the coordinator ended the course"
+        self._reason = "the server ended the course"
         self.run_name = self.durable.run or "simulated"
         vote = None if context.journal is None else self._restored(context.journal)
         self.council = Council(self.run_name, self.learner.seat, self.voters, self._keep_vote, self._hold, vote)
@@ -216,7 +216,7 @@ class Candidate:
             return await Elected(self, term).lead(node)
         except Deposed:
             return ""
-        except JournalError as error:  # a coordinator must be able to save what it proposes
+        except JournalError as error:  # a server must be able to save what it proposes
             node.emit(NotDurable("a round that this node coordinates", str(error)))
             self.council.resign()
             return ""
@@ -297,7 +297,7 @@ class Candidate:
     # -- handlers --------------------------------------------------------------------------------------------------
 
     async def _obey(self, peer: Peer) -> None:
-        """Wait until this peer is the coordinator.
+        """Wait until this peer is the server.
 
         Raises RemoteProtocolError if it has no seat, CourseError if it does not coordinate.
         """
@@ -307,7 +307,7 @@ class Candidate:
                 while (await self.council.led_by(peer.node)).seat != seat:
                     await peer.node.change()
         except TimeoutError as error:
-            raise CourseError(f"{peer.label} is not the coordinator, as far as this node knows") from error
+            raise CourseError(f"{peer.label} is not the server, as far as this node knows") from error
 
     @Train.handler
     async def train(self, request: Train, peer: Peer) -> Update:
@@ -334,7 +334,7 @@ class Candidate:
     async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
         """Accept the end of the course.
 
-        Only the coordinator may end it early; after the last round, any seat may report it.
+        Only the server may end it early; after the last round, any seat may report it.
         """
         require_seat(peer, *self.voters)
         if request.certificate.round + 1 < self.settings.rounds:

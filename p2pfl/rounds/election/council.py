@@ -1,11 +1,11 @@
-"""Elects a coordinator and replaces it when it is lost. Rounds are committed by certificates that a quorum has signed.
+"""Elects a server and replaces it when it is lost. Rounds are committed by certificates that a quorum has signed.
 
 The rules are in `consensus.py`, and `election.py` decides who becomes a candidate. This role connects both to a node.
 An algorithm uses it like this:
 
     term = await council.elected(node)                      # we coordinate; or follow, see led_by and commits
     if council.pending is not None:
-        await council.certify(node, council.pending)        # what an earlier coordinator may have committed
+        await council.certify(node, council.pending)        # what an earlier server may have committed
     certificate = await council.certify(node, Certificate(run, round, term, ...))   # committed; or Deposed
 """
 
@@ -31,7 +31,7 @@ _RETRY_SECONDS = 1.0  # wait before asking a voter again that did not endorse
 
 
 class Deposed(CourseError):
-    """This node no longer coordinates. Its current round is void unless a later coordinator commits it."""
+    """This node no longer coordinates. Its current round is void unless a later server commits it."""
 
 
 class Council:
@@ -56,7 +56,7 @@ class Council:
         self._election = Election(self._voting)
 
     async def run(self, node: Node) -> None:
-        """Keep links to the other voters, follow the leader, and become a candidate when it is our turn.
+        """Keep links to the other voters, follow the server, and become a candidate when it is our turn.
 
         Raises ConfigError if the node cannot sign.
         """
@@ -67,7 +67,7 @@ class Council:
         """End `run` and our leadership, because the course is over. The node still answers other voters."""
         self._election.close()
 
-    # -- the coordinator -------------------------------------------------------------------------------------------
+    # -- the server -------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
@@ -75,7 +75,7 @@ class Council:
         return self._election.leads
 
     async def led_by(self, node: Node) -> Leadership:
-        """Wait until there is a coordinator, and return it."""
+        """Wait until there is a server, and return it."""
         while self._election.lead is None:
             await node.change()
         return self._election.lead
@@ -105,7 +105,7 @@ class Council:
 
     @property
     def pending(self) -> Certificate | None:
-        """The certificate to certify first, because an earlier coordinator may already have committed it."""
+        """The certificate to certify first, because an earlier server may already have committed it."""
         pending = self._election.pending
         return pending if self.leads and pending is not None and pending.round == self._voting.voter.rounds else None
 
@@ -133,7 +133,7 @@ class Council:
         # normalised as others read it: 5 becomes 5.0
         voting, certificate = self._voting, Certificate.of(certificate.plain())
         if self.pending is not None and not same_round(certificate, self.pending):
-            raise CourseError(f"an earlier coordinator has begun round {certificate.round}; certify `pending` first")
+            raise CourseError(f"an earlier server has begun round {certificate.round}; certify `pending` first")
         await voting.begun()
         tally = SignatureCount(certificate, voting.quorum, voting.signer.verifies)
         await self._endorse_own(certificate, tally)

@@ -1,8 +1,8 @@
-"""Decides who leads: follows the current coordinator, and becomes a candidate when there is none and it is our turn.
+"""Decides who leads: follows the current server, and becomes a candidate when there is none and it is our turn.
 
-A node considers the coordinator lost when its link to it is lost. Voters that are still linked to the coordinator
-promise nothing to others, so a node with an unstable link cannot depose it. A coordinator without a quorum of links
-gives up by itself. Among nodes without a coordinator, the one with the most committed rounds becomes a candidate first;
+A node considers the server lost when its link to it is lost. Voters that are still linked to the server
+promise nothing to others, so a node with an unstable link cannot depose it. A server without a quorum of links
+gives up by itself. Among nodes without a server, the one with the most committed rounds becomes a candidate first;
 with equal rounds, it is the lowest seat. Each waits one second for the one before it.
 """
 
@@ -25,16 +25,16 @@ __all__ = ["Election"]
 
 log = logging.getLogger(__name__)
 
-_TURN_SECONDS = 1.0  # time between the loss of a coordinator and the first candidate, and between two candidates
+_TURN_SECONDS = 1.0  # time between the loss of a server and the first candidate, and between two candidates
 _JITTER_SECONDS = 0.5  # random extra time, at most
 _ANSWER_SECONDS = 2.0  # time to wait for promises
 _MAX_TURN_SECONDS = 8.0  # a candidate that is refused repeatedly tries less and less often
 
 
 class Election:
-    """A voter's knowledge of the current leader.
+    """A voter's knowledge of the current server.
 
-    It is never saved, so a restarted coordinator must be elected again.
+    It is never saved, so a restarted server must be elected again.
     """
 
     def __init__(self, voting: Voting) -> None:
@@ -64,7 +64,7 @@ class Election:
             self.lose(self.lead)
 
     async def run(self) -> None:
-        """Follow, lead, or look for a leader, until the course is over."""
+        """Follow, lead, or look for a server, until the course is over."""
         voter = self._voting.voter
         if voter.term == 1 and voter.leader == self._voting.seat:
             self._begin_to_lead(1, voter.accepted, (voter.leader,))  # possibly proposed before a restart
@@ -95,7 +95,7 @@ class Election:
         """Ask other voters for their state, and become a candidate when it is our turn."""
         loop, consulted, turn = asyncio.get_running_loop(), set[Peer](), _TURN_SECONDS
         self._since, jitter = loop.time(), self._rng.uniform(0, _JITTER_SECONDS)
-        with self._voting.node.waiting("a coordinator") as reword:
+        with self._voting.node.waiting("a server") as reword:
             while self.lead is None and not self._over:
                 linked = self._voting.linked()
                 for peer in linked:
@@ -103,11 +103,11 @@ class Election:
                         self._voting.node.spawn(self._consult(peer))
                 consulted = set(linked)
                 if not self._voting.backed:
-                    reword(f"{self._voting.quorum - 1 - len(linked)} more voters, to elect a coordinator")
+                    reword(f"{self._voting.quorum - 1 - len(linked)} more voters, to elect a server")
                     await self._voting.change()
                     self._since = loop.time()
                     continue
-                reword("a coordinator to be elected")
+                reword("a server to be elected")
                 due = self._since + (1 + self._rank(linked.values())) * turn + jitter
                 if loop.time() < due:
                     with suppress(TimeoutError):
@@ -184,7 +184,7 @@ class Election:
     # -- messages of others ----------------------------------------------------------------------------------------
 
     def follow(self, term: int, peer: Peer, seat: int) -> None:
-        """Accept the node in `seat` as the leader of a term, until its link is lost or a higher term begins."""
+        """Accept the node in `seat` as the server of a term, until its link is lost or a higher term begins."""
         news = self.lead is None or term > self.lead.term
         if news and self._voting.voter.follows(term, seat):
             leadership = Leadership(term, seat)
@@ -201,7 +201,7 @@ class Election:
         self._voting.node.notify_change()
 
     def lose(self, leadership: Leadership | None) -> None:
-        """Forget this leader, if it is still the current one."""
+        """Forget this server, if it is still the current one."""
         if self.lead == leadership:
             self.lead = None
             self._voting.node.notify_change()
@@ -214,7 +214,7 @@ class Election:
             self._voting.node.notify_change()
 
     def consulted(self, peer: Peer, seat: int) -> None:
-        """A voter knows no leader, so it does not lead. If this node leads, it tells the voter."""
+        """A voter knows no server, so it does not lead. If this node leads, it tells the voter."""
         if self.lead is not None and self.lead.seat == seat:
             self.lose(self.lead)
         if self.leads:

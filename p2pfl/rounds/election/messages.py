@@ -23,7 +23,7 @@ _MOST = 1 << 53  # terms, rounds
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """The coordinator of a term."""
+    """The server of a term."""
 
     term: int
     seat: int
@@ -51,7 +51,7 @@ class VoterState(Message, tag="Standing", reveals=Reveals.NOTHING):
 
 
 class Consult(Request[VoterState], reveals=Reveals.NOTHING):
-    """The sender knows no leader, and asks for the receiver's state. The fields are the sender's own state."""
+    """The sender knows no server, and asks for the receiver's state. The fields are the sender's own state."""
 
     term: int
     rounds: int

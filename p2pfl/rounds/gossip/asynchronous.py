@@ -1,4 +1,4 @@
-"""Asynchronous gossip: nodes play rounds at their own pace, and use the models that have arrived."""
+"""Asynchronous gossip: nodes run rounds at their own pace, and use the models that have arrived."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Mailbox(dict[int, Letter]):
 
 
 class AsyncGossip(OwnPace, ABC):
-    """A node that plays its rounds without waiting for others.
+    """A node that runs its rounds without waiting for others.
 
     If all neighbours that it hears are several rounds ahead, it continues in their round.
     """
@@ -81,7 +81,7 @@ class AsyncGossip(OwnPace, ABC):
 
     @abstractmethod
     async def _play(self, node: Node, round: int) -> None:
-        """Play this round (from 0), and end with `_close`. A round may be repeated."""
+        """Run this round (from 0), and end with `_close`. A round may be repeated."""
 
     def _follow(self, lead: Lead) -> None:
         """Continue where a neighbour is."""
@@ -98,7 +98,7 @@ class AsyncGossip(OwnPace, ABC):
     ) -> None:
         """End a round: measure and save its result. `heard` are the received models, `sent` is our own.
 
-        The last round is repeated until all nodes have played theirs.
+        The last round is repeated until all nodes have run theirs.
         """
         if await self._repeats(node, round):
             return
@@ -161,7 +161,7 @@ def async_gossip_algorithm(
     *,
     invariants: tuple[str, ...] = (),
 ) -> Algorithm:
-    """Declare an algorithm in which every seat plays `role`."""
+    """Declare an algorithm in which every seat runs `role`."""
 
     def play(context: SeatContext) -> tuple[object, ...]:
         neighbors = context.topology.union.neighbors(context.seat)

@@ -52,7 +52,7 @@ class Pull(Request[Pulled], reveals=Reveals.NOTHING):
     round: int
 
     def answer(self, learner: Learner, round: int, params: Tensor, *, over: bool) -> Pulled:
-        """The answer of a node that is in `round` with the model `params`. `over`: it plays no more rounds."""
+        """The answer of a node that is in `round` with the model `params`. `over`: it runs no more rounds."""
         ahead = round > self.round if over else round > self.round + _FEW_ROUNDS
         return Pulled(round, learner.tensors(params) if ahead else None)
 

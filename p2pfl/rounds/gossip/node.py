@@ -107,7 +107,7 @@ def neighborhood(schedule: Schedule, seat: int) -> tuple[int, ...]:
 
 
 class Gossiping:
-    """One node of the graph: its state, and its answers to neighbours. Subclasses play the rounds."""
+    """One node of the graph: its state, and its answers to neighbours. Subclasses run the rounds."""
 
     _stays = True
     """Whether neighbours may still need its answers after its last round. It then stays until they have

@@ -1,7 +1,7 @@
-"""Ends a run whose nodes play at their own pace: all of them continue until each has played its rounds.
+"""Ends a run whose nodes run at their own pace: all of them continue until each has run its rounds.
 
 If a node left after its own rounds, slower nodes would have to train alone, on only their own examples. So a node that
-has played its rounds repeats the last one: it trains and exchanges models as before. It tells its neighbours that it
+has run its rounds repeats the last one: it trains and exchanges models as before. It tells its neighbours that it
 has finished, and they forward this, because not all nodes are linked to each other. The run is over for a node when
 every other node that it can reach over links has finished, too.
 
@@ -62,7 +62,7 @@ def _bits(seats: Iterable[int]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class FinishNote:
-    """The statement of a node that it has played its rounds. A higher version replaces a lower one."""
+    """The statement of a node that it has run its rounds. A higher version replaces a lower one."""
 
     seat: int
     version: int
@@ -176,7 +176,7 @@ class OwnPace(Gossiping):
     """The name under which the journal keeps the state after a repetition."""
 
     _at_own_pace = True
-    """False for nodes that play their rounds in step; these need no repetitions."""
+    """False for nodes that run their rounds in step; these need no repetitions."""
 
     def __init__(
         self,
@@ -188,8 +188,8 @@ class OwnPace(Gossiping):
     ) -> None:
         super().__init__(learner, settings, neighbors, stop, journal)
         self._line = FinishLine(learner.seat)
-        self._finished = False  # it has played its rounds
-        self._parted = False  # it plays no more rounds and has sent all its news
+        self._finished = False  # it has run its rounds
+        self._parted = False  # it runs no more rounds and has sent all its news
         # by neighbour: the link, and the last note that was sent over it
         self._informed: dict[int, tuple[Connection, int]] = {}
         self._informing: set[int] = set()  # neighbours that are being sent news
@@ -203,7 +203,7 @@ class OwnPace(Gossiping):
 
     @property
     def _played(self) -> int:
-        """The number of rounds played so far, including repetitions."""
+        """The number of rounds run so far, including repetitions."""
         return self._round + self.repeats
 
     def _start(self, node: Node, round: int) -> None:
@@ -214,7 +214,7 @@ class OwnPace(Gossiping):
             node.emit(RoundStarted(round + 1, 1))
 
     async def _repeats(self, node: Node, round: int) -> bool:
-        """Whether to repeat this round (from 0): it is the last one, and other nodes still have rounds to play.
+        """Whether to repeat this round (from 0): it is the last one, and other nodes still have rounds to run.
 
         Before the first repetition, the node waits as long as its last round took. So nodes of equal speed end
         together, without repetitions.
@@ -229,7 +229,7 @@ class OwnPace(Gossiping):
         if not self._finished:
             self._finish(node)
             until = max(until, now + now - self._began)
-        with node.waiting("nodes that have rounds to play"):
+        with node.waiting("nodes that have rounds to run"):
             if await self._all_finished(node, until):
                 return False
         self._round = round
@@ -258,7 +258,7 @@ class OwnPace(Gossiping):
             await change_by(node, looked, last)
 
     def _linked(self, node: Node) -> tuple[set[int], float]:
-        """The neighbours that still play and are linked or may return.
+        """The neighbours that still run and are linked or may return.
 
         Also returns the time when the first of them stops counting.
         """

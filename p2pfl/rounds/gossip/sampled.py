@@ -153,7 +153,7 @@ class Sampled(Gossiping, ABC):
         self._tasks: set[asyncio.Task[None]] = set()
         self._group = asyncio.TaskGroup()
         self._ready = asyncio.Event()
-        self._through = asyncio.Event()  # no more rounds are played here
+        self._through = asyncio.Event()  # no more rounds are run here
 
     async def run(self, node: Node) -> None:
         node.agree(self._learner.schema)

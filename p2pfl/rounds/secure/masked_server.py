@@ -135,7 +135,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         return found
 
     async def _all_summed(self, node: Node, cohort: Cohort, request: Train, sent: Train) -> Collected:
-        """Play the session of the cohort, or those of its groups. `sent`: what the clients train from."""
+        """Run the session of the cohort, or those of its groups. `sent`: what the clients train from."""
         if not self.rules.robust.groups:
             return await self._summed(node, cohort, sent)
         async with asyncio.TaskGroup() as tasks:
@@ -196,7 +196,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 
     @abstractmethod
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
-        """Play a session and return the mean. Raises AggregationAborted or RemoteProtocolError if it fails."""
+        """Run a session and return the mean. Raises AggregationAborted or RemoteProtocolError if it fails."""
 
     async def _begin(self, node: Node, request: Train) -> AggregationSession:
         """Create a session for this round."""
@@ -207,7 +207,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
     async def _ask(
         self, play: Play[AggregatorT], requests: Mapping[Peer, Request[ReplyT]], take: _Take[ReplyT]
     ) -> None:
-        """Play a later stage of a session.
+        """Run a later stage of a session.
 
         It waits for all remaining clients, since each lost one burdens the others.
         """

@@ -55,7 +55,7 @@ class Absences:
 
     rules: RoundRules
     known: Mapping[int, Peer]  # the clients that have been linked, by seat
-    trains: bool  # whether the coordinator is a client too
+    trains: bool  # whether the server is a client too
     unseen: Container[int] = ()  # the seats that never train, and so do not count for `min_clients`
     awake: Sequence[int] = ()  # the seats that stay connected
     asleep: int = 0  # the number of all others, which are started on demand

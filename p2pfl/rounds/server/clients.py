@@ -75,14 +75,14 @@ class Cohort:
     """The clients that a round asks."""
 
     peers: tuple[Peer, ...]  # by seat
-    own: bool = False  # whether the coordinator also trains in this round
+    own: bool = False  # whether the server also trains in this round
 
     def __len__(self) -> int:
         return len(self.peers) + self.own
 
 
 class OwnClient(Protocol):
-    """The client half of a coordinator that also trains."""
+    """The client half of a server that also trains."""
 
     async def own_update(self, node: Node, request: Train) -> Update:
         """Train, as a client does."""
@@ -92,7 +92,7 @@ class OwnClient(Protocol):
 
 
 class Clients:
-    """The clients of one coordinator, by seat."""
+    """The clients of one server, by seat."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class Clients:
         strategy: Strategy | None = None,
         certify: bool = False,
     ) -> None:
-        """`learner`: the coordinator's own learner.
+        """`learner`: the server's own learner.
         `own`: its client half, if it also trains. Its seat is not in `seats`.
         `strategy`: the strategy, federated averaging by default.
         `certify`: whether to record the hash of each update.
@@ -120,7 +120,7 @@ class Clients:
         """The seats that never train."""
         self._trainers = tuple(seat for seat in everybody if seat not in self.unseen)
         self.total = len(self._trainers)
-        """The number of clients that train, including the coordinator if it does."""
+        """The number of clients that train, including the server if it does."""
         self.certify = certify
         self._averages = rules.robust.plain  # whether there is no robust rule
         self._awake: tuple[int, ...] | None = None
@@ -235,7 +235,7 @@ class Clients:
         """Pass each answer to `take`, with the seconds that it took, until there are enough or the time is up.
 
         `take` raises AggregationAborted, RemoteProtocolError or ValueError if it cannot use an answer. Clients without
-        a usable answer are reported as missing. `first` runs before any answer is read; it does the coordinator's own
+        a usable answer are reported as missing. `first` runs before any answer is read; it does the server's own
         part and returns the number of updates so far.
         """
         clock, came = asyncio.get_running_loop().time, 0
@@ -260,8 +260,8 @@ class Clients:
         self._outrun(node, round, asking.waiting, clock() - began, late=came < enough)
 
     async def _train_too(self, node: Node, request: Train, collector: UpdateCollector) -> None:
-        """Train on the coordinator itself. If that fails, only its update is missing in this round."""
-        assert self._own is not None, "the coordinator is in the cohort but does not train"
+        """Train on the server itself. If that fails, only its update is missing in this round."""
+        assert self._own is not None, "the server is in the cohort but does not train"
         try:
             await collector.take(None, await self._own.own_update(node, request), request.round)
             await collector.settle()
@@ -397,7 +397,7 @@ class UpdateCollector:
     ) -> None:
         """Add an update that was requested in `round`.
 
-        `peer`: its sender, or None for the coordinator itself; `rank`: its place in the order, the seat by default.
+        `peer`: its sender, or None for the server itself; `rank`: its place in the order, the seat by default.
 
         Raises RemoteProtocolError or ValueError if the update cannot be used.
         """

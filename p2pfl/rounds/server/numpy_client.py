@@ -1,7 +1,7 @@
 """A client that trains with a function of the user's own on numpy arrays. This module does not need torch.
 
 It works with algorithms whose clients only train from the model that they receive: fedavg, fedopt, fedavgm, fedswa,
-fedasync and diloco. Compression, optimizers with memory, and an elected coordinator are not supported. Other nodes do
+fedasync and diloco. Compression, optimizers with memory, and an elected server are not supported. Other nodes do
 not notice the difference.
 
 The function receives those of these arguments that it has parameters for, by name:

@@ -79,7 +79,7 @@ def _all_done(rounds: int) -> str:
 
 
 class Leader:
-    """Plays the rounds of a course. A fixed server and an elected coordinator both use it."""
+    """Runs the rounds of a course. A fixed server and an elected server both use it."""
 
     def __init__(
         self,
@@ -116,7 +116,7 @@ class Leader:
     rule = strategy  # the released name
 
     async def lead(self, node: Node) -> str:
-        """Play the remaining rounds. Returns why the course is over, or an empty string if it pauses."""
+        """Run the remaining rounds. Returns why the course is over, or an empty string if it pauses."""
         if self._learner.parts.halved:
             await self._round_model()
         while not self._reason and self._round < self._stop:
@@ -223,7 +223,7 @@ class Leader:
 
 
 class Server(Leader):
-    """The server of a course whose coordinator is fixed."""
+    """A server that is not elected."""
 
     def __init__(
         self,

@@ -56,7 +56,7 @@ class FedAvgSettings:
     weights: str = "examples"
     """`examples`: an update counts by its client's number of examples. `equal`: all updates count the same."""
     coordinator: str = "fixed"
-    """`fixed`: seat 0 is the server, and all wait while it is away. `elect`: when the coordinator is lost, the clients
+    """`fixed`: seat 0 is the server, and all wait while it is away. `elect`: when the server is lost, the clients
     elect a new one. A round is then committed once a majority of all seats has its model and has signed it.
     """
     min_clients: int = 0

@@ -33,7 +33,7 @@ class EndedApart(Trouble):
 
 
 class Streamer(Gossiping):
-    """Plays the rounds of one node. `params` is the common model, as far as the node knows it."""
+    """Runs the rounds of one node. `params` is the common model, as far as the node knows it."""
 
     in_step = False  # for the live page: a round waits for no neighbour
 
@@ -61,7 +61,7 @@ class Streamer(Gossiping):
         self._end(node)
 
     async def _ready(self, node: Node) -> bool:
-        """Wait while the node is cut off, or far ahead of its links. Returns whether there is a round to play."""
+        """Wait while the node is cut off, or far ahead of its links. Returns whether there is a round to run."""
         exchange, loop = self._exchange, asyncio.get_running_loop()
         last = loop.time() + self._settings.rejoin_seconds
         with node.waiting("the changes of other nodes"):

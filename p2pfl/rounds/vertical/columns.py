@@ -1,8 +1,8 @@
 """Finds columns whose sums would reveal the labels of single rows.
 
-A host of a vertical course learns, for each of its columns, the sum of the column times the residuals of the labels.
-If all rows but one have the same value in a column, that sum is the label of one row. The same holds for a combination
-of columns: two columns that differ in one row, or the categories of a column, of which one is rare.
+A passive party of a vertical course learns, for each of its columns, the sum of the column times the residuals of the
+labels. If all rows but one have the same value in a column, that sum is the label of one row. The same holds for a
+combination of columns: two columns that differ in one row, or the categories of a column, of which one is rare.
 
 A combination in which few rows differ is a sparse vector in the space of the columns. The search is that for codewords
 of low weight: choose as many rows at random as there are columns, and solve for the combinations that are zero in all

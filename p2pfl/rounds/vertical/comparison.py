@@ -1,7 +1,7 @@
 """Finds the rows that two parties have in common, and converts arrays for their messages.
 
-The party with the labels sends its ids encrypted, and learns which of them a host has. p2pfl/crypto/intersection.py has
-the method.
+The party with the labels sends its ids encrypted, and learns which of them a passive party has.
+p2pfl/crypto/intersection.py has the method.
 """
 
 from __future__ import annotations
@@ -30,14 +30,15 @@ _SEED_BYTES = 16
 class Compared(Message, reveals=Reveals.IDS):
     """The answer to Compare.
 
-    `yours` are the received points, encrypted by the host too, in order; `ours` are the host's, in any order.
+    `yours` are the received points, encrypted by the passive party too, in order; `ours` are the passive party's, in
+    any order.
     """
 
     points: Tensors
 
 
 class Compare(Request[Compared], reveals=Reveals.IDS):
-    """The encrypted ids of all rows of the guest; see p2pfl/crypto/intersection.py.
+    """The encrypted ids of all rows of the active party; see p2pfl/crypto/intersection.py.
 
     `plainly`: the ids are in a plain form. This is only used to count ids that are written differently.
     """
@@ -83,13 +84,13 @@ def _points(points: Sequence[bytes]) -> npt.NDArray[np.uint8]:
 
 
 async def compare(blinding: Blinding, names: Sequence[str], *, plainly: bool = False) -> Compare:
-    """The request that asks a host which of these ids it has."""
+    """The request that asks a passive party which of these ids it has."""
     ours = await asyncio.to_thread(blinding.names, names)
     return Compare(tensor_of(_points(ours), "ours"), plainly)
 
 
 async def compared(request: Compare, names: Sequence[str], draw: Draw) -> tuple[Compared, Integers]:
-    """The answer of a host with these ids, and the random order in which it lists them."""
+    """The answer of a passive party with these ids, and the random order in which it lists them."""
     order = np.random.default_rng(list(draw(_SEED_BYTES))).permutation(len(names))
     blinding = Blinding(draw)
     theirs = await asyncio.to_thread(blinding.points, request.points["ours"])
@@ -98,7 +99,9 @@ async def compared(request: Compare, names: Sequence[str], draw: Draw) -> tuple[
 
 
 async def places_in(answer: Compared, blinding: Blinding, rows: int) -> tuple[Integers, int]:
-    """The place of each of our `rows` ids in the list of a host, or -1 if the host lacks it; and the list's length."""
+    """The place of each of our `rows` ids in the list of a passive party, or -1 if the passive party lacks it; and the
+    list's length.
+    """
     yours = array_of(answer.points, np.uint8, "yours", rows)
     theirs = await asyncio.to_thread(blinding.points, answer.points["ours"])
     known = {point: place for place, point in enumerate(theirs)}

@@ -1,18 +1,18 @@
 """Shared parts of vertical algorithms: the parties hold different columns of the same rows.
 
-The party with the labels leads. It is called the guest and sits in seat 0; the others are hosts. Each party has its own
-file, and rows are matched by `data.group`; or each has its columns of one common table. Matching tells the guest which
-of its rows each host has, and tells all parties which rows they have in common, because the course uses these. About
-other rows, the parties learn only their number: see p2pfl/crypto/intersection.py. Each algorithm documents what else is
-revealed.
+The party with the labels leads. It is called the active party and sits in seat 0; the others are passive parties. Each
+party has its own file, and rows are matched by `data.group`; or each has its columns of one common table. Matching
+tells the active party which of its rows each passive party has, and tells all parties which rows they have in common,
+because the course uses these. About other rows, the parties learn only their number: see p2pfl/crypto/intersection.py.
+Each algorithm documents what else is revealed.
 
-Each party checks its own columns: a column in which few rows differ would reveal the labels of these rows. The guest
-cannot see the columns of others, nor what a host adds up under encryption. It can count the sums that it decrypts, and
-flip some of its labels (`label_epsilon`). Only flipping protects against a host that breaks the protocol. A guest that
-breaks the protocol can choose which columns it finds out.
+Each party checks its own columns: a column in which few rows differ would reveal the labels of these rows. The active
+party cannot see the columns of others, nor what a passive party adds up under encryption. It can count the sums that it
+decrypts, and flip some of its labels (`label_epsilon`). Only flipping protects against a passive party that breaks the
+protocol. An active party that breaks the protocol can choose which columns it finds out.
 
-If a host is lost, its part of the model remains, and the guest uses the host's last values. The guest asks the host
-again once it is back.
+If a passive party is lost, its part of the model remains, and the active party uses the passive party's last values.
+The active party asks the passive party again once it is back.
 """
 
 from __future__ import annotations
@@ -66,8 +66,20 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "Compare", "Compared", "EndVertical", "Guest", "Host", "Integers", "Match", "Noted", "VerticalSettings",
-    "array_of", "row_names", "rows_of", "tensor_of", "vertical_algorithm",
+    "ActiveParty",
+    "Compare",
+    "Compared",
+    "EndVertical",
+    "Integers",
+    "Match",
+    "Noted",
+    "PassiveParty",
+    "VerticalSettings",
+    "array_of",
+    "row_names",
+    "rows_of",
+    "tensor_of",
+    "vertical_algorithm",
 ]  # fmt: skip
 
 ReplyT = TypeVar("ReplyT", bound=Message)
@@ -77,11 +89,11 @@ _MAX_BYTES = 60_000_000  # ciphertexts per message; a little less than LinkLimit
 
 
 class Noted(Message, reveals=Reveals.NOTHING):
-    """The host has stored what it received."""
+    """The passive party has stored what it received."""
 
 
 class Match(Request[Noted], reveals=Reveals.ROWS):
-    """The common rows of the course, as places in the host's list. The rows to train on come first.
+    """The common rows of the course, as places in the passive party's list. The rows to train on come first.
 
     `key`: the public key for residuals; `round`: the next round, from 0.
     """
@@ -114,8 +126,8 @@ def _sealer(settings: VerticalSettings, draw: Draw) -> Sealer:
     return Sealer(generate(settings.key_bits, draw, insecure=settings.insecure_keys), draw)
 
 
-class Host(ABC):
-    """A party without labels: it answers the guest until the course is over."""
+class PassiveParty(ABC):
+    """A party without labels: it answers the active party until the course is over."""
 
     server = _GUEST  # the seat whose run it follows
 
@@ -130,7 +142,7 @@ class Host(ABC):
         self.public = PublicKey(1)
         self.round = 0  # the next round
         self._durable = RoundStore(context.journal)
-        self._order: Integers = np.arange(len(self.table.x))  # the order in which rows were sent to the guest
+        self._order: Integers = np.arange(len(self.table.x))  # the order in which rows were sent to the active party
         self._over = asyncio.Event()
 
     async def run(self, node: Node) -> None:
@@ -139,18 +151,20 @@ class Host(ABC):
 
     @abstractmethod
     def begin(self, round: int) -> None:
-        """Prepare for this round; the rows are known. After a restart, the guest may repeat the round before ours."""
+        """Prepare for this round; the rows are known. After a restart, the active party may repeat the round before
+        ours.
+        """
 
     @abstractmethod
     def state(self) -> RoleState:
-        """The state that the host needs to resume."""
+        """The state that the passive party needs to resume."""
 
     async def committed(self, node: Node) -> None:
         """Save the state before any result of it is sent."""
         await self._durable.commit(node, self.round, self.state(), {})
 
     def expect(self, peer: Peer, round: int) -> None:
-        """Raise RemoteProtocolError unless the guest asks, and asks for the next round."""
+        """Raise RemoteProtocolError unless the active party asks, and asks for the next round."""
         require_seat(peer, _GUEST)
         if round != self.round or not self.training or round > self._settings.rounds:
             raise RemoteProtocolError(f"round {round + 1} was requested, but round {self.round + 1} is next")
@@ -195,7 +209,7 @@ class Host(ABC):
         places = array_of(request.places, np.int64)
         if not 0 < request.training <= len(places) or places.min() < 0 or places.max() >= len(self._order):
             raise RemoteProtocolError(
-                f"{len(places)} rows were requested, but this host has {len(self._order)}; if the files differ, set "
+                f"{len(places)} rows were requested, but this party has {len(self._order)}; if the files differ, set "
                 f"data.group"
             )
         if len(np.unique(places)) < len(places):  # copies of one row would count as many for course.min_rows
@@ -221,7 +235,7 @@ class Host(ABC):
         return Finished()
 
 
-class Guest(ABC):
+class ActiveParty(ABC):
     """The party with the labels, which leads."""
 
     def __init__(self, context: SeatContext) -> None:
@@ -230,11 +244,11 @@ class Guest(ABC):
         classes = len(self.table.classes)
         require(classes == 2, f"data: {settings.name} tells two classes apart, and there are {classes}")
         self.hosts = tuple(range(1, context.topology.n))
-        self.present: set[int] = set()  # the hosts that take part at the moment
+        self.present: set[int] = set()  # the passive parties that take part at the moment
         self.rows: Integers = np.zeros(0, np.int64)  # the rows of the course; the rows to train on come first
         self.training = 0
         self.sealer: Sealer
-        """Encrypts residuals. Its key pair is made in `run`, and hosts get the public key."""
+        """Encrypts residuals. Its key pair is made in `run`, and passive parties get the public key."""
         self.round = 0
         self._settings, self._seed = settings, context.learner.seed
         self._stop = settings.rounds if context.stop is None else min(context.stop, settings.rounds)
@@ -243,7 +257,7 @@ class Guest(ABC):
         self._peers: dict[int, Peer] = {}
         # which labels are flipped, by their places in the table
         self._flipped: npt.NDArray[np.bool_] = np.zeros(len(self.table.x), bool)
-        self._failures: dict[int, str] = {}  # by seat: why a host did not answer the last request
+        self._failures: dict[int, str] = {}  # by seat: why a passive party did not answer the last request
 
     async def run(self, node: Node) -> None:
         settings, draw = self._settings, signer_of(node).draw
@@ -274,11 +288,11 @@ class Guest(ABC):
 
     @abstractmethod
     async def play_round(self, node: Node, round: int) -> dict[str, float]:
-        """Play a round. Returns its metrics."""
+        """Run a round. Returns its metrics."""
 
     @abstractmethod
     async def admitted(self, node: Node, seats: Sequence[int]) -> None:
-        """Hosts that now know the rows. They may already have a model."""
+        """Passive parties that now know the rows. They may already have a model."""
 
     @abstractmethod
     def kept(self) -> RoleState:
@@ -289,7 +303,9 @@ class Guest(ABC):
         """Restore the algorithm's state."""
 
     def state(self) -> RoleState:
-        """The state contains the rows, because a host that had a part in choosing them may be gone after a restart."""
+        """The state contains the rows, because a passive party that had a part in choosing them may be gone after a
+        restart.
+        """
         rows: RoleState = {"rows": torch.from_numpy(self.rows), "training": self.training}
         return {"round": self.round, **rows, **prefixed(_KEPT, self.kept())}
 
@@ -299,9 +315,9 @@ class Guest(ABC):
         self.found(below(_KEPT, state))
 
     async def ask(self, node: Node, requests: Mapping[int, Request[ReplyT]]) -> dict[int, ReplyT]:
-        """Ask hosts, by seat, and return their answers, ordered by seat.
+        """Ask passive parties, by seat, and return their answers, ordered by seat.
 
-        Hosts that do not answer no longer take part.
+        Passive parties that do not answer no longer take part.
         """
         asked = {self._peers[seat]: request for seat, request in sorted(requests.items())}
         found: dict[int, ReplyT] = {}
@@ -340,7 +356,7 @@ class Guest(ABC):
         return {"train_loss": figures(z[:cut], y[:cut])["loss"], **figures(z[cut:], y[cut:]), **own}
 
     async def _gathered(self, node: Node) -> Sequence[int]:
-        """All hosts. After a restart, only those that return in time, because others may have finished."""
+        """All passive parties. After a restart, only those that return in time, because others may have finished."""
         if self.round:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._settings.rejoin_seconds):
@@ -348,20 +364,20 @@ class Guest(ABC):
         return [seat for seat in self.hosts if not self.round or node.at(seat) is not None]
 
     def _near(self, node: Node) -> list[int]:
-        """Hosts that are linked or were lost a short time ago. They may be waiting for the end."""
+        """Passive parties that are linked or were lost a short time ago. They may be waiting for the end."""
         since = asyncio.get_running_loop().time() - self._settings.rejoin_seconds
         lost = {seat for seat, peer in self._peers.items() if peer.lost_at is not None and peer.lost_at > since}
         return [seat for seat in self._peers if seat in lost or node.at(seat) is not None]
 
     async def _readmit(self, node: Node) -> None:
-        """Let lost hosts that are back take part again."""
+        """Let lost passive parties that are back take part again."""
         if back := [seat for seat in self.hosts if seat not in self.present and node.at(seat) is not None]:
             await self._match(node, back)
 
     async def _match(self, node: Node, seats: Sequence[int]) -> None:
-        """Agree with hosts on the rows.
+        """Agree with passive parties on the rows.
 
-        The first time, this needs all hosts, because they decide which rows are common.
+        The first time, this needs all passive parties, because they decide which rows are common.
         """
         self._peers |= {require_seat(peer, *self.hosts): peer for peer in await node.meet(seats)}
         self.present |= set(seats)
@@ -394,9 +410,9 @@ class Guest(ABC):
             )
 
     async def _places(self, node: Node, seats: Sequence[int]) -> tuple[dict[int, Integers], dict[int, int]]:
-        """The place of each of our rows in the list of each host, or -1 if the host lacks it.
+        """The place of each of our rows in the list of each passive party, or -1 if the passive party lacks it.
 
-        Also returns the number of rows of each host.
+        Also returns the number of rows of each passive party.
         """
         if self.table.groups is None:
             rows = len(self.table.x)
@@ -428,12 +444,12 @@ class Guest(ABC):
 
 
 def _said(failure: P2pflError) -> str:
-    """The reason that a host gave for refusing, or why it did not answer."""
+    """The reason that a passive party gave for refusing, or why it did not answer."""
     return failure.reason.removeprefix("CourseError: ") if isinstance(failure, RemoteError) else str(failure)
 
 
 def _needs_star(topology: Topology) -> str | None:
-    """Why the topology does not let the guest ask all hosts, or None."""
+    """Why the topology does not let the active party ask all passive parties, or None."""
     hub = topology.n > 1 and topology.neighbors(_GUEST) == tuple(range(1, topology.n))
     return None if hub else "seat 0, which has the labels, must be linked to every other seat, as in a star"
 
@@ -441,11 +457,11 @@ def _needs_star(topology: Topology) -> str | None:
 def vertical_algorithm(
     name: str,
     settings: type[VerticalSettings],
-    active: type[Guest],
-    passive: type[Host],
+    active: type[ActiveParty],
+    passive: type[PassiveParty],
     part: Callable[[Any], ModelSpec],
 ) -> Algorithm:
-    """Declare an algorithm in which seat 0 plays `active`, and all others `passive`. `part`: a party's model."""
+    """Declare an algorithm in which seat 0 runs `active`, and all others `passive`. `part`: a party's model."""
 
     def play(context: SeatContext) -> tuple[object, ...]:
         return (passive(context) if context.seat else active(context),)

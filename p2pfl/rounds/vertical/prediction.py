@@ -1,14 +1,15 @@
 """The parties of a vertical course predict together: each has its own columns of new rows, and its part of the model.
 
-The guest, which sits in seat 0, gets the scores of all rows that the parties have in common. Everything else is as in
-the training:
+The active party, which sits in seat 0, gets the scores of all rows that the parties have in common. Everything else is
+as in the training:
 
-- The guest learns which of its rows each host has. Nobody learns other ids.
-- In a regression, the guest learns for each common row the sum of a host's columns times their coefficients.
-- With trees, the guest learns for each split of a host which rows go to which side, among the rows that reach it. The
-  host learns which rows these are.
+- The active party learns which of its rows each passive party has. Nobody learns other ids.
+- In a regression, the active party learns for each common row the sum of a passive party's columns times their
+  coefficients.
+- With trees, the active party learns for each split of a passive party which rows go to which side, among the rows that
+  reach it. The passive party learns which rows these are.
 
-A host answers for the rows that its user has chosen, once for each run of this program.
+A passive party answers for the rows that its user has chosen, once for each run of this program.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Ask", "PredictingGuest", "PredictingHost", "scores_of", "sides_of", "summed", "walked"]
+__all__ = ["Ask", "PredictingActiveParty", "PredictingPassiveParty", "scores_of", "sides_of", "summed", "walked"]
 
 _GUEST = 0
 _REJOIN_SECONDS = 30.0
@@ -51,11 +52,13 @@ _REJOIN_SECONDS = 30.0
 ReplyT = TypeVar("ReplyT", bound=Message)
 Array = npt.NDArray[Any]
 Applies = Callable[[Integers, Integers], Array]
-"""Applies a host's part to some of its rows. The second argument has the node of each row in each tree; see Apply."""
+"""Applies a passive party's part to some of its rows. The second argument has the node of each row in each tree; see
+Apply.
+"""
 Ask = Callable[[Mapping[int, Integers]], Awaitable[Mapping[int, Array]]]
-"""Asks hosts, by seat, with the `nodes` of Apply. Returns their answers."""
+"""Asks passive parties, by seat, with the `nodes` of Apply. Returns their answers."""
 Together = Callable[[Integers, Ask], Awaitable[Floats]]
-"""Computes the scores of some of the guest's rows with the help of the hosts."""
+"""Computes the scores of some of the active party's rows with the help of the passive parties."""
 
 
 class Applied(Message, reveals=Reveals.ROW_VALUES):
@@ -81,8 +84,8 @@ class Predicted(Request[Finished], reveals=Reveals.ROWS):
     rows: int
 
 
-class PredictingHost:
-    """A party without labels: answers for its columns until the guest has finished."""
+class PredictingPassiveParty:
+    """A party without labels: answers for its columns until the active party has finished."""
 
     def __init__(self, names: Sequence[str], apply: Applies) -> None:
         """`names`: the id of each row."""
@@ -109,7 +112,7 @@ class PredictingHost:
         rows, nodes = array_of(request.rows, np.int64), array_of(request.nodes, np.int64)
         outside = rows.ndim != 1 or (len(rows) > 0 and (rows.min() < 0 or rows.max() >= len(self._order)))
         if outside or nodes.ndim != 2 or nodes.shape[1] != len(rows):
-            raise RemoteProtocolError("a prediction was requested for rows that this host does not have")
+            raise RemoteProtocolError("a prediction was requested for rows that this party does not have")
         return Applied(tensor_of(await asyncio.to_thread(self._apply, self._order[rows], nodes)))
 
     @Predicted.handler
@@ -120,7 +123,7 @@ class PredictingHost:
         return Finished()
 
 
-class PredictingGuest:
+class PredictingActiveParty:
     """The party with the labels: gets the scores."""
 
     def __init__(self, names: Sequence[str], hosts: Sequence[int], together: Together) -> None:
@@ -167,12 +170,12 @@ async def _asked(node: Node, peers: Mapping[int, Peer], requests: Mapping[int, R
 
 
 def scores_of(scores: Floats) -> Applies:
-    """The part of a host in a regression. `scores`: for each of its rows."""
+    """The part of a passive party in a regression. `scores`: for each of its rows."""
     return lambda rows, nodes: scores[rows]
 
 
 def sides_of(trees: Trees, x: Array) -> Applies:
-    """The part of a host in trees. `x`: its columns."""
+    """The part of a passive party in trees. `x`: its columns."""
     count, inner = trees.column.shape
 
     def apply(rows: Integers, nodes: Integers) -> Array:
@@ -184,7 +187,7 @@ def sides_of(trees: Trees, x: Array) -> Applies:
 
 
 async def summed(own: Floats, hosts: Sequence[int], ask: Ask) -> Floats:
-    """The scores of a regression. `own`: those of the guest's columns."""
+    """The scores of a regression. `own`: those of the active party's columns."""
     answers = await ask(dict.fromkeys(hosts, np.zeros((0, len(own)), np.int64)))
     for seat, scores in answers.items():
         _check(seat, scores, own.shape)
@@ -192,7 +195,7 @@ async def summed(own: Floats, hosts: Sequence[int], ask: Ask) -> Floats:
 
 
 async def walked(trees: Trees, x: Array, ask: Ask) -> Floats:
-    """The scores of trees whose splits belong to several parties. `x`: the guest's columns."""
+    """The scores of trees whose splits belong to several parties. `x`: the active party's columns."""
     owners = trees.owner.detach().numpy().astype(np.int64)
     leaves = trees.leaf.detach().numpy().astype(np.float64)
     nodes = np.zeros((len(leaves), len(x)), np.int64)

@@ -24,12 +24,12 @@ class VerticalSettings:
     rows: int = 0
     """The number of training rows that are drawn for each round, because encryption is slow; 0: all."""
     key_bits: int = KEY_BITS
-    """The size of the guest's key, which protects its labels. NIST rates 3072 bits as safe for decades."""
+    """The size of the active party's key, which protects its labels. NIST rates 3072 bits as safe for decades."""
     insecure_keys: bool = False
     """Allow a smaller key, for trials. It is faster, but protects labels less or not at all."""
     rejoin_seconds: float = 30.0
-    """A host that is cut off has this much time to reconnect, and is asked again. After that, the round uses its last
-    values.
+    """A passive party that is cut off has this much time to reconnect, and is asked again. After that, the round uses
+    its last values.
     """
     _: KW_ONLY
     min_rows: int = 10
@@ -56,7 +56,7 @@ class VerticalSettings:
     def exposed_labels(self) -> str:
         """Sentences for the user about what others can learn of the labels."""
         if not self.label_epsilon:
-            return "a host that breaks the protocol can read labels; noise protects them: see course.label_epsilon"
+            return "a passive party that breaks the protocol can read labels; course.label_epsilon protects them"
         return (
             f"seat 0 flips each label with probability {flip_chance(self.label_epsilon):.3g}; whatever others do, they "
             f"learn each label with epsilon {self.label_epsilon:g} at most (delta 0)"

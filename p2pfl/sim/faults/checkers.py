@@ -155,7 +155,7 @@ class _Replay:
         if self._strategy is None:
             return value
         for later in [known for known in self._reached if known >= round]:
-            del self._reached[later]  # these rounds were lost, and are played again
+            del self._reached[later]  # these rounds were lost, and are run again
         if round - 1 not in self._reached:
             return None
         params, remembered = self._reached[round - 1]
@@ -169,7 +169,7 @@ class _Replay:
 
 
 def monotone(evidence: Evidence) -> Iterator[Violation]:
-    """I3: a committed round is never played or committed again, and rounds begin in ascending order."""
+    """I3: a committed round is never run or committed again, and rounds begin in ascending order."""
     committed: dict[int, tuple[int, HistoryEntry]] = {}  # by seat
     started: dict[int, tuple[int, HistoryEntry]] = {}  # by seat, since its process began
     for entry in evidence.history.entries:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.algorithms.vertical.boosting import BoostHost, BoostSettings, SplitNodes, _Grove, _merged
+from p2pfl.algorithms.vertical.boosting import BoostPassiveParty, BoostSettings, SplitNodes, _Grove, _merged
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
@@ -121,7 +121,7 @@ def test_a_pause_changes_nothing() -> None:
 async def test_a_host_refuses_a_split_that_singles_out_rows() -> None:
     """Whatever the guest counts."""
     setup = prepared(2, rounds=1, min_rows=10)
-    host = BoostHost(SeatContext(1, setup.topology, setup.learner(1, Inline()), setup.config.course))
+    host = BoostPassiveParty(SeatContext(1, setup.topology, setup.learner(1, Inline()), setup.config.course))
     host.rows, host.training = setup.shards[1].indices.numpy(), len(setup.shards[1].indices)
     host.begin(0)
     places, choice = np.full(host.training, -1), tensor_of(np.array([[0, 0, 7]]))

@@ -9,7 +9,7 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from p2pfl.algorithms.vertical.logistic import GiveScores, LogisticHost, LogisticSettings, Step
+from p2pfl.algorithms.vertical.logistic import GiveScores, LogisticPassiveParty, LogisticSettings, Step
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
@@ -96,10 +96,10 @@ def test_a_pause_changes_nothing() -> None:
     assert simulate(setup, start=kept[-1]).params.equal(simulate(setup).params)
 
 
-def _host(rows: int) -> tuple[LogisticHost, Floats]:
+def _host(rows: int) -> tuple[LogisticPassiveParty, Floats]:
     setup = prepared(rounds=1)
     place = SeatContext(1, setup.topology, setup.learner(1, Inline()), setup.config.course)
-    host = LogisticHost(place)
+    host = LogisticPassiveParty(place)
     host._seen, host.rows, host.training = rows, setup.shards[1].indices.numpy()[:rows], rows
     host.begin(0)
     return host, host.table.x[host.rows].numpy().astype(np.float64)
@@ -126,7 +126,8 @@ def test_a_host_goes_on_with_what_an_earlier_version_kept() -> None:
     """It had not noted which combinations of columns scores had shown."""
     setup = prepared(columns={"1": ["error *", "worst *"]}, n=2, rounds=9, columns_per_score=4)
     hosts = [
-        LogisticHost(SeatContext(1, setup.topology, setup.learner(1, Inline()), setup.config.course)) for _ in range(2)
+        LogisticPassiveParty(SeatContext(1, setup.topology, setup.learner(1, Inline()), setup.config.course))
+        for _ in range(2)
     ]
     for host in hosts:
         host.rows, host.training = setup.shards[1].indices.numpy(), len(setup.shards[1].indices)
@@ -177,7 +178,7 @@ def test_the_guest_stops_where_labels_could_be_solved_for() -> None:
 def test_scores_show_a_few_combinations_of_columns_whatever_the_guest_sends() -> None:
     """Sums that it has made up, in as many rounds as it likes, some of them again and again."""
     setup = prepared(columns={"1": ["error *", "worst *"]}, n=2, rounds=50, columns_per_score=4)
-    host = LogisticHost(SeatContext(1, setup.topology, setup.learner(1, Inline()), setup.config.course))
+    host = LogisticPassiveParty(SeatContext(1, setup.topology, setup.learner(1, Inline()), setup.config.course))
     host.rows, host.training = setup.shards[1].indices.numpy(), len(setup.shards[1].indices)
     rng, scores = np.random.default_rng(0), []
     for round in range(50):

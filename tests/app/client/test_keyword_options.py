@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.client.keyword_options import NodeKeywords, _places, as_keywords, station_options
+from p2pfl.app.client.keyword_options import NodeKeywords, _places, as_keywords, process_options
 from p2pfl.app.course.options import parse
 from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.process import SiteOptions
@@ -24,8 +24,8 @@ def test_keywords_are_as_good_as_a_command_line() -> None:
         "network_key": "my.key", "allow": "abc", "runs": Path("mine"), "seat": 3, "log": "json",
         "metrics_listen": ":9400",
     }  # fmt: skip
-    assert station_options("hub:7700", keywords) == parse(SiteOptions, typed.split(), "p2pfl client")
-    assert station_options(["a:1", "b:2"], {}).peers == ("a:1", "b:2")
+    assert process_options("hub:7700", keywords) == parse(SiteOptions, typed.split(), "p2pfl client")
+    assert process_options(["a:1", "b:2"], {}).peers == ("a:1", "b:2")
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_keywords_are_as_good_as_a_command_line() -> None:
 )
 def test_mistakes(given: dict[str, object], said: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        station_options("hub:7700", given)
+        process_options("hub:7700", given)
     assert str(caught.value).startswith(said)
 
 
@@ -50,7 +50,7 @@ def test_an_invitation_has_address_and_key(tmp_path: Path, monkeypatch: pytest.M
     invitation = Invitation("hub:7700", Identity.generate().peer_id, NetworkKey.generate(), "clinics")
     Path("invitation.txt").write_text(invitation.text)
     for given in (invitation.text, "invitation.txt"):
-        options = station_options(given, {"name": "north"})
+        options = process_options(given, {"name": "north"})
         assert (options.peers, options.network, options.name) == (("hub:7700",), "clinics", "north")
         assert options.network_key is not None
         assert Invitation.parse(options.network_key.read_text()) == invitation

@@ -1,4 +1,4 @@
-"""The commands `p2pfl host`, `invite` and `join` need no file from another machine."""
+"""The commands `p2pfl host`, `invite` and `join` need no file from another host."""
 
 from __future__ import annotations
 

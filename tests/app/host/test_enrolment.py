@@ -223,7 +223,7 @@ async def test_what_is_spent_of_own_data_is_kept_over_all_runs(tmp_path: Path, m
             assert account.ledger.limit == Limit(9.0)
         end(first, other)
     assert spent == [1.0, 2.0]
-    (ledger,) = (tmp_path / "home" / "p2pfl" / "privacy").iterdir()  # the coordinator adds no noise, and has none
+    (ledger,) = (tmp_path / "home" / "p2pfl" / "privacy").iterdir()  # the server adds no noise, and has none
     assert ledger.name == "data-default.ledger"
 
 
@@ -336,7 +336,7 @@ async def test_a_host_is_told_that_its_code_differs(tmp_path: Path) -> None:
         trap.arm()
         end(first, same, await site.enrol(b, code=(trap.model,)))
     (said,) = (line for line in site.lines if line.startswith("WARNING"))
-    assert said.startswith(f"WARNING: {trap.file} differs from that of the first host")
+    assert said.startswith(f"WARNING: {trap.file} differs from that of the hub")
 
 
 def test_hosts_with_another_model_are_told_so(tmp_path: Path) -> None:
@@ -369,9 +369,7 @@ async def test_hosts_agree_on_columns_and_classes_by_their_names(tmp_path: Path)
         same = await site.enrol(a, LocalData(str(tmp_path / "a.csv")))
         assert same.setup.dataset.features == ("age", "iron")
         assert torch.equal(same.setup.dataset.x, first.setup.dataset.x)
-        with pytest.raises(
-            ConfigError, match=r"this host has the classes Ill, Well, but the course's first host has ill, well"
-        ):
+        with pytest.raises(ConfigError, match=r"this host has the classes Ill, Well, but the hub has ill, well"):
             await site.enrol(b, LocalData(str(tmp_path / "b.csv")))
         end(first, same)
 

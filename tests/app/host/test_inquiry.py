@@ -1,4 +1,4 @@
-"""Another host describes the data if the first host has none."""
+"""Another host describes the data if the hub has none."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ async def test_a_stop_right_after_a_commit_leaves_no_gap_in_the_metrics(tmp_path
 async def test_a_client_is_not_told_that_it_begins_at_round_0(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The coordinator commits the rounds; a client's journal has none, whatever it has done."""
+    """The server commits the rounds; a client's journal has none, whatever it has done."""
     options = ProcessOptions(runs=tmp_path)
     with (first := begin(options, MARK, COURSE)).folder:
         pass

@@ -50,10 +50,10 @@ def test_each_promise_is_in_the_table_with_all_its_limits(setting: str, view: Vi
 @pytest.mark.parametrize(
     ("config", "answer"),
     [
-        ({"privacy": {"mode": "ldp", "deterministic_noise": True}}, "The coordinator"),
-        ({"course": {"privacy": "of a later release"}}, "The coordinator"),
+        ({"privacy": {"mode": "ldp", "deterministic_noise": True}}, "The server"),
+        ({"course": {"privacy": "of a later release"}}, "The server"),
         ({"course": {"name": "mine.py:course", "privacy": "secagg"}}, "Not known"),
-        ({"course": {"coordinator": "elect"}}, "Any elected coordinator"),
+        ({"course": {"coordinator": "elect"}}, "Any elected server"),
         ({"course": {"name": "vertical-boost"}}, "The other parties, in part"),
     ],
 )
@@ -63,4 +63,4 @@ def test_courses_outside_of_the_table_get_no_promise(config: dict[str, Any], ans
 
 @pytest.mark.parametrize("more", [{"nodes": {"2": {"train": {"lr": 0.0}}}}, {"train": {"batch_size": 1, "steps": 1}}])
 def test_a_sum_that_hides_little_is_not_called_safe(more: dict[str, Any]) -> None:
-    assert who_can_read({"course": {"privacy": "secagg"}, **more}, "client").answer == "The coordinator, in effect"
+    assert who_can_read({"course": {"privacy": "secagg"}, **more}, "client").answer == "The server, in effect"

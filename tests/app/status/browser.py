@@ -25,7 +25,7 @@ FLAGS = (
 
 
 class Browser(Chrome):
-    """Chromium that can reach only this machine. Skips the test if it is not installed."""
+    """Chromium that can reach only this host. Skips the test if it is not installed."""
 
     def __init__(self) -> None:
         binary, driver = shutil.which("chromium") or shutil.which("chromium-browser"), shutil.which("chromedriver")

@@ -88,7 +88,7 @@ def show(browser: Browser, tmp_path: Path) -> Iterator[Show]:
         def open_page(**fields: Any) -> NodeStatus:
             shown.append(running(**fields))
             browser.get(f"{url}?token=a%2Bb")
-            browser.sees("h2", "Has left this machine")
+            browser.sees("h2", "Has left this host")
             return shown[-1]
 
         yield open_page

@@ -21,10 +21,10 @@ from tests.test_releases import unpacked
 @pytest.mark.parametrize(
     ("sample", "host", "sentence", "readers", "spent"),
     [
-        ("server", "first", "Not finished: 0.611 after 4 of 12 rounds", "This machine", "None"),
-        ("server", "ann", "Not finished", "The coordinator", "None"),
+        ("server", "first", "Not finished: 0.611 after 4 of 12 rounds", "This host", "None"),
+        ("server", "ann", "Not finished", "The server", "None"),
         ("gossip", "bob", "Not finished: 0.611 after 4 of 12 rounds", "Its neighbours", "None"),
-        ("private", "ann", "Not finished", "The coordinator", "Not known"),
+        ("private", "ann", "Not finished", "The server", "Not known"),
     ],
 )
 def test_hosts_of_the_first_release(

@@ -1,4 +1,4 @@
-"""What goes to stdout, for people and for machines."""
+"""What goes to stdout, for people and for hosts."""
 
 from __future__ import annotations
 

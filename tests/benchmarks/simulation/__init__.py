@@ -1,1 +1,1 @@
-"""Federated averaging in one machine, the same work by several systems: `python -m tests.benchmarks.simulation`."""
+"""Federated averaging in one host, the same work by several systems: `python -m tests.benchmarks.simulation`."""

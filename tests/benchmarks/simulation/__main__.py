@@ -1,9 +1,9 @@
-"""Federated averaging in one machine: `python -m tests.benchmarks.simulation [SCENARIO ...] [--help]`.
+"""Federated averaging in one host: `python -m tests.benchmarks.simulation [SCENARIO ...] [--help]`.
 
 All subjects do the same work: same data, initial weights, clients of each round, order of batches, plain SGD. Proof are
 equal ||w - w0|| and equal accuracy; where they are not equal the run says so and exits with 1. Each subject runs in a
 process of its own, on one core, and all take turns in every repetition. Ratios are to the hand loop of the same
-repetition, figures are medians over repetitions. On a machine with other work, compare CPU time only.
+repetition, figures are medians over repetitions. On a host with other work, compare CPU time only.
 """
 
 from __future__ import annotations

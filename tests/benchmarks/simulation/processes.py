@@ -1,4 +1,4 @@
-"""What a process and all that it has started take of the machine, as Linux tells it."""
+"""What a process and all that it has started take of the host, as Linux tells it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plays a course among four processes on this machine, and kills and restarts one after a third of the rounds.
+"""Plays a course among four processes on this host, and kills and restarts one after a third of the rounds.
 
 Proxies give each link 100 ms in each direction, and a third of 10 Mbit/s. Further options change the course.
 """

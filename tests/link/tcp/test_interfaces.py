@@ -1,4 +1,4 @@
-"""The address of this machine is one that it can listen on, and not that of a container's bridge."""
+"""The address of this host is one that it can listen on, and not that of a container's bridge."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pfl.link.tcp.interfaces import is_own_address, own_host
 
 def test_this_machine_can_listen_on_its_own_address() -> None:
     if not (host := own_host()):
-        pytest.skip("this machine is in no network")
+        pytest.skip("this host is in no network")
     with socket.create_server((host, 0)):
         pass
 

@@ -1,4 +1,4 @@
-"""What is dialled upon a peer's word, and what is not. Nothing here connects to anything but a port of this machine."""
+"""What is dialled upon a peer's word, and what is not. Nothing here connects to anything but a port of this host."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_peer_chooses_host_and_port_only(told: str, dialled: str) -> None:
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "localhost", "a.localhost", "[::1]", "[::ffff:127.0.0.1]"])
 def test_loopback_belongs_to_peers_on_this_machine(host: str) -> None:
     assert heard_address(f"{host}:7700", tls=False, near=True).port == 7700
-    with pytest.raises(PeerUnreachable, match=r"only the peer's own machine .*--advertise"):
+    with pytest.raises(PeerUnreachable, match=r"only the peer's own host .*--advertise"):
         heard_address(f"{host}:7700", tls=False, near=False)
 
 
@@ -70,7 +70,7 @@ def test_a_name_is_checked_where_it_leads_to() -> None:
 
 @pytest.fixture
 def _two_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This machine has two network addresses, and a node listens at port 7700 of both."""
+    """This host has two network addresses, and a node listens at port 7700 of both."""
     monkeypatch.setattr(hearsay, "is_own_address", lambda host: str(ip_of(host)) in ("203.0.113.5", "2001:db8::5"))
     monkeypatch.setattr(hearsay, "node_listens_at", lambda host, port: port == 7700)
 
@@ -81,14 +81,14 @@ async def test_a_peer_elsewhere_names_this_machine_only_with_the_port_of_a_node(
     host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = Address(host, 5432)
-    with pytest.raises(PeerUnreachable, match="an address of this machine"):
+    with pytest.raises(PeerUnreachable, match="an address of this host"):
         heard_address(service.label, tls=False, near=False)
     assert foreign_ip(service.label) is None
     resolved = (socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, 5432))
-    with pytest.raises(OSError, match="an address of this machine"):
+    with pytest.raises(OSError, match="an address of this host"):
         guarded_socket(near=False)(resolved)
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", AsyncMock(return_value=[resolved]))
-    with pytest.raises(OSError, match="an address of this machine"):
+    with pytest.raises(OSError, match="an address of this host"):
         await resolve_heard(Address("db.example", 5432), near=False)
     assert heard_address(service.label, tls=False, near=True) == service
     for allowed in (Address(host, 7700), Address("203.0.113.6", 5432)):
@@ -110,7 +110,7 @@ def test_an_address_that_cannot_be_checked_is_not_dialled(monkeypatch: pytest.Mo
 @pytest.mark.sockets
 async def test_nodes_of_one_machine_meet_at_its_network_address_and_other_services_get_no_connection() -> None:
     if not (host := own_host()):
-        pytest.skip("this machine is in no network")
+        pytest.skip("this host is in no network")
     links: asyncio.Queue[Link] = asyncio.Queue()
     key = NetworkKey.generate()
     one, other = (
@@ -122,9 +122,9 @@ async def test_nodes_of_one_machine_meet_at_its_network_address_and_other_servic
     with socket.create_server((host, 0)) as service:
         service.setblocking(False)
         port = service.getsockname()[1]
-        with pytest.raises(PeerUnreachable, match="an address of this machine"):
+        with pytest.raises(PeerUnreachable, match="an address of this host"):
             await other.dial_heard(f"{host}:{port}", one.peer_id, near=False)
-        with pytest.raises(PeerUnreachable, match="an address of this machine"):
+        with pytest.raises(PeerUnreachable, match="an address of this host"):
             await one.dial_back(accepted, port)
         with pytest.raises(BlockingIOError):
             service.accept()
@@ -134,7 +134,7 @@ async def test_nodes_of_one_machine_meet_at_its_network_address_and_other_servic
     await end(dialled, accepted, answered)
     for door in doors:
         await door.close()
-    with pytest.raises(PeerUnreachable, match="an address of this machine"):
+    with pytest.raises(PeerUnreachable, match="an address of this host"):
         other.heard(doors[0].addresses[0], near=False)
 
 

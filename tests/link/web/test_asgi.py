@@ -134,9 +134,9 @@ async def test_a_server_that_stops() -> None:
     ("scope", "status", "body"),
     [
         ({"headers": {**HERE, "origin": "https://evil.example"}}, 403, b"web pages may not link to this node\n"),
-        ({"client": ["192.0.2.1", 1]}, 403, b"this node accepts links from its own machine only\n"),
-        ({"client": None}, 403, b"this node accepts links from its own machine only\n"),
-        ({"headers": {**HERE, "x-forwarded-for": "127.0.0.1"}}, 403, b"this node accepts links from its own machine"),
+        ({"client": ["192.0.2.1", 1]}, 403, b"this node accepts links from its own host only\n"),
+        ({"client": None}, 403, b"this node accepts links from its own host only\n"),
+        ({"headers": {**HERE, "x-forwarded-for": "127.0.0.1"}}, 403, b"this node accepts links from its own host"),
         ({"subprotocols": ["chat"]}, 400, b"Bad Request\n"),
         ({"subprotocols": []}, 400, b"Bad Request\n"),
     ],

@@ -48,7 +48,7 @@ def asked(remote: str, headers: dict[str, str] = HERE, method: str = "GET", path
         ("192.0.2.1", HERE, 404),
         ("2001:db8::1", HERE, 404),
         ("", HERE, 404),
-        ("127.0.0.1", {"Host": "rebound.example:7700"}, 404),  # a page of that site, in a browser on this machine
+        ("127.0.0.1", {"Host": "rebound.example:7700"}, 404),  # a page of that site, in a browser on this host
         ("127.0.0.1", {"Host": "127.0.0.1.example"}, 404),
         ("127.0.0.1", {"Host": "[127.0.0.1"}, 404),
         ("127.0.0.1", {}, 404),

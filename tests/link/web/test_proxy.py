@@ -1,4 +1,4 @@
-"""Links through the proxy of HTTPS_PROXY, and messages about reverse proxies. All of them run on this machine."""
+"""Links through the proxy of HTTPS_PROXY, and messages about reverse proxies. All of them run on this host."""
 
 from __future__ import annotations
 

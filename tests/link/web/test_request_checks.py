@@ -30,7 +30,7 @@ def test_a_proxy_is_not_this_machine(header: str) -> None:
     headers = {**HERE, header: "127.0.0.1"}
     with pytest.raises(Unwelcome, match=f"came through a proxy .*{header.lower()}.*--insecure-open") as caught:
         check_visitor(headers, "127.0.0.1", Open())
-    assert caught.value.reason == "this node accepts links from its own machine only"
+    assert caught.value.reason == "this node accepts links from its own host only"
     for trust in ANYWHERE:
         check_visitor(headers, "127.0.0.1", trust)
 

@@ -309,8 +309,8 @@ async def test_mounted_on_an_application() -> None:
     ("headers", "reason"),
     [
         ({"Origin": "https://evil.example"}, "web pages may not link to this node"),
-        ({"X-Forwarded-For": "192.0.2.1"}, "this node accepts links from its own machine only"),
-        ({"Host": "hub.example"}, "this node accepts links from its own machine only"),
+        ({"X-Forwarded-For": "192.0.2.1"}, "this node accepts links from its own host only"),
+        ({"Host": "hub.example"}, "this node accepts links from its own host only"),
     ],
 )
 async def test_visitors_that_are_refused_before_the_upgrade(headers: dict[str, str], reason: str) -> None:

@@ -124,7 +124,7 @@ def test_a_key_that_was_changed_is_noticed_before_shares_leave() -> None:
     for part in range(3):
         session, client, adverts = advertised()
         keys = bytearray(adverts[2].keys)
-        keys[32 * part : 32 * part + 32] = public_of(b"the coordinator's own secret key")
+        keys[32 * part : 32 * part + 32] = public_of(b"the server's own secret key")
         adverts[2] = replace(adverts[2], keys=bytes(keys))
         with pytest.raises(AggregationAborted, match="has not signed these keys") as caught:
             client.share(adverts)

@@ -92,7 +92,7 @@ class Net:
         return self._with(seat, member)._send("stand", seat, voter.term + 1, voter.rounds)._promise_own(seat)
 
     def propose(self, seat: int, model: str) -> Net:
-        """The coordinator endorses first, and does so before anybody hears of it."""
+        """The server endorses first, and does so before anybody hears of it."""
         member = self.members[seat]
         if member.leads is None:
             return self
@@ -107,7 +107,7 @@ class Net:
         return self._with(seat, member)._note(seat, value)._send("propose", seat, value)._commit(seat)
 
     def crash(self, seat: int) -> Net:
-        """What was on disk is what is left. A coordinator of the first term is one still, as in Election.run."""
+        """What was on disk is what is left. A server of the first term is one still, as in Election.run."""
         voter = Voter.restored(RUN, self.members[seat].voter.state())
         if (voter.term, voter.leader, seat) != (1, 0, 0):
             return self._with(seat, Member(voter))
@@ -222,7 +222,7 @@ class Net:
         chosen = self.chosen()
         assert all(len(models) == 1 for models in chosen.values()), f"two certificates of one round: {chosen}"
         terms = [term for term, _ in self.leaders]
-        assert len(terms) == len(set(terms)), f"two coordinators in one term: {sorted(self.leaders)}"
+        assert len(terms) == len(set(terms)), f"two servers in one term: {sorted(self.leaders)}"
         for member in self.members:
             if member.voter.committed is not None:
                 value = Value.of(member.voter.committed)
@@ -231,7 +231,7 @@ class Net:
                 accepted = _value(member.voter.accepted)
                 next_round = member.voter.rounds, member.leads
                 bound = {each.model for each in (member.pending, accepted) if each and each[:2] == next_round}
-                assert bound == chosen[member.voter.rounds], "a coordinator has forgotten what was chosen before it"
+                assert bound == chosen[member.voter.rounds], "a server has forgotten what was chosen before it"
 
 
 def _value(certificate: Certificate | None) -> Value | None:

@@ -1,4 +1,4 @@
-"""Federated averaging whose coordinator is elected. The rules of elections are in test_council.py."""
+"""Federated averaging whose server is elected. The rules of elections are in test_council.py."""
 
 import asyncio
 

@@ -283,7 +283,7 @@ def following(net, candidates, crashes, most_rounds):
 @pytest.mark.parametrize(
     ("candidates", "crashes", "states"),
     [({1: 2}, (0,), 9000), ({1: 2, 2: 2}, (), 10000)],
-    ids=["the coordinator is lost, or crashes and comes back", "two stand at once"],
+    ids=["the server is lost, or crashes and comes back", "two stand at once"],
 )
 def test_all_histories_of_three_voters_and_one_round(candidates, crashes, states):
     assert explore(Net.of(3), candidates, crashes) > states

@@ -1,4 +1,4 @@
-"""Rounds in a world where coordinators are lost: what is committed, by whom, and how soon it goes on."""
+"""Rounds in a world where servers are lost: what is committed, by whom, and how soon it goes on."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_where_no_side_has_a_quorum_nobody_commits_until_the_heal():
 
 
 def test_a_coordinator_that_sees_a_quorum_no_more_makes_way_for_one_that_does():
-    """Seats 1, 2 and 3 are a quorum of four; seat 1 is linked to the old coordinator all the time."""
+    """Seats 1, 2 and 3 are a quorum of four; seat 1 is linked to the old server all the time."""
 
     async def story(world):
         await world.until(lambda: world.rounds(0) >= 3)
@@ -187,7 +187,7 @@ def test_members_whose_links_flap_depose_nobody():
 
 
 def test_a_member_that_alone_does_not_see_the_coordinator_deposes_nobody():
-    """It knows as many rounds, stands again and again, and is promised nothing by those who see the coordinator."""
+    """It knows as many rounds, stands again and again, and is promised nothing by those who see the server."""
 
     async def story(world):
         await world.until(lambda: world.rounds(3) >= 1)
@@ -204,7 +204,7 @@ def test_a_member_that_alone_does_not_see_the_coordinator_deposes_nobody():
 
 @pytest.mark.parametrize("step", range(16))
 def test_what_a_quorum_may_have_endorsed_is_what_the_next_coordinator_commits(step):
-    """The coordinator is killed at every moment of a certification, which takes about 60 ms."""
+    """The server is killed at every moment of a certification, which takes about 60 ms."""
     on_disks = {}
 
     async def story(world):

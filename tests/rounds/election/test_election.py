@@ -153,7 +153,7 @@ async def test_only_who_leads_certifies_and_only_what_is_next_or_pending():
         with pytest.raises(CourseError, match=r"round 3 cannot be proposed: round 0 is next, not round 3"):
             await council.certify(node, certificate(3))
         council._election.pending = certificate(model="an earlier one")
-        with pytest.raises(CourseError, match=r"an earlier coordinator has begun round \d"):
+        with pytest.raises(CourseError, match=r"an earlier server has begun round \d"):
             await council.certify(node, certificate(model="another"))
 
 

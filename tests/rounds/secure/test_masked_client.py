@@ -1,4 +1,4 @@
-"""A client that is asked by a coordinator what it must not tell, twice, or after a crash."""
+"""A client that is asked by a server what it must not tell, twice, or after a crash."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ N = 6  # clients
 
 
 class Table:
-    """A coordinator's hand and its clients, with nothing between."""
+    """A server's hand and its clients, with nothing between."""
 
     def __init__(self, floors: Floors | None = None, run: str = "run") -> None:
         settings = FedAvgSettings(privacy=CONSISTENT, secagg=SecAggSpec(most_examples=50))

@@ -99,7 +99,7 @@ def noisy(seat: int, session_of: str = "nonce") -> tuple[Secrecy, AggregationSes
 
 
 def test_clients_and_coordinator_turn_by_what_the_session_tells_all() -> None:
-    """Five sums of one update, in the clear, decoded by the coordinator of this session, and of another."""
+    """Five sums of one update, in the clear, decoded by the server of this session, and of another."""
     (secrecy, session), update = noisy(1), torch.linspace(-0.01, 0.01, noisy(1)[0].rule.up.numel)
     total = np.zeros(secrecy.size, dtype=secrecy.terms.ring.dtype)
     for seat in range(5):

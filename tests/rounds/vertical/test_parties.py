@@ -22,7 +22,7 @@ from p2pfl.node.events import Event, RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.rounds.vertical import parties
 from p2pfl.rounds.vertical.matching import IdsDiffer, RowsMatched
-from p2pfl.rounds.vertical.parties import Guest, array_of, tensor_of
+from p2pfl.rounds.vertical.parties import ActiveParty, array_of, tensor_of
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
@@ -133,7 +133,7 @@ def test_a_host_that_is_lost_keeps_its_part_of_the_model() -> None:
     losses = [event.metrics["train_loss"] for event in rounds]
     assert losses == sorted(losses, reverse=True)
     (guest,) = world.seats[0].roles
-    assert isinstance(guest, Guest) and guest.present == {1}
+    assert isinstance(guest, ActiveParty) and guest.present == {1}
 
 
 @pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost"])

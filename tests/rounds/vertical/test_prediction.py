@@ -11,7 +11,14 @@ import torch
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.columns.boosted_trees import Trees
-from p2pfl.rounds.vertical.prediction import PredictingGuest, PredictingHost, scores_of, sides_of, summed, walked
+from p2pfl.rounds.vertical.prediction import (
+    PredictingActiveParty,
+    PredictingPassiveParty,
+    scores_of,
+    sides_of,
+    summed,
+    walked,
+)
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 
@@ -26,9 +33,9 @@ def own(seat: int) -> list[int]:
     return np.random.default_rng(seat).permutation(rows).tolist()  # type: ignore[no-any-return]
 
 
-def together(roles: dict[int, Any]) -> PredictingGuest:
+def together(roles: dict[int, Any]) -> PredictingActiveParty:
     run_virtual(World(PARTIES, lambda seat, compute: (roles[seat],), Inline()).run(lambda seconds, seat, event: None))
-    guest: PredictingGuest = roles[0]
+    guest: PredictingActiveParty = roles[0]
     assert {own(0)[row] for row in guest.common} == set(range(ROWS)) - {3, 4, 9}
     assert [roles[seat].rows for seat in (1, 2)] == [len(guest.common)] * 2
     return guest
@@ -37,10 +44,11 @@ def together(roles: dict[int, Any]) -> PredictingGuest:
 def test_scores_of_a_regression_add_up() -> None:
     scores = np.random.default_rng(0).normal(size=(PARTIES, ROWS))
     roles: dict[int, Any] = {
-        seat: PredictingHost([NAMES[row] for row in own(seat)], scores_of(scores[seat][own(seat)])) for seat in (1, 2)
+        seat: PredictingPassiveParty([NAMES[row] for row in own(seat)], scores_of(scores[seat][own(seat)]))
+        for seat in (1, 2)
     }
     ours = scores[0][own(0)]
-    roles[0] = PredictingGuest(
+    roles[0] = PredictingActiveParty(
         [NAMES[row] for row in own(0)], (1, 2), lambda common, ask: summed(ours[common], (1, 2), ask)
     )
     guest = together(roles)
@@ -69,9 +77,10 @@ def test_trees_whose_splits_belong_to_several_parties_are_walked() -> None:
         parts.append(part)
     tables = [x[own(seat), seat * COLUMNS : (seat + 1) * COLUMNS] for seat in range(PARTIES)]
     roles: dict[int, Any] = {
-        seat: PredictingHost([NAMES[row] for row in own(seat)], sides_of(parts[seat], tables[seat])) for seat in (1, 2)
+        seat: PredictingPassiveParty([NAMES[row] for row in own(seat)], sides_of(parts[seat], tables[seat]))
+        for seat in (1, 2)
     }
-    roles[0] = PredictingGuest(
+    roles[0] = PredictingActiveParty(
         [NAMES[row] for row in own(0)], (1, 2), lambda common, ask: walked(parts[0], tables[0][common], ask)
     )
     guest = together(roles)
@@ -89,8 +98,8 @@ def test_a_host_answers_for_its_own_nodes_only() -> None:
 
 
 def test_without_a_common_row_nothing_is_predicted() -> None:
-    hosts = {seat: PredictingHost(["other"], scores_of(np.zeros(1))) for seat in (1, 2)}
-    guest = PredictingGuest(["one"], (1, 2), lambda common, ask: summed(np.zeros(1), (1, 2), ask))
+    hosts = {seat: PredictingPassiveParty(["other"], scores_of(np.zeros(1))) for seat in (1, 2)}
+    guest = PredictingActiveParty(["one"], (1, 2), lambda common, ask: summed(np.zeros(1), (1, 2), ask))
     roles = {0: guest, **hosts}
     with pytest.raises(ConfigError, match="no row in common"):
         run_virtual(World(PARTIES, lambda seat, compute: (roles[seat],), Inline()).run(lambda *event: None))

@@ -76,7 +76,7 @@ def _about_trouble(finding: Finding, trouble: Problem, here: Here) -> Advice:
         Problem.ADDRESS: f"it announces an invalid address ({why}); correct its --listen",
         Problem.NAME: f"the name {host} does not resolve on this host; correct it, or use the IP address",
         Problem.REFUSED: f"the host refuses connections on port {port}; correct the port, or start the node there with "
-        f"--listen 0.0.0.0:{port}, since :{port} is for that machine only",
+        f"--listen 0.0.0.0:{port}, since :{port} is for that host only",
         Problem.SILENT: f"nothing answers, so the host is off or a firewall blocks it; open TCP port {port} there, or "
         "let that node dial this one",
         Problem.NO_ROUTE: _no_route(finding),

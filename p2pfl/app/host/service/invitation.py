@@ -1,4 +1,4 @@
-"""Invitations: one line of text with all that a machine needs to join a network.
+"""Invitations: one line of text with all that a host needs to join a network.
 
 The line is `p2pfl1`, followed in base32 by the length of the address, the peer id of the hub, the network key, the
 address and a check sum. So it has only letters and digits. A double click selects it, and spaces, line breaks, quotes

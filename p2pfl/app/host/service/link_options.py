@@ -32,8 +32,8 @@ class IdentityOptions:
     folder get identity-2.key and so on, and find theirs again by --name, --seat, --data or --listen."""
     trust: tuple[str, ...] = ()
     """Trust policies: allow_list, tofu, network_key or open. If you give several, a peer must satisfy all. The default
-    is allow_list or network_key if you give such a list or key, else open, which is limited to this machine. tofu only
-    checks nodes that this node dials. To listen beyond this machine, it also needs --network-key, --allow or
+    is allow_list or network_key if you give such a list or key, else open, which is limited to this host. tofu only
+    checks nodes that this node dials. To listen beyond this host, it also needs --network-key, --allow or
     --allow-file."""
     allow: tuple[str, ...] = ()
     """Peer ids to trust (allow_list)."""
@@ -48,7 +48,7 @@ class IdentityOptions:
     network: str = "p2pfl"
     """Name of the network. Nodes of different networks do not connect."""
     insecure_open: bool = False
-    """Allow the trust policy open beyond this machine. Anybody who can reach this node may then join."""
+    """Allow the trust policy open beyond this host. Anybody who can reach this node may then join."""
     tls_cert: Path | None = None
     """Certificate file, for TLS in addition to the encryption of p2pfl."""
     tls_key: Path | None = None

@@ -1,6 +1,6 @@
-"""Invites other machines to the network of this one, and accepts invitations of others.
+"""Invites other hosts to the network of this one, and accepts invitations of others.
 
-A hub that `p2pfl host` starts has its identity, its network key and its invitation in the folder .p2pfl. A machine that
+A hub that `p2pfl host` starts has its identity, its network key and its invitation in the folder .p2pfl. A host that
 joins keeps the invitation there, so that it needs no other files to join again.
 """
 
@@ -115,14 +115,14 @@ def directions(invitation: Invitation, options: Sequence[str]) -> list[str]:
     """Lines for a terminal that tell how others join. `options`: those that they need besides the invitation."""
     lines = ["others join with the following line. Whoever has it can join, so send it in a safe way."]
     if is_loopback(parse_address(invitation.address).host):
-        lines = ["this node listens on this machine only. Others join here with the following line."]
+        lines = ["this node listens on this host only. Others join here with the following line."]
     return [*lines, shlex.join(("p2pfl", "join", invitation.text, *options))]
 
 
 def by_ip_address(address: str) -> str:
-    """This node's own address, with the IP address of this machine in place of its name.
+    """This node's own address, with the IP address of this host in place of its name.
 
-    In many networks, machines cannot find each other by name. With TLS the name stays, because certificates have it.
+    In many networks, hosts cannot find each other by name. With TLS the name stays, because certificates have it.
     """
     if address.lower().startswith(f"ws://{socket.gethostname().lower()}:") and (host := own_host()):
         return str(replace(parse_address(address), host=host))

@@ -106,7 +106,7 @@ function runsView(width) {
 
 function frame({ title, about, sentence, detail, body, footnote, lost }) {
   const link = (href, text, current) => el("a", { key: href, href, "aria-current": current ? "page" : null }, text);
-  const server = live.offered ? "This node" : "This machine";
+  const server = live.offered ? "This node" : "This host";
   return [
     el("header", {},
       el("strong", {}, title || "p2pfl"),

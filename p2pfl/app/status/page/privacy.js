@@ -9,7 +9,7 @@ function privacySection(status) {
     el("div", {}, el("h2.note", {}, question), el("p.answer", {}, answer), picture, el("p.note", {}, detail));
   return el("section.privacy", { "aria-label": "Privacy" },
     el("div.answers", {},
-      answer("Has left this machine", left),
+      answer("Has left this host", left),
       answer("Who can read one node’s update", readers),
       answer("Privacy budget spent (epsilon)", spent, budget && budgetBar(budget))),
     sent_count > 0 && sentDetails(status));
@@ -75,7 +75,7 @@ function sentDetails(status) {
   const onclick = () => loadOlderSent(privacy, known);
   return el("details", {},
     el("summary.note", {}, `All that was sent, one by one (${grouped(privacy.sent_count)})`),
-    scrolling("What has left this machine", table(columns, rows, [2, 3])),
+    scrolling("What has left this host", table(columns, rows, [2, 3])),
     older > 0 && el("button.more.note", { onclick }, `${grouped(older)} more${since}`),
     el("p.note", { role: "status" }, sentList.error));
 }

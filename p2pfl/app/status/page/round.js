@@ -141,7 +141,7 @@ function drawStar(status, canvas) {
     shapes: [circle("ring", centre, outer), circle("ring", centre, inner), el("g", {}, wires, nodes), el("g", {}, dots),
       middle, names],
     note: client
-      ? "This node sends its update to the coordinator. It does not see the others' updates."
+      ? "This node sends its update to the server. It does not see the others' updates."
       : "A dot is an update on its way in. The larger, the more it counts.",
   };
 }

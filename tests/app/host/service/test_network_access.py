@@ -1,4 +1,4 @@
-"""Invitations on both machines: where they are kept, and what a node makes of them."""
+"""Invitations on both hosts: where they are kept, and what a node makes of them."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_the_terminal_shows_a_line_to_type() -> None:
     assert "send it in a safe way" in warning
     assert line == f"p2pfl join {invitation.text} --data 'of ward.csv' --code ./mine.py:Net"
     warning, line = directions(replace(invitation, address="127.0.0.1:7700"), ())
-    assert "this machine only" in warning
+    assert "this host only" in warning
     assert line.startswith("p2pfl join p2pfl1") and "--data" not in line
 
 

@@ -1,4 +1,4 @@
-"""Privacy with a coordinator: exact numbers, what is charged before what is drawn, and whether an attack finds more."""
+"""Privacy with a server: exact numbers, what is charged before what is drawn, and whether an attack finds more."""
 
 import asyncio
 import itertools
@@ -300,7 +300,7 @@ SECRET = {"privacy": "secagg+consistency", "secagg": {"dropouts": 0.25, "bits": 
 
 @pytest.mark.parametrize("privacy", ["secagg", "secagg+consistency"])
 def test_shares_of_noise_add_up_to_noise_in_the_sum(privacy: str) -> None:
-    """But for its noise, the model is that of a coordinator that clips, and hardly adds any. Two of four count."""
+    """But for its noise, the model is that of a server that clips, and hardly adds any. Two of four count."""
     ddp = {"mode": "ddp", "clip": CLIP, "noise_multiplier": 2.0}
     setup = prepared(ddp, course={"rounds": 1, **SECRET, "privacy": privacy})
     outcome = simulate(setup)
@@ -395,7 +395,7 @@ def test_deterministic_noise_is_for_tests_and_says_so() -> None:
 
 
 def test_a_spent_coordinator_ends_the_course_and_says_why() -> None:
-    """T-D8, at the coordinator, whose ledger was charged by somebody else before."""
+    """T-D8, at the server, whose ledger was charged by somebody else before."""
     setup = prepared({"mode": "cdp", "epsilon_max": 20.0, **NOISY})
     paying = setup.budgets.account(0, None, "")
     for round in range(2):

@@ -69,76 +69,47 @@ if TYPE_CHECKING:
 __all__ = [
     "ConfigError", "CourseEnded", "CourseError", "Event", "HandlerFailed", "HandshakeFailed", "Identity",
     "IdentityError", "LinkClosed", "LinkError", "Listening", "MemoryNetwork", "Message", "MessageError",
-    "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings", "P2pflError",
-    "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached",
-    "PolicyError", "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded",
-    "RoundStarted", "Stream",
+    "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings", "P2pflError", "Peer",
+    "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached", "PolicyError",
+    "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Stream",
     "TensorSpec", "Tensors", "Topology", "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError",
     "Vocabulary", "Waiting", "WebSocketTransport", "join", "load_config", "load_run", "mount", "prepare", "simulate",
 ]  # fmt: skip
 
 _HOMES = {
-    "ConfigError": "p2pfl.errors",
-    "CourseEnded": "p2pfl.node.events",
-    "CourseError": "p2pfl.errors",
-    "Event": "p2pfl.node.events",
-    "HandlerFailed": "p2pfl.node.events",
-    "HandshakeFailed": "p2pfl.errors",
-    "Identity": "p2pfl.crypto.identity",
-    "IdentityError": "p2pfl.errors",
-    "LinkClosed": "p2pfl.errors",
-    "LinkError": "p2pfl.errors",
-    "Listening": "p2pfl.node.events",
-    "MemoryNetwork": "p2pfl.link.memory",
-    "Message": "p2pfl.wire.message",
-    "MessageError": "p2pfl.errors",
-    "MessageIgnored": "p2pfl.node.events",
-    "MessageMismatch": "p2pfl.errors",
-    "MissingPackage": "p2pfl.errors",
-    "NetworkKey": "p2pfl.crypto.identity",
-    "Node": "p2pfl.node.node",
-    "NodeSettings": "p2pfl.node.settings",
-    "P2pflError": "p2pfl.errors",
-    "Peer": "p2pfl.node.peer",
-    "PeerJoined": "p2pfl.node.events",
-    "PeerLost": "p2pfl.node.events",
-    "PeerMisbehaved": "p2pfl.node.events",
-    "PeerRefused": "p2pfl.node.events",
-    "PeerUnreachable": "p2pfl.errors",
-    "PeerUnreached": "p2pfl.node.events",
-    "PolicyError": "p2pfl.errors",
-    "RemoteError": "p2pfl.errors",
-    "RemoteProtocolError": "p2pfl.errors",
-    "Replies": "p2pfl.node.replies",
-    "Request": "p2pfl.wire.message",
-    "Reveals": "p2pfl.wire.reveals",
-    "RoundEnded": "p2pfl.node.events",
-    "RoundStarted": "p2pfl.node.events",
-    "Stream": "p2pfl.wire.message",
-    "TensorSpec": "p2pfl.wire.tensor",
-    "Tensors": "p2pfl.wire.tensor",
-    "Topology": "p2pfl.topology.graph",
-    "Trouble": "p2pfl.node.events",
-    "UnknownRequest": "p2pfl.errors",
-    "UntrustedPeer": "p2pfl.errors",
-    "UpdateMissing": "p2pfl.node.events",
-    "UserError": "p2pfl.errors",
-    "Vocabulary": "p2pfl.wire.message",
-    "Waiting": "p2pfl.node.events",
-    "WebSocketTransport": "p2pfl.link.web.websocket",
-    "join": "p2pfl.app.client.training_loop",
-    "load_config": "p2pfl.app.course.config",
-    "load_run": "p2pfl.app.inference.trained_model",
-    "mount": "p2pfl.node.mounting",
-    "prepare": "p2pfl.app.course.build",
-    "simulate": "p2pfl.app.simulation.api",
+    "app.client.training_loop": "join",
+    "app.course.build": "prepare",
+    "app.course.config": "load_config",
+    "app.inference.trained_model": "load_run",
+    "app.simulation.api": "simulate",
+    "crypto.identity": "Identity NetworkKey",
+    "errors": (
+        "ConfigError CourseError HandshakeFailed IdentityError LinkClosed LinkError MessageError MessageMismatch "
+        "MissingPackage P2pflError PeerUnreachable PolicyError RemoteError RemoteProtocolError UnknownRequest "
+        "UntrustedPeer UserError "
+    ),
+    "link.memory": "MemoryNetwork",
+    "link.web.websocket": "WebSocketTransport",
+    "node.events": (
+        "CourseEnded Event HandlerFailed Listening MessageIgnored PeerJoined PeerLost PeerMisbehaved PeerRefused "
+        "PeerUnreached RoundEnded RoundStarted Trouble UpdateMissing Waiting "
+    ),
+    "node.mounting": "mount",
+    "node.node": "Node",
+    "node.peer": "Peer",
+    "node.replies": "Replies",
+    "node.settings": "NodeSettings",
+    "topology.graph": "Topology",
+    "wire.message": "Message Request Stream Vocabulary",
+    "wire.reveals": "Reveals",
+    "wire.tensor": "TensorSpec Tensors",
 }
 
 
 if not TYPE_CHECKING:  # a type checker would conclude that every name exists
 
     def __getattr__(name: str) -> Any:
-        home = _HOMES.get(name)
+        home = next((f"p2pfl.{module}" for module, names in _HOMES.items() if name in names.split()), None)
         if name == "__version__":
             value = importlib.import_module("importlib.metadata").version("p2pfl-aio")
         elif home is None:

@@ -226,5 +226,7 @@ def unknown(field: str, name: str, choices: Iterable[str]) -> ConfigError:
     """The error for a name that is not among `choices`. It suggests the nearest one."""
     known = sorted(choices)
     near = get_close_matches(name, known, n=1, cutoff=0.5)
-    mend = f"did you mean {near[0]!r}?" if near else f"it must be one of {', '.join(known)}"
+    mend = (
+        f"did you mean {near[0]!r}?" if near else f"it must be one of {', '.join(known)}" if known else "leave it out"
+    )
     return ConfigError(f"{field} {name!r} is unknown; {mend}")

@@ -23,7 +23,7 @@ def test_exports_resolve_and_are_documented(name) -> None:
 
 
 def test_every_export_is_known_to_type_checkers_and_at_run_time() -> None:
-    assert set(p2pfl.__all__) == set(p2pfl._HOMES)
+    assert set(p2pfl.__all__) == set(" ".join(p2pfl._HOMES.values()).split())
     assert set(p2pfl.__all__) <= set(dir(p2pfl))
 
 

@@ -17,18 +17,9 @@ import torch
 from torch import Tensor
 
 __all__ = [
-    "COMBINATIONS",
-    "bulyan_choice",
-    "centered_clipping",
-    "cut",
-    "distances",
-    "geometric_median",
-    "krum",
-    "krum_scores",
-    "multi_krum",
-    "norm_bound",
-    "spectral",
-]
+    "COMBINATIONS", "bulyan_choice", "centered_clipping", "cut", "distances", "geometric_median", "krum", "krum_scores",
+    "multi_krum", "norm_bound", "spectral",
+]  # fmt: skip
 
 Combination = Callable[[Tensor, int, float], Tensor]
 """Maps products, f and a radius (0 for the default) to weights."""

@@ -16,28 +16,10 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
 __all__ = [
-    "SET",
-    "UNSET",
-    "Adapt",
-    "Algorithm",
-    "Averaging",
-    "FedAvgSettings",
-    "Learner",
-    "MixingSettings",
-    "Requirement",
-    "RoleState",
-    "SeatContext",
-    "Strategy",
-    "Trained",
-    "Training",
-    "Traits",
-    "as_tensor",
-    "gossip_algorithm",
-    "mixing",
-    "only",
-    "server_algorithm",
-    "starred",
-]
+    "SET", "UNSET", "Adapt", "Algorithm", "Averaging", "FedAvgSettings", "Learner", "MixingSettings", "Requirement",
+    "RoleState", "SeatContext", "Strategy", "Trained", "Training", "Traits", "as_tensor", "gossip_algorithm", "mixing",
+    "only", "server_algorithm", "starred",
+]  # fmt: skip
 
 mixing = gossip_algorithm
 """The released name of `gossip_algorithm`."""

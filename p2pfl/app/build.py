@@ -14,14 +14,6 @@ from p2pfl.app.course.build import (
 )
 
 __all__ = [
-    "Setup",
-    "attack_notes",
-    "build_topology",
-    "compression_notes",
-    "data_notes",
-    "prepare",
-    "privacy_notes",
-    "scaling_figures",
-    "topology_notes",
-    "training_notes",
-]
+    "Setup", "attack_notes", "build_topology", "compression_notes", "data_notes", "prepare", "privacy_notes",
+    "scaling_figures", "topology_notes", "training_notes",
+]  # fmt: skip

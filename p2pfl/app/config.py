@@ -16,16 +16,6 @@ from p2pfl.app.course.config import (
 )
 
 __all__ = [
-    "Config",
-    "TopologySpec",
-    "check_config",
-    "course_hash",
-    "course_text",
-    "from_mapping",
-    "is_course_file",
-    "load_config",
-    "read_config",
-    "stored_course",
-    "to_mapping",
-    "with_topology",
-]
+    "Config", "TopologySpec", "check_config", "course_hash", "course_text", "from_mapping", "is_course_file",
+    "load_config", "read_config", "stored_course", "to_mapping", "with_topology",
+]  # fmt: skip

@@ -34,16 +34,9 @@ from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import FitResult
 
 __all__ = [
-    "Answer",
-    "DeviceShare",
-    "JobOrder",
-    "RemoteWorker",
-    "opened",
-    "orders_of",
-    "packed_dataset",
-    "packed_model",
+    "Answer", "DeviceShare", "JobOrder", "RemoteWorker", "opened", "orders_of", "packed_dataset", "packed_model",
     "users_modules",
-]
+]  # fmt: skip
 
 Array = npt.NDArray[Any]
 _Trained = tuple[Array, int, float, int, Array | None]  # parameters, examples, loss, steps and memory

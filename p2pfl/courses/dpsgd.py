@@ -7,13 +7,5 @@ from p2pfl.rounds.gossip.settings import DpsgdSettings, MixingSettings
 from p2pfl.rounds.gossip.synchronous import Mixer, Model, SignedModel
 
 __all__ = [
-    "DPSGD",
-    "DpsgdSettings",
-    "Mixer",
-    "MixingSettings",
-    "Model",
-    "SignedModel",
-    "connected",
-    "mixing",
-    "symmetric",
-]
+    "DPSGD", "DpsgdSettings", "Mixer", "MixingSettings", "Model", "SignedModel", "connected", "mixing", "symmetric",
+]  # fmt: skip

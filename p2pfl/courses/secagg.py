@@ -16,25 +16,7 @@ from p2pfl.rounds.secure.session import (
 from p2pfl.rounds.secure.session import SessionInput as Given
 
 __all__ = [
-    "AggregationLeft",
-    "Confirm",
-    "Confirmation",
-    "Enlist",
-    "Given",
-    "Keys",
-    "Mask",
-    "Masked",
-    "Reveal",
-    "Secrecy",
-    "Seeds",
-    "Share",
-    "Shares",
-    "digest",
-    "distributed",
-    "masked_hash",
-    "signer_of",
-    "tensors_of",
-    "unhurried",
-    "words_of",
-    "words_schema",
-]
+    "AggregationLeft", "Confirm", "Confirmation", "Enlist", "Given", "Keys", "Mask", "Masked", "Reveal", "Secrecy",
+    "Seeds", "Share", "Shares", "digest", "distributed", "masked_hash", "signer_of", "tensors_of", "unhurried",
+    "words_of", "words_schema",
+]  # fmt: skip

@@ -68,10 +68,6 @@ class PublicKey:
         """Add two encrypted numbers. The result reveals its inputs: see `refresh`."""
         return self.check(one) * self.check(other) % self.square
 
-    def add_plain(self, ciphertext: int, number: int) -> int:
-        """Add a known number to an encrypted one."""
-        return self.check(ciphertext) * self._plain(number) % self.square
-
     def multiply(self, ciphertext: int, factor: int) -> int:
         """Multiply an encrypted number by a known integer, which may be negative. The time depends on the factor.
 

@@ -20,17 +20,9 @@ from p2pfl.data.limits import OBJECT_BYTES, SizeLimit, unpacked
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
-    "Idx",
-    "Images",
-    "as_pixels",
-    "find_idx",
-    "find_parts",
-    "idx_classes",
-    "is_idx",
-    "read_idx",
-    "read_image_folder",
+    "Idx", "Images", "as_pixels", "find_idx", "find_parts", "idx_classes", "is_idx", "read_idx", "read_image_folder",
     "read_npz",
-]
+]  # fmt: skip
 
 Array = npt.NDArray[np.generic]
 Bytes = npt.NDArray[np.uint8]

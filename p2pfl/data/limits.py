@@ -20,15 +20,9 @@ from typing import Self
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "CELL_BYTES",
-    "MAX_DEPTH",
-    "OBJECT_BYTES",
-    "SizeLimit",
-    "is_packed",
-    "require_features",
-    "unpacked",
+    "CELL_BYTES", "MAX_DEPTH", "OBJECT_BYTES", "SizeLimit", "is_packed", "require_features", "unpacked",
     "within_memory",
-]
+]  # fmt: skip
 
 MAX_DEPTH = 64
 """Levels of lists and objects within each other."""

@@ -18,16 +18,8 @@ from torch.autograd.function import BackwardCFunction
 from torch.nn.modules import module as global_hooks
 
 __all__ = [
-    "Graph",
-    "accumulates",
-    "carry_hooks",
-    "gradients_of",
-    "hooked",
-    "nodes",
-    "put_hooks",
-    "take_hooks",
-    "uses_of",
-]
+    "Graph", "accumulates", "carry_hooks", "gradients_of", "hooked", "nodes", "put_hooks", "take_hooks", "uses_of",
+]  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)

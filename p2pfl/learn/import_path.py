@@ -18,15 +18,8 @@ from typing import Any, TypeVar
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "USER_MODULE",
-    "failure",
-    "failure_of",
-    "load_callable",
-    "load_file",
-    "load_instance",
-    "source_hash",
-    "taken",
-]
+    "USER_MODULE", "failure", "failure_of", "load_callable", "load_file", "load_instance", "source_hash", "taken",
+]  # fmt: skip
 
 USER_MODULE = "p2pfl_user_"
 """The beginning of the names of modules that were loaded from a user's file."""

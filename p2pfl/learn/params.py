@@ -31,17 +31,9 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import Laid, vector_hash
 
 __all__ = [
-    "Entry",
-    "Layout",
-    "as_buffer",
-    "bind",
-    "flatten",
-    "from_buffer",
-    "frozen_hash",
-    "is_finite",
-    "model_hash",
+    "Entry", "Layout", "as_buffer", "bind", "flatten", "from_buffer", "frozen_hash", "is_finite", "model_hash",
     "own_buffers",
-]
+]  # fmt: skip
 
 _FLOAT32 = np.dtype("<f4")
 _DLPACK = (1, 0)  # the first version with read-only memory

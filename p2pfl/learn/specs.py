@@ -13,16 +13,9 @@ from p2pfl.data.specs import Option, choose
 from p2pfl.errors import ConfigError, require, unknown
 
 __all__ = [
-    "OF_ANSWERS",
-    "OF_CLASSES",
-    "OF_NUMBERS",
-    "OF_TOKENS",
-    "RANKING",
-    "MetricsSpec",
-    "ModelSpec",
-    "TrainSpec",
+    "OF_ANSWERS", "OF_CLASSES", "OF_NUMBERS", "OF_TOKENS", "RANKING", "MetricsSpec", "ModelSpec", "TrainSpec",
     "metric_name",
-]
+]  # fmt: skip
 
 OF_CLASSES = ("auc", "calibration", "f1", "precision", "recall")
 """The built-in metrics of classifiers; see learn/evaluation/builtin.py."""

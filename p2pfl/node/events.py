@@ -17,31 +17,10 @@ from p2pfl.link.ways import shown
 from p2pfl.text import plain
 
 __all__ = [
-    "AggregationFailed",
-    "Cause",
-    "ClockWrong",
-    "CourseEnded",
-    "Event",
-    "EventStream",
-    "HandlerFailed",
-    "Listening",
-    "MessageIgnored",
-    "Observer",
-    "Observers",
-    "PeerJoined",
-    "PeerLost",
-    "PeerMisbehaved",
-    "PeerNamed",
-    "PeerRefused",
-    "PeerUnreached",
-    "RoundAnswered",
-    "RoundAsked",
-    "RoundEnded",
-    "RoundStarted",
-    "Trouble",
-    "UpdateMissing",
-    "Waiting",
-]
+    "AggregationFailed", "Cause", "ClockWrong", "CourseEnded", "Event", "EventStream", "HandlerFailed", "Listening",
+    "MessageIgnored", "Observer", "Observers", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerNamed", "PeerRefused",
+    "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded", "RoundStarted", "Trouble", "UpdateMissing", "Waiting",
+]  # fmt: skip
 
 log = logging.getLogger("p2pfl.events")
 

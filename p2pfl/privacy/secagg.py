@@ -40,15 +40,9 @@ from p2pfl.privacy.encoding import Encoding, Ring
 from p2pfl.privacy.thresholds import Resilience, ThresholdPlan, plan
 
 __all__ = [
-    "AdvertisedKeys",
-    "AggregationSession",
-    "Dealt",
-    "Revealed",
-    "SessionRoster",
-    "SessionStage",
-    "SessionTerms",
+    "AdvertisedKeys", "AggregationSession", "Dealt", "Revealed", "SessionRoster", "SessionStage", "SessionTerms",
     "digest_of",
-]
+]  # fmt: skip
 
 _TAG = b"p2pfl secagg v1\0"
 KEY_BYTES = 32

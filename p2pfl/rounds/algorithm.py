@@ -28,18 +28,9 @@ if TYPE_CHECKING:
     from p2pfl.privacy.account import Account
 
 __all__ = [
-    "AVERAGING",
-    "Algorithm",
-    "HoldsModel",
-    "Resumes",
-    "RoleState",
-    "SeatContext",
-    "Traits",
-    "as_tensor",
-    "below",
-    "check_declaration",
-    "prefixed",
-]
+    "AVERAGING", "Algorithm", "HoldsModel", "Resumes", "RoleState", "SeatContext", "Traits", "as_tensor", "below",
+    "check_declaration", "prefixed",
+]  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)

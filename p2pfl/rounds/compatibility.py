@@ -18,7 +18,7 @@ from p2pfl.rounds.client_metrics import BY_CLIENTS, CLIENT, UNSEEN
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, including, only
 from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG
 
-__all__ = ["CHECKPOINTS", "TABLE", "Conflict", "check_options", "check_seat", "compatibility_table", "conflicts"]
+__all__ = ["CHECKPOINTS", "TABLE", "Conflict", "check_options", "check_seat", "conflicts"]
 
 CHECKPOINTS = "--checkpoint-every"
 _SECRET = only(*PRIVACY[1:])
@@ -304,42 +304,6 @@ def conflicts(algorithm: Algorithm | None, tables: Mapping[str, Any], traits: Tr
     name = getattr(tables.get("course"), "name", "") or ("" if algorithm is None else algorithm.name)
     options = _Options(name, tables, algorithm, traits)
     return [conflict for requirement in (*own, *TABLE) for conflict in options.unmet(requirement)]
-
-
-def compatibility_table(algorithms: Iterable[Algorithm]) -> str:
-    """All requirements as a table for the docs: those of all algorithms, then those of single ones."""
-    found = [("", each) for each in TABLE]
-    found += [(each.name, own) for each in algorithms if each.traits is not None for own in each.traits.requires]
-    lines = ["| with | needed | because |", "|---|---|---|"]
-    for name, each in found:
-        given = [f'`course.name = "{name}"`'] * bool(name) + [_described(*pair) for pair in each.when.items()]
-        needed = "<br>".join(_described(*pair) for pair in each.needs.items())
-        lines.append(f"| {' and '.join(given)} | {needed} | {each.why} |")
-    return "\n".join(lines)
-
-
-def _described(field: str, values: Values) -> str:
-    """A field with the values that it may have, for the docs."""
-    if field in _DECLARED:
-        return _DECLARED[field][values is UNSET]
-    if values in (SET, UNSET):
-        return f"{'no ' * (values is UNSET)}`{_shown(field)}`"
-    return f"`{field}`: {values.text}".replace("'", "`")
-
-
-_DECLARED = {
-    "algorithm.alike": ("an algorithm with updates of one thing", ""),
-    "algorithm.compresses": ("an algorithm that compresses", ""),
-    "algorithm.difference": ("", "an algorithm that sends models, not differences"),
-    "algorithm.elects": ("an algorithm that can elect a server", ""),
-    "algorithm.more": ("", "an algorithm that sends nothing but a model"),
-    "algorithm.part": ("a vertical algorithm", "an algorithm for whole rows"),
-    "algorithm.rounds": ("an algorithm with rounds", ""),
-    "algorithm.server": ("a server", "no server"),
-    "algorithm.splits": ("an algorithm that gives nothing but models", ""),
-    "algorithm.whole": ("an algorithm that sends whole models", ""),
-}
-"""The declarations of an algorithm in words: if it is SET, and if it is UNSET."""
 
 
 def check_options(algorithm: Algorithm, tables: Mapping[str, Any]) -> None:

@@ -11,17 +11,9 @@ from p2pfl.privacy.encoding import Encoding
 from p2pfl.privacy.thresholds import Resilience
 
 __all__ = [
-    "ADDITIVE",
-    "CONSISTENT",
-    "HOOD",
-    "PRIVACY",
-    "SECAGG",
-    "THRESHOLD",
-    "HoodSpec",
-    "SecAggSpec",
-    "absence_notes",
+    "ADDITIVE", "CONSISTENT", "HOOD", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec", "SecAggSpec", "absence_notes",
     "stranger_notes",
-]
+]  # fmt: skip
 
 SECAGG = "secagg"
 CONSISTENT = "secagg+consistency"

@@ -11,20 +11,6 @@ from p2pfl.topology.schedule import Cycle, Drawn, Schedule
 from p2pfl.topology.weights import metropolis_weights, own_weight, received_weights, topology_weights
 
 __all__ = [
-    "FAMILIES",
-    "Cycle",
-    "Drawn",
-    "Edge",
-    "Member",
-    "Schedule",
-    "Topology",
-    "TopologyFile",
-    "build",
-    "dumps",
-    "load",
-    "loads",
-    "metropolis_weights",
-    "own_weight",
-    "received_weights",
-    "topology_weights",
-]
+    "FAMILIES", "Cycle", "Drawn", "Edge", "Member", "Schedule", "Topology", "TopologyFile", "build", "dumps", "load",
+    "loads", "metropolis_weights", "own_weight", "received_weights", "topology_weights",
+]  # fmt: skip

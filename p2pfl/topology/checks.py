@@ -2,27 +2,14 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable
 from typing import Any, get_args, get_origin
 
 import msgspec
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, unknown
 
-__all__ = ["refuse_unknown", "typed", "unknown"]
-
-
-def unknown(what: str, name: str, known: Iterable[str]) -> ConfigError:
-    """The error for a name that is not in `known`. It suggests the nearest one.
-
-    >>> unknown("family", "rnig", ["ring", "star"])
-    ConfigError("family 'rnig' is unknown; did you mean 'ring'?")
-    """
-    names = sorted(known)
-    near = difflib.get_close_matches(name, names, 1)
-    mend = f"did you mean {near[0]!r}?" if near else f"choose one of {', '.join(names)}" if names else "leave it out"
-    return ConfigError(f"{what} {name!r} is unknown; {mend}")
+__all__ = ["refuse_unknown", "typed"]
 
 
 def refuse_unknown(what: str, given: Iterable[str], known: Iterable[str]) -> None:

@@ -6,9 +6,9 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, get_type_hints
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, unknown
 from p2pfl.topology import fixed, random_graphs, varying
-from p2pfl.topology.checks import refuse_unknown, typed, unknown
+from p2pfl.topology.checks import refuse_unknown, typed
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Cycle, Drawn
 

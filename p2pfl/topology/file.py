@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, get_type_hints
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, unknown
 from p2pfl.text import decode_text
-from p2pfl.topology.checks import refuse_unknown, typed, unknown
+from p2pfl.topology.checks import refuse_unknown, typed
 from p2pfl.topology.families import AnySchedule, build, parameters
 from p2pfl.topology.graph import Topology
 

@@ -9,24 +9,9 @@ from p2pfl.errors import ConfigError
 from p2pfl.topology.graph import Edge, Topology
 
 __all__ = [
-    "adjacency",
-    "bipartite",
-    "chain",
-    "clustered",
-    "double_binary_tree",
-    "edge_list",
-    "exponential",
-    "full",
-    "grid",
-    "hierarchy",
-    "hypercube",
-    "latency",
-    "ring",
-    "shallow_tree",
-    "star",
-    "torus",
-    "tree",
-]
+    "adjacency", "bipartite", "chain", "clustered", "double_binary_tree", "edge_list", "exponential", "full", "grid",
+    "hierarchy", "hypercube", "latency", "ring", "shallow_tree", "star", "torus", "tree",
+]  # fmt: skip
 
 
 def chain(n: int) -> Topology:

@@ -14,8 +14,7 @@ from functools import reduce
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.errors import ConfigError
-from p2pfl.topology.checks import unknown
+from p2pfl.errors import ConfigError, unknown
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.topology.weights import (
@@ -28,23 +27,10 @@ from p2pfl.topology.weights import (
 )
 
 __all__ = [
-    "Matrix",
-    "best_constant",
-    "consensus_distance",
-    "consensus_distance_estimate",
-    "expected_contraction",
-    "keeps_mean",
-    "laplacian",
-    "mean_contraction",
-    "metropolis_weights",
-    "mixing_matrix",
-    "rounds_to",
-    "schedule_rounds",
-    "schedule_sigma",
-    "sigma_2",
-    "spectral_gap",
-    "target_matrix",
-]
+    "Matrix", "best_constant", "consensus_distance", "consensus_distance_estimate", "expected_contraction",
+    "keeps_mean", "laplacian", "mean_contraction", "metropolis_weights", "mixing_matrix", "rounds_to",
+    "schedule_rounds", "schedule_sigma", "sigma_2", "spectral_gap", "target_matrix",
+]  # fmt: skip
 
 Matrix = npt.NDArray[np.float64]
 """A matrix with a row and a column for each seat."""

@@ -17,17 +17,9 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 __all__ = [
-    "activation",
-    "base_graph",
-    "epidemic_local",
-    "epidemic_oracle",
-    "link_weight",
-    "matcha",
-    "matchings",
-    "moshpit",
-    "one_peer_exponential",
-    "random_matching",
-]
+    "activation", "base_graph", "epidemic_local", "epidemic_oracle", "link_weight", "matcha", "matchings", "moshpit",
+    "one_peer_exponential", "random_matching",
+]  # fmt: skip
 
 
 def one_peer_exponential(n: int) -> Cycle:

@@ -13,16 +13,9 @@ from typing import Literal, TypeVar
 from p2pfl.topology.graph import Topology
 
 __all__ = [
-    "Missing",
-    "constant_weights",
-    "metropolis_weights",
-    "own_weight",
-    "push_sum_share",
-    "received_weights",
-    "target_weights",
-    "topology_weights",
-    "uniform_weights",
-]
+    "Missing", "constant_weights", "metropolis_weights", "own_weight", "push_sum_share", "received_weights",
+    "target_weights", "topology_weights", "uniform_weights",
+]  # fmt: skip
 
 Key = TypeVar("Key", bound=Hashable)
 Missing = Literal["self", "renormalise"]

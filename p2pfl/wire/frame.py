@@ -43,19 +43,9 @@ from p2pfl.wire.packet import Packet
 from p2pfl.wire.transfer import LARGE_PACKET, IncomingPacket, ReceivedPart, TransferId
 
 __all__ = [
-    "MAX_RECORD",
-    "FrameLimits",
-    "FrameReader",
-    "Have",
-    "NotTaken",
-    "OversizeError",
-    "Record",
-    "Refused",
-    "Resumed",
-    "check_packet",
-    "framed_size",
-    "max_agreed",
-]
+    "MAX_RECORD", "FrameLimits", "FrameReader", "Have", "NotTaken", "OversizeError", "Record", "Refused", "Resumed",
+    "check_packet", "framed_size", "max_agreed",
+]  # fmt: skip
 
 MAX_RECORD = 65_519  # the largest Noise message without its tag
 

@@ -47,7 +47,7 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "Handler", "Message", "ReplyTypes", "Request", "Statement", "Stream", "Vocabulary", "answer_of", "handled_by",
-    "handlers_of", "replies_to", "reply_type", "reveals_of", "statement",
+    "handlers_of", "replies_to", "reveals_of", "statement",
 ]  # fmt: skip
 
 RoleT = TypeVar("RoleT")
@@ -248,17 +248,6 @@ def replies_to(request: object) -> tuple[type[Message], ...]:
             f"{name} is answered by a stream; write async with peer.stream({name}(...)) as parts, not peer.ask"
         )
     return answer.kinds
-
-
-def reply_type(request: type[Message]) -> type[Message]:
-    """The type of the reply to a request: `Update` for `class Train(Request[Update])`.
-
-    Raises MessageError if there is none, or more than one; see `answer_of`.
-    """
-    answer = answer_of(request)
-    if answer.streamed or len(answer.kinds) > 1:
-        raise MessageError(f"{request.__name__} is answered by {answer}, which is not a single message type")
-    return answer.kinds[0]
 
 
 def statement(message: Statement) -> Message:

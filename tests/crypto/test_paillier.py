@@ -35,7 +35,6 @@ def test_sums_and_products_are_those_of_the_numbers(one: int, other: int, factor
     public, private = key().public, key()
     first, second = public.encrypt(one), public.encrypt(other)
     assert private.decrypt(public.add(first, second)) == one + other
-    assert private.decrypt(public.add_plain(first, other)) == one + other
     small = one % 1000 - 500
     assert private.decrypt(public.multiply(public.encrypt(small), factor)) == small * factor
     assert private.decrypt(public.refresh(first)) == one
@@ -73,7 +72,6 @@ def test_what_is_no_ciphertext_is_refused(wrong: str) -> None:
         lambda: key().decrypt(number),
         lambda: public.add(public.encrypt(1), number),
         lambda: public.add(number, public.encrypt(1)),
-        lambda: public.add_plain(number, 1),
         lambda: public.multiply(number, 2),
         lambda: public.refresh(number),
     ):

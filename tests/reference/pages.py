@@ -24,12 +24,12 @@ from p2pfl.app.site.disclosures import DISCLOSURES
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.status import NodeStatus
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.compatibility import compatibility_table
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.profiles import PROFILES
 from tests.reference.api import api
 from tests.reference.commands import commands
+from tests.reference.compatibility import compatibility_table
 from tests.reference.fields import BLOCK, ROOT, cell, documents, kind_of, options, titled
 
 

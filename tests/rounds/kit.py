@@ -39,7 +39,7 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.world import World
 from p2pfl.topology.families import AnySchedule
-from p2pfl.wire.message import Request, handled_by, reply_type
+from p2pfl.wire.message import Request, answer_of, handled_by
 
 Roles = tuple[object, ...]
 EventT = typing.TypeVar("EventT", bound=Event)
@@ -189,7 +189,7 @@ def _annotates_its_messages(roles: Collection[type]) -> None:
             hints = typing.get_type_hints(method)
             _, message, peer = list(inspect.signature(method).parameters)
             assert hints[message] is kind and hints[peer] is Peer
-            assert hints["return"] is (reply_type(kind) if issubclass(kind, Request) else type(None))
+            assert hints["return"] is (answer_of(kind).kinds[0] if issubclass(kind, Request) else type(None))
 
 
 def _ends(played: Played) -> None:

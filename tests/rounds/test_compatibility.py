@@ -20,8 +20,9 @@ from p2pfl.errors import ConfigError
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.assembly import assemble
 from p2pfl.rounds.assembly.assemble import server_algorithm
-from p2pfl.rounds.compatibility import TABLE, compatibility_table
+from p2pfl.rounds.compatibility import TABLE
 from tests.matrix.table import tables_of
+from tests.reference.compatibility import compatibility_table
 
 Tables = Mapping[str, Mapping[str, Any]]
 

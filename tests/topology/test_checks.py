@@ -1,12 +1,12 @@
 import pytest
 
-from p2pfl.errors import ConfigError
-from p2pfl.topology.checks import refuse_unknown, typed, unknown
+from p2pfl.errors import ConfigError, unknown
+from p2pfl.topology.checks import refuse_unknown, typed
 
 
 def test_unknown_names_get_the_nearest_or_the_choice() -> None:
     assert str(unknown("family", "rnig", ["ring", "star"])) == "family 'rnig' is unknown; did you mean 'ring'?"
-    assert str(unknown("family", "zzz", ["star", "ring"])) == "family 'zzz' is unknown; choose one of ring, star"
+    assert str(unknown("family", "zzz", ["star", "ring"])) == "family 'zzz' is unknown; it must be one of ring, star"
     assert str(unknown("key", "seed", [])) == "key 'seed' is unknown; leave it out"
     refuse_unknown("key", ["a"], ["a", "b"])
     with pytest.raises(ConfigError, match="key 'c' is unknown"):

@@ -12,7 +12,6 @@ from p2pfl.wire.message import (
     answer_of,
     handlers_of,
     replies_to,
-    reply_type,
     statement,
 )
 
@@ -88,8 +87,7 @@ def test_reply_type() -> None:
     class Again(Measure):
         times: int
 
-    assert reply_type(Measure) is Warmth
-    assert reply_type(Again) is Warmth
+    assert answer_of(Measure).kinds == answer_of(Again).kinds == (Warmth,)
 
 
 def test_a_request_must_say_its_reply() -> None:
@@ -97,7 +95,7 @@ def test_a_request_must_say_its_reply() -> None:
         pass
 
     with pytest.raises(MessageError, match=r"write class Mute\(Request\[Reply\]\)"):
-        reply_type(Mute)
+        answer_of(Mute)
 
 
 class Silence(Message):
@@ -113,8 +111,6 @@ def test_a_request_can_have_one_of_several_replies() -> None:
 
     assert answer_of(Ask) == answer_of(Older) == ((Warmth, Silence), False)
     assert replies_to(Ask()) == (Warmth, Silence)
-    with pytest.raises(MessageError, match=r"Ask is answered by Warmth \| Silence, which is not a single message type"):
-        reply_type(Ask)
 
 
 def test_a_request_can_be_answered_by_a_stream() -> None:

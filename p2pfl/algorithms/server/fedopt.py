@@ -38,19 +38,9 @@ from p2pfl.rounds.server.strategy import Averaging, ClientSide, Strategy, Traini
 from p2pfl.rounds.server.wrappers.partial import shared
 
 __all__ = [
-    "FEDAVGM",
-    "FEDOPT",
-    "PARTIAL",
-    "FedAvgMSettings",
-    "FedOptSettings",
-    "Optimizer",
-    "ServerDescent",
-    "adagrad",
-    "adam",
-    "descending",
-    "momentum_sgd",
-    "yogi",
-]
+    "FEDAVGM", "FEDOPT", "PARTIAL", "FedAvgMSettings", "FedOptSettings", "Optimizer", "ServerDescent", "adagrad",
+    "adam", "descending", "momentum_sgd", "yogi",
+]  # fmt: skip
 
 _AS_PUBLISHED = -1.0  # stands for a momentum that depends on the optimizer
 Memory = Mapping[str, Tensor]

@@ -32,90 +32,65 @@ class Command:
 
 
 COMMANDS = {
-    "init": Command(
-        "commands.init:init_command",
-        {
-            "[FOLDER] [--data FILE]": "write a course file that fits your data",
-            "--policy": "write policy.toml: the rules for what may leave this site",
-        },
-        torch=True,
-    ),
-    "sample": Command(
-        "commands.sample:sample_command", {"FILE.csv": "write a table of made-up patients, to try things with"}
-    ),
-    "simulate": Command(
-        "commands.simulate:simulate_command",
-        {"COURSE.toml [OPTIONS]": "run a course in one process, on virtual time"},
-        torch=True,
-    ),
-    "host": Command(
-        "commands.host:hub_command",
-        {"[COURSE.toml]": "start the hub of a course, and show the others how to join"},
-        torch=True,
-    ),
-    "join": Command(
-        "commands.join:join_command",
-        {"INVITATION --data FILE": "take part in a course, with your own data"},
-        torch=True,
-    ),
+    "init": Command("commands.init:init_command", torch=True, forms={
+        "[FOLDER] [--data FILE]": "write a course file that fits your data",
+        "--policy": "write policy.toml: the rules for what may leave this site",
+    }),
+    "sample": Command("commands.sample:sample_command", forms={
+        "FILE.csv": "write a table of made-up patients, to try things with",
+    }),
+    "simulate": Command("commands.simulate:simulate_command", torch=True, forms={
+        "COURSE.toml [OPTIONS]": "run a course in one process, on virtual time",
+    }),
+    "host": Command("commands.host:hub_command", torch=True, forms={
+        "[COURSE.toml]": "start the hub of a course, and show the others how to join",
+    }),
+    "join": Command("commands.join:join_command", torch=True, forms={
+        "INVITATION --data FILE": "take part in a course, with your own data",
+    }),
     "invite": Command("commands.invite:invite_command", {"": "print the invitation to the hub of this folder"}),
-    "node": Command(
-        "host.trainer_node:run_host", {"[OPTIONS]": "run a node on this host (as python -m p2pfl.node)"}, torch=True
-    ),
-    "client": Command(
-        "commands.client:client_command",
-        {"--peers ADDRESS --fit F": "join a course with your own numpy function, without torch"},
-    ),
-    "status": Command(
-        "commands.status:status_command", {"[ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing"}
-    ),
-    "tune": Command(
-        "commands.tune:tune_command", {"COURSE.toml --over ...": "search for the best settings of a course"}, torch=True
-    ),
-    "predict": Command(
-        "commands.predict:predict_command",
-        {"RUN DATA": "apply the model of a run to new data, as a CSV file"},
-        torch=True,
-    ),
-    "evaluate": Command(
-        "commands.evaluate:evaluate_command",
-        {"RUN [--data DATA]": "measure the model of a run on labelled data"},
-        torch=True,
-    ),
-    "view": Command(
-        "commands.view:view_command", {"[RUN ...]": "show a stored run in the browser, or compare several"}
-    ),
+    "node": Command("host.trainer_node:run_host", torch=True, forms={
+        "[OPTIONS]": "run a node on this host (as python -m p2pfl.node)",
+    }),
+    "client": Command("commands.client:client_command", forms={
+        "--peers ADDRESS --fit F": "join a course with your own numpy function, without torch",
+    }),
+    "status": Command("commands.status:status_command", forms={
+        "[ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
+    }),
+    "tune": Command("commands.tune:tune_command", torch=True, forms={
+        "COURSE.toml --over ...": "search for the best settings of a course",
+    }),
+    "predict": Command("commands.predict:predict_command", torch=True, forms={
+        "RUN DATA": "apply the model of a run to new data, as a CSV file",
+    }),
+    "evaluate": Command("commands.evaluate:evaluate_command", torch=True, forms={
+        "RUN [--data DATA]": "measure the model of a run on labelled data",
+    }),
+    "view": Command("commands.view:view_command", forms={
+        "[RUN ...]": "show a stored run in the browser, or compare several",
+    }),
     "report": Command("commands.report:report_command", {"RUN ...": "compare runs: a table, or a page with charts"}),
     "runs": Command("commands.runs:runs_command", {"[remove ...]": "list the runs of this folder, or remove old ones"}),
-    "check": Command(
-        "commands.preview:check_command",
-        {"COURSE.toml | MODULE": "check the settings of a course, and draw its message flow"},
-        torch=True,
-    ),
-    "doctor": Command(
-        "host.doctor.doctor:doctor_command",
-        {"--peers ADDRESS ...": "test the links to other nodes, and explain problems"},
-    ),
-    "fuzz": Command(
-        "commands.fuzz:fuzz_command",
-        {"COURSE.toml | MODULE": "run a course with random faults, and check its guarantees"},
-        torch=True,
-    ),
-    "topology": Command(
-        "commands.topology:topology_command",
-        {
-            "show FILE [--to PICTURE]": "table, spectral gap and drawing of a topology",
-            "list": "all built-in topologies and topology families",
-        },
-    ),
-    "data": Command(
-        "commands.preview:data_command",
-        {"show COURSE.toml [--to PICTURE]": "how the data are partitioned among the clients"},
-        torch=True,
-    ),
+    "check": Command("commands.preview:check_command", torch=True, forms={
+        "COURSE.toml | MODULE": "check the settings of a course, and draw its message flow",
+    }),
+    "doctor": Command("host.doctor.doctor:doctor_command", forms={
+        "--peers ADDRESS ...": "test the links to other nodes, and explain problems",
+    }),
+    "fuzz": Command("commands.fuzz:fuzz_command", torch=True, forms={
+        "COURSE.toml | MODULE": "run a course with random faults, and check its guarantees",
+    }),
+    "topology": Command("commands.topology:topology_command", forms={
+        "show FILE [--to PICTURE]": "table, spectral gap and drawing of a topology",
+        "list": "all built-in topologies and topology families",
+    }),
+    "data": Command("commands.preview:data_command", torch=True, forms={
+        "show COURSE.toml [--to PICTURE]": "how the data are partitioned among the clients",
+    }),
     "key": Command("commands.keys:key_command", {"FILE": "make a network key"}),
     "id": Command("commands.keys:id_command", {"FILE": "the peer id of an identity file; creates a missing file"}),
-}
+}  # fmt: skip
 
 
 def usage() -> str:

@@ -49,17 +49,9 @@ if TYPE_CHECKING:
     from p2pfl.privacy.report import PrivacyReport
 
 __all__ = [
-    "Setup",
-    "attack_notes",
-    "build_topology",
-    "compression_notes",
-    "data_notes",
-    "prepare",
-    "privacy_notes",
-    "scaling_figures",
-    "topology_notes",
-    "training_notes",
-]
+    "Setup", "attack_notes", "build_topology", "compression_notes", "data_notes", "prepare", "privacy_notes",
+    "scaling_figures", "topology_notes", "training_notes",
+]  # fmt: skip
 
 _MANY = 10  # clients; fewer gain nothing by being trained together
 _SOME = 100  # of them, whose sizes tell of all

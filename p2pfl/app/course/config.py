@@ -41,19 +41,9 @@ from p2pfl.text import decode_text
 from p2pfl.topology.file import dumps, load, toml_value
 
 __all__ = [
-    "Config",
-    "TopologySpec",
-    "check_config",
-    "course_hash",
-    "course_text",
-    "from_mapping",
-    "is_course_file",
-    "load_config",
-    "read_config",
-    "stored_course",
-    "to_mapping",
-    "with_topology",
-]
+    "Config", "TopologySpec", "check_config", "course_hash", "course_text", "from_mapping", "is_course_file",
+    "load_config", "read_config", "stored_course", "to_mapping", "with_topology",
+]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
 

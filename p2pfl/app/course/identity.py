@@ -17,16 +17,9 @@ from p2pfl.app.course.catalogue import CATALOGUE, entry_of
 from p2pfl.errors import CourseError
 
 __all__ = [
-    "ADDED",
-    "FORMER",
-    "agreed_hash",
-    "check_names",
-    "differences",
-    "is_local_source",
-    "own_table",
-    "portable",
+    "ADDED", "FORMER", "agreed_hash", "check_names", "differences", "is_local_source", "own_table", "portable",
     "short_name",
-]
+]  # fmt: skip
 
 ADDED: Mapping[str, Any] = {
     "gossip-diloco": {"fragments": 1, "gain": 1.0, "history": 32, "retain": 0.5},

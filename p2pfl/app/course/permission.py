@@ -17,16 +17,9 @@ from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "GUARDED",
-    "HARMLESS",
-    "Reach",
-    "code_notes",
-    "host_part",
-    "reaches",
-    "refuse_code_from_elsewhere",
-    "refuse_foreign_code",
-    "refuse_other_course",
-]
+    "GUARDED", "HARMLESS", "Reach", "code_notes", "host_part", "reaches", "refuse_code_from_elsewhere",
+    "refuse_foreign_code", "refuse_other_course",
+]  # fmt: skip
 
 
 def host_part(

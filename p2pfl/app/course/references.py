@@ -26,21 +26,9 @@ from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.learn.models.builtin import MODELS
 
 __all__ = [
-    "GUARDED",
-    "HARMLESS",
-    "UNKNOWN",
-    "NeedsPermission",
-    "Reach",
-    "advice_for_programs",
-    "origin",
-    "references",
-    "refuse",
-    "refuse_algorithm",
-    "refuse_algorithm_of",
-    "refuse_references_of",
-    "run_folder_of",
-    "seal_code",
-]
+    "GUARDED", "HARMLESS", "UNKNOWN", "NeedsPermission", "Reach", "advice_for_programs", "origin", "references",
+    "refuse", "refuse_algorithm", "refuse_algorithm_of", "refuse_references_of", "run_folder_of", "seal_code",
+]  # fmt: skip
 
 
 class NeedsPermission(PolicyError):

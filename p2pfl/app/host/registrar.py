@@ -21,16 +21,9 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
-    "CourseServer",
-    "CourseText",
-    "Decline",
-    "FetchCourse",
-    "Join",
-    "Registrar",
-    "Seated",
-    "SiteDeclined",
+    "CourseServer", "CourseText", "Decline", "FetchCourse", "Join", "Registrar", "Seated", "SiteDeclined",
     "next_number",
-]
+]  # fmt: skip
 
 _MAX_NAMED = 3
 _MAX_QUOTED = 200  # characters of a peer

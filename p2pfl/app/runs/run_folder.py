@@ -55,16 +55,9 @@ from p2pfl.node.records import Grant
 from p2pfl.text import one_line
 
 __all__ = [
-    "RunFolder",
-    "RunMark",
-    "all_unfinished",
-    "name_aside",
-    "read_mark",
-    "reserved",
-    "set_aside",
-    "unfinished",
+    "RunFolder", "RunMark", "all_unfinished", "name_aside", "read_mark", "reserved", "set_aside", "unfinished",
     "write_mark",
-]
+]  # fmt: skip
 
 log = logging.getLogger("p2pfl.app")
 _LOG, _CLIENTS = "log.txt", "clients.jsonl"

@@ -22,18 +22,9 @@ from msgspec import Struct, field
 from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint
 
 __all__ = [
-    "BudgetStatus",
-    "CurvePoint",
-    "MachineStatus",
-    "MemberState",
-    "MemberStatus",
-    "NodeStatus",
-    "Phrase",
-    "PrivacyStatus",
-    "RunState",
-    "SentItem",
-    "TroubleRow",
-]
+    "BudgetStatus", "CurvePoint", "MachineStatus", "MemberState", "MemberStatus", "NodeStatus", "Phrase",
+    "PrivacyStatus", "RunState", "SentItem", "TroubleRow",
+]  # fmt: skip
 
 
 RunState = Literal["starting", "running", "waiting", "finished", "stopped"]

@@ -21,15 +21,8 @@ from p2pfl.data.tokens import Passages, token_rows
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
-    "features_of",
-    "graph_or_arrays",
-    "joined_labels",
-    "labelled",
-    "of_arrays",
-    "passages",
-    "targets_of",
-    "undivided",
-]
+    "features_of", "graph_or_arrays", "joined_labels", "labelled", "of_arrays", "passages", "targets_of", "undivided",
+]  # fmt: skip
 
 
 def of_arrays(

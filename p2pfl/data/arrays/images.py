@@ -17,17 +17,9 @@ from p2pfl.data.limits import SizeLimit, within_memory
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
 
 __all__ = [
-    "Images",
-    "as_pixels",
-    "class_notes",
-    "even_depth",
-    "find_parts",
-    "highest_value",
-    "is_image",
-    "level_notes",
-    "read_image",
-    "read_image_folder",
-]
+    "Images", "as_pixels", "class_notes", "even_depth", "find_parts", "highest_value", "is_image", "level_notes",
+    "read_image", "read_image_folder",
+]  # fmt: skip
 
 Bytes = npt.NDArray[np.uint8]
 

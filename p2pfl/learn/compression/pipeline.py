@@ -23,22 +23,9 @@ from torch import Tensor
 from p2pfl.wire.tensor import Schema, TensorSpec
 
 __all__ = [
-    "Chain",
-    "Ef21",
-    "Encoded",
-    "ErrorFeedback",
-    "NoState",
-    "Payload",
-    "Stage",
-    "StageResult",
-    "Transform",
-    "TransformState",
-    "chain",
-    "finite",
-    "pack",
-    "packed_bytes",
-    "unpack",
-]
+    "Chain", "Ef21", "Encoded", "ErrorFeedback", "NoState", "Payload", "Stage", "StageResult", "Transform",
+    "TransformState", "chain", "finite", "pack", "packed_bytes", "unpack",
+]  # fmt: skip
 
 TransformState = Mapping[str, Tensor]
 """State from one vector to the next, by name; empty before the first. Tensors are not written to."""

@@ -31,16 +31,8 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 __all__ = [
-    "Fetch",
-    "Fit",
-    "FitResult",
-    "fit",
-    "fit_plainly",
-    "learning_rate",
-    "mean_loss",
-    "require_company",
-    "training_loss",
-]
+    "Fetch", "Fit", "FitResult", "fit", "fit_plainly", "learning_rate", "mean_loss", "require_company", "training_loss",
+]  # fmt: skip
 
 Gradients = tuple[Tensor, ...]  # not written to: two may be the same tensor, as those of biases that are added up
 Step = Callable[[Gradients, Collection[int]], None]  # updates the weights from a batch's gradients, except for some

@@ -64,16 +64,6 @@ class SecureChannel:
         self.channel_id = channel_id  # 32 bytes, the same at both ends, and different on every channel
         self.suite = suite  # such as "Noise_XX_25519_AESGCM_SHA256"
 
-    @property
-    def records_sent(self) -> int:
-        """Number of records encrypted so far."""
-        return self._sending.n
-
-    @property
-    def records_received(self) -> int:
-        """Number of records decrypted so far."""
-        return self._receiving.n
-
     def seal(self, *parts: Buffer) -> bytearray:
         """Encrypt the concatenated parts as one record: 1 to MAX_RECORD bytes. Raises MessageError.
 

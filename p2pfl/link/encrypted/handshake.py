@@ -50,23 +50,10 @@ from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.trust import AllOf, NetworkKeyTrust, TrustPolicy
 
 __all__ = [
-    "MAX_HANDSHAKE",
-    "MAX_MESSAGE",
-    "MAX_RECORD",
-    "MAX_RECORDS",
-    "RECORD_OVERHEAD",
-    "VERSIONS",
-    "Handshake",
-    "SecureChannel",
-    "SecuritySettings",
-    "TunnelLink",
-    "Versions",
-    "choose_subprotocol",
-    "greet",
-    "offered_subprotocols",
-    "return_greeting",
-    "shake",
-]
+    "MAX_HANDSHAKE", "MAX_MESSAGE", "MAX_RECORD", "MAX_RECORDS", "RECORD_OVERHEAD", "VERSIONS", "Handshake",
+    "SecureChannel", "SecuritySettings", "TunnelLink", "Versions", "choose_subprotocol", "greet",
+    "offered_subprotocols", "return_greeting", "shake",
+]  # fmt: skip
 
 MAX_HANDSHAKE: Final = (1024, 2048, 2048)  # bytes of handshake messages 1, 2 and 3
 MAX_CAPS: Final = 1024  # bytes of canonical JSON

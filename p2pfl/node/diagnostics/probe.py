@@ -30,22 +30,8 @@ if TYPE_CHECKING:
     from p2pfl.node.node import Node
 
 __all__ = [
-    "PARCEL_BYTES",
-    "Bandwidth",
-    "ClockRead",
-    "Describe",
-    "Description",
-    "DialBack",
-    "DialledBack",
-    "FetchParcel",
-    "Parcel",
-    "ParcelTaken",
-    "Probed",
-    "ReadClock",
-    "Software",
-    "TakeParcel",
-    "Timing",
-    "time_link",
+    "PARCEL_BYTES", "Bandwidth", "ClockRead", "Describe", "Description", "DialBack", "DialledBack", "FetchParcel",
+    "Parcel", "ParcelTaken", "Probed", "ReadClock", "Software", "TakeParcel", "Timing", "time_link",
 ]  # fmt: skip
 
 PARCEL_BYTES = 64 * 1024

@@ -17,15 +17,8 @@ from p2pfl.rounds.requirement import UNSET, Requirement, only
 from p2pfl.topology.graph import Topology
 
 __all__ = [
-    "OWN_FORMAT",
-    "WITH_FEEDBACK",
-    "connected",
-    "everybody",
-    "gossip_algorithm",
-    "mixer_of",
-    "symmetric",
-    "traits_of",
-]
+    "OWN_FORMAT", "WITH_FEEDBACK", "connected", "everybody", "gossip_algorithm", "mixer_of", "symmetric", "traits_of",
+]  # fmt: skip
 
 OWN_FORMAT = Requirement({}, {"model.wire": only("float32")}, "it compresses models in its own way")
 """The requirement of algorithms that encode their messages themselves."""

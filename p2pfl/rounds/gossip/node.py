@@ -30,14 +30,8 @@ from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
-    "GossipTraining",
-    "Gossiping",
-    "RoundsDone",
-    "awaited_until",
-    "change_by",
-    "consensus_distance",
-    "neighborhood",
-]
+    "GossipTraining", "Gossiping", "RoundsDone", "awaited_until", "change_by", "consensus_distance", "neighborhood",
+]  # fmt: skip
 
 
 class GossipTraining:

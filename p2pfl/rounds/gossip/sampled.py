@@ -45,16 +45,9 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "Advert",
-    "Answer",
-    "Box",
-    "Combine",
-    "Combined",
-    "Sampled",
-    "SamplingSettings",
-    "Trained",
+    "Advert", "Answer", "Box", "Combine", "Combined", "Sampled", "SamplingSettings", "Trained",
     "sampled_gossip_algorithm",
-]
+]  # fmt: skip
 
 _TOLD = 10  # news of a node that joins or leaves goes to this many samples of nodes
 _ANY_ROUND = -64  # so far behind that the answer contains the model

@@ -36,19 +36,9 @@ from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = [
-    "UNSAVED",
-    "AggregationLeft",
-    "Secrecy",
-    "SessionInput",
-    "digest",
-    "distributed",
-    "masked_hash",
-    "signer_of",
-    "tensors_of",
-    "unhurried",
-    "words_of",
-    "words_schema",
-]
+    "UNSAVED", "AggregationLeft", "Secrecy", "SessionInput", "digest", "distributed", "masked_hash", "signer_of",
+    "tensors_of", "unhurried", "words_of", "words_schema",
+]  # fmt: skip
 
 UNSAVED = "the node sends nothing, because it cannot save a record of it"
 _MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message

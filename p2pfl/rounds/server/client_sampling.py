@@ -17,17 +17,9 @@ from p2pfl.learn.import_path import failure_of, load_callable, taken
 from p2pfl.rounds.algorithm import RoleState
 
 __all__ = [
-    "SAMPLERS",
-    "ClientRecord",
-    "Grouped",
-    "Oort",
-    "Own",
-    "PowerOfChoice",
-    "Responsiveness",
-    "Sampler",
-    "SamplerSpec",
+    "SAMPLERS", "ClientRecord", "Grouped", "Oort", "Own", "PowerOfChoice", "Responsiveness", "Sampler", "SamplerSpec",
     "Uniform",
-]
+]  # fmt: skip
 
 SAMPLERS = ("uniform", "responsiveness", "grouped", "power-of-choice", "oort")
 _KEPT = "seen"

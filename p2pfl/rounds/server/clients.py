@@ -37,15 +37,8 @@ from p2pfl.wire.message import Message
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "LATE",
-    "ClientExcluded",
-    "ClientReadmitted",
-    "Clients",
-    "Cohort",
-    "Collected",
-    "UpdateCollector",
-    "seat_of",
-]
+    "LATE", "ClientExcluded", "ClientReadmitted", "Clients", "Cohort", "Collected", "UpdateCollector", "seat_of",
+]  # fmt: skip
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 LATE = "no answer before the deadline"

@@ -31,18 +31,9 @@ from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "Accumulates",
-    "Averaging",
-    "ClientSide",
-    "PersistentOptimizerTraining",
-    "PersonalModelTraining",
-    "ServerSide",
-    "Strategy",
-    "Trained",
-    "Training",
-    "averaging",
-    "rescale",
-]
+    "Accumulates", "Averaging", "ClientSide", "PersistentOptimizerTraining", "PersonalModelTraining", "ServerSide",
+    "Strategy", "Trained", "Training", "averaging", "rescale",
+]  # fmt: skip
 
 
 class Trained(NamedTuple):

@@ -66,20 +66,8 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "ActiveParty",
-    "Compare",
-    "Compared",
-    "EndVertical",
-    "Integers",
-    "Match",
-    "Noted",
-    "PassiveParty",
-    "VerticalSettings",
-    "array_of",
-    "row_names",
-    "rows_of",
-    "tensor_of",
-    "vertical_algorithm",
+    "ActiveParty", "Compare", "Compared", "EndVertical", "Integers", "Match", "Noted", "PassiveParty",
+    "VerticalSettings", "array_of", "row_names", "rows_of", "tensor_of", "vertical_algorithm",
 ]  # fmt: skip
 
 ReplyT = TypeVar("ReplyT", bound=Message)

@@ -30,15 +30,7 @@ from p2pfl.wire.codec import decode, unpack
 from p2pfl.wire.packet import Packet
 
 __all__ = [
-    "Charged",
-    "History",
-    "HistoryEntry",
-    "Injected",
-    "Opened",
-    "Sent",
-    "WatchedDisk",
-    "WatchedLedger",
-    "Wrote",
+    "Charged", "History", "HistoryEntry", "Injected", "Opened", "Sent", "WatchedDisk", "WatchedLedger", "Wrote",
 ]  # fmt: skip
 
 WhatT = TypeVar("WhatT")

@@ -106,10 +106,10 @@ def test_the_stored_course_of_a_run_with_other_hosts(
 
 TRUSTED = {  # by module, the origin of the tables that it reads
     "app.commands.init": "options",
-    "app.config": "files, which it checks itself",
+    "app.course.config": "files, which it checks itself",
     "app.host.course_text": "peers, checked there",
     "app.host.enrolment": "the name of an algorithm that has been read before",
-    "app.simulation": "a user's program",
+    "app.simulation.api": "a user's program",
     "app.tuning.options": "a course that has been read before",
     "app.tuning.worker": "the same",
 }

@@ -52,7 +52,7 @@ def test_records_come_through_both_ways(size: int) -> None:
     assert len(record) == size + RECORD_OVERHEAD
     assert bob.open(record) == plain
     assert alice.open(bob.seal(plain)) == plain
-    assert (alice.records_sent, alice.records_received) == (1, 1)
+    assert (alice._sending.n, alice._receiving.n) == (1, 1)
 
 
 def test_the_bytes_are_those_of_the_format() -> None:
@@ -158,7 +158,7 @@ def test_every_cut_is_noticed_and_whole_records_before_it_are_not_opened() -> No
         else:
             with pytest.raises(RemoteProtocolError):
                 opened(bob, message[:size])
-            assert bob.records_received == 0
+            assert bob._receiving.n == 0
 
 
 def test_more_records_than_allowed_are_refused() -> None:
@@ -168,7 +168,7 @@ def test_more_records_than_allowed_are_refused() -> None:
         opened(bob, b"".join(records))
     with pytest.raises(RemoteProtocolError, match="1 to 1 complete records"):
         bob.open(records[0] + records[1])
-    assert bob.records_received == 0
+    assert bob._receiving.n == 0
 
 
 def test_an_empty_record_is_refused() -> None:
@@ -212,7 +212,7 @@ def test_each_direction_takes_a_new_key_every_4096_records() -> None:
             nonce = bytes(4) + n.to_bytes(8, "little")
             assert record[2:] == encrypt(b"x", b"", nonce, keys[n // REKEY_RECORDS])
         assert bob.open(record) == b"x"
-    assert alice.records_sent == bob.records_received == 2 * REKEY_RECORDS + 1
+    assert alice._sending.n == bob._receiving.n == 2 * REKEY_RECORDS + 1
     assert all(before != after for before, after in pairwise(keys))
     assert alice.open(bob.seal(b"the other direction has its own count")).nbytes == 37
 

@@ -25,21 +25,9 @@ from p2pfl.link.tcp.interfaces import own_host
 from p2pfl.text import decode_text
 
 __all__ = [
-    "HUB_IDENTITY",
-    "HUB_KEY",
-    "HUB_PORT",
-    "accept",
-    "accepted_last",
-    "address_for_others",
-    "as_arguments",
-    "by_ip_address",
-    "directions",
-    "find_invitation",
-    "hub_key",
-    "new_invitation",
-    "offer",
-    "offered",
-]
+    "HUB_IDENTITY", "HUB_KEY", "HUB_PORT", "accept", "accepted_last", "address_for_others", "as_arguments",
+    "by_ip_address", "directions", "find_invitation", "hub_key", "new_invitation", "offer", "offered",
+]  # fmt: skip
 
 HUB_IDENTITY = Path(".p2pfl/hub.key")
 HUB_KEY = Path(".p2pfl/network.key")

@@ -11,7 +11,7 @@ from p2pfl.data.scaling import LARGE
 
 __all__ = ["ColumnRead", "alike_notes", "reading_notes", "summary"]
 
-_KINDS = {"number": "numbers", "categories": "categories", "label": "label", "group": "group", "dropped": "dropped"}
+_KINDS = {"number": "numbers", "date": "dates", "categories": "categories", "group": "group", "dropped": "dropped"}
 _NAMED = 3  # pairs of similar names that are reported
 
 
@@ -30,6 +30,8 @@ class ColumnRead:
     """For numbers: their root mean square."""
     rows: tuple[int, ...] = field(default=(), compare=False)
     """For categories: the number of rows with each."""
+    date: bool = False
+    """For numbers: whether the cells are dates, which are read as days since 1970."""
 
     def describe(self, most: int = 8) -> str:
         """Describes the column's content, with up to `most` of its values.
@@ -81,8 +83,8 @@ def summary(columns: Sequence[ColumnRead]) -> list[str]:
     """The number of columns of each kind, in one line; nothing for data that are not a table."""
     if not columns:
         return []
-    kinds = Counter(column.kind for column in columns)
-    counted = [f"{kinds[kind]} {word}" for kind, word in _KINDS.items() if kind in kinds and kind != "label"]
+    kinds = Counter("date" if column.date else column.kind for column in columns)
+    counted = [f"{kinds[kind]} {word}" for kind, word in _KINDS.items() if kind in kinds]
     labels = [
         f"label {column.name!r} ({column.describe(4) or 'a number'})" for column in columns if column.kind == "label"
     ]

@@ -115,6 +115,9 @@ class DataSpec:
     """Image folder: three channels instead of one."""
     hops: int = 2
     """Graphs: the number of times that a node's features are averaged over the neighbours that its client knows."""
+    dates: str = ""
+    """Tables: `day-first`, `month-first` or `year-first`. Needed only if the file does not show whether 01/02/2024 is
+    in February or in January. `categories` reads dates like other texts, as releases before 0.3.0 did."""
 
     def __post_init__(self) -> None:
         require(bool(self.source), "data.source is empty; name a data set or a path")
@@ -124,6 +127,7 @@ class DataSpec:
         choose("data.task", self.task, ("classification", "regression", "language"))
         choose("data.missing", self.missing, ("refuse", "drop", "fill"))
         choose("data.decimal", self.decimal, ("", ".", ","))
+        choose("data.dates", self.dates, ("", "day-first", "month-first", "year-first", "categories"))
         require(self.negatives >= 0, f"data.negatives is {self.negatives}; it must not be negative")
         require(self.hops >= 0, f"data.hops is {self.hops}; it must not be negative")
         require(self.window >= 1, f"data.window is {self.window}; it must be at least 1")

@@ -75,7 +75,10 @@ def data_command(arguments: list[str]) -> int:
 def _show_columns(console: Console, setup: Setup) -> None:
     """Every column of a table, and what was read from it."""
     dataset = setup.dataset
-    rows = [[read.name, read.kind, read.describe(), str(read.missing or "")] for read in dataset.columns]
+    rows = [
+        [read.name, "date" if read.date else read.kind, read.describe(), str(read.missing or "")]
+        for read in dataset.columns
+    ]
     if rows:
         console.print(table(f"columns of {dataset.name}", ["column", "read as", "values", "missing cells"], rows))
     for note in data_notes(setup)[bool(rows) :]:  # the first note repeats the table above

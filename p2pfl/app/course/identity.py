@@ -22,6 +22,7 @@ __all__ = [
 ]  # fmt: skip
 
 ADDED: Mapping[str, Any] = {
+    "data": {"dates": ""},
     "gossip-diloco": {"fragments": 1, "gain": 1.0, "history": 32, "retain": 0.5},
     "model": {"start": "", "wire": "float32"},
     "train": {"checkpoint_seconds": 300.0, "warmup_rounds": 0},
@@ -79,8 +80,9 @@ def _without(table: Mapping[str, Any], added: Mapping[str, Any]) -> dict[str, An
 def agreed_hash(course: Mapping[str, Any]) -> str:
     """The hash of a course, given as nested tables: 32 hex digits that must be equal on all nodes.
 
-    The hash leaves out tables that only matter in simulation, the paths of local files, and the time between
-    checkpoints. It treats "auto" in `data.standardise` like `false`, because the hub decides this.
+    The hash leaves out tables that only matter in simulation, the paths of local files, the spelling of their
+    dates, and the time between checkpoints. It treats "auto" in `data.standardise` like `false`, because the hub
+    decides this.
     """
     course = portable(course)
     agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
@@ -95,6 +97,7 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
             if (train := {name: value for name, value in table["train"].items() if name != _CHECKPOINTS})
         }
     agreed["data"] = {**agreed["data"], "standardise": agreed["data"].get("standardise") is True}
+    agreed["data"].pop("dates", None)
     if is_local_source(agreed["data"]["source"]):
         agreed["data"]["source"] = "local files"
     encoded = msgspec.json.encode(agreed, order="sorted")

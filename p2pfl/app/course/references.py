@@ -134,6 +134,7 @@ HARMLESS = frozenset(
         "course.server_schedule",
         "course.weights",
         "data.categories",
+        "data.dates",
         "data.decimal",
         "data.drop",
         "data.group",

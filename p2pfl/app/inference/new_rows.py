@@ -141,7 +141,7 @@ def _encoded(
 
 def numbers_of(column: Column) -> npt.NDArray[np.float64]:
     """The cells of a column as numbers, NaN where they are empty. Raises ConfigError with the line of another cell."""
-    mend = "write a plain number there"
+    mend = "write a plain number there" if column.dates is None else "write the date like 2024-01-31"
     try:
         found = column.numbers()
     except ConfigError as error:  # it names settings for training

@@ -1,4 +1,4 @@
-"""Reads a table as numbers: numeric columns as they are, other columns one-hot, and one column as the label."""
+"""Reads a table as numbers: numbers as they are, dates as days, other columns one-hot, and one as the label."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.limits import require_features
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, read_grid, read_names
+from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
 from p2pfl.data.tables.numerals import Figures, figures_of, plain_figures, settle_decimals, unsure_point
 from p2pfl.data.tables.warnings import category_notes, number_notes
 from p2pfl.errors import ConfigError
@@ -71,12 +72,14 @@ class Column:
     lines: npt.NDArray[np.int64]  # line number of each cell
     figures: Figures | None  # set if most cells are numbers
     raw: pl.Series  # as in the file
+    dates: Dates | None = None  # set if most cells are dates
 
     def filter(self, kept: pl.Series) -> Column:
         """The column with only some of its rows."""
         figures = None if self.figures is None else self.figures.filter(kept)
-        lines = self.lines[kept.to_numpy()]
-        return replace(self, cells=self.cells.filter(kept), lines=lines, figures=figures, raw=self.raw.filter(kept))
+        dates = None if self.dates is None else self.dates.filter(kept)
+        cells, lines, raw = self.cells.filter(kept), self.lines[kept.to_numpy()], self.raw.filter(kept)
+        return replace(self, cells=cells, lines=lines, figures=figures, raw=raw, dates=dates)
 
     def error(self, row: int, problem: str, mend: str) -> ConfigError:
         return ConfigError(f"{self.path}, line {self.lines[row]}, column {self.name!r} {problem}; {mend}")
@@ -90,9 +93,9 @@ class Column:
             raise self.error(row, "is empty", _MENDS)
 
     def numbers(self) -> npt.NDArray[np.float64] | None:
-        """The cells as finite numbers, with NaN for missing ones; None if most of them are not numbers."""
+        """The cells as finite numbers, with NaN for missing ones; None if most are neither numbers nor dates."""
         if self.figures is None:
-            return None
+            return None if self.dates is None else self._days(self.dates)
         if (row := self.figures.unclear) is not None:
             mend = "set data.decimal to '.' or ',', the mark that comes before the decimals"
             raise self.error(row, f"is {self.cells[row]!r}, which may have decimals or thousands", mend)
@@ -104,6 +107,16 @@ class Column:
         if not within and (huge := np.abs(values) > _GREATEST).any():
             row = int(np.flatnonzero(huge)[0])
             raise self.error(row, f"is {self.cells[row]}", "give a finite number or leave the cell empty")
+        return values
+
+    def _days(self, dates: Dates) -> npt.NDArray[np.float64]:
+        if (row := dates.unclear) is not None:
+            mend = f"set data.dates to {' or '.join(map(repr, dates.readings))}"
+            raise self.error(row, f"is {self.cells[row]!r}, whose day and month cannot be told apart", mend)
+        values, row = dates.values()
+        if row is not None:
+            mend = "correct the line, or list the text in data.missing_values if it means a missing value"
+            raise self.error(row, f"is {self.cells[row]!r}, which is not a date like the others", mend)
         return values
 
     def codes(self, names: Sequence[str], setting: str) -> npt.NDArray[np.int64]:
@@ -266,7 +279,8 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> dict[str, Column]:
         raise ConfigError(f"{path} has no rows to learn from; check the file and data.missing")
     figures = {name: column.figures for name, column in columns.items() if column.figures is not None}
     settled = settle_decimals(figures, spec.decimal)
-    return {name: replace(column, figures=settled.get(name)) for name, column in columns.items()}
+    dates = settle_orders({name: each.dates for name, each in columns.items() if each.dates is not None}, spec.dates)
+    return {name: replace(each, figures=settled.get(name), dates=dates.get(name)) for name, each in columns.items()}
 
 
 def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
@@ -285,6 +299,9 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
     if is_text or listed:
         return Column(path, name, cells, grid.lines, None, raw)
     figures = _figures(cells, spec)
+    dated = free and figures is None and spec.dates != "categories"
+    if dated and (dates := dates_of(cells, spec.dates, gaps=not spec.missing_values)) is not None:
+        return Column(path, name, dates.cells, grid.lines, None, raw, dates)
     if figures is not None and figures.cells.null_count() > cells.null_count():
         cells = cells.set(figures.cells.is_null(), None)
     return Column(path, name, cells, grid.lines, None if name in spec.categories else figures, raw)
@@ -407,6 +424,9 @@ def _encode(column: Column, spec: DataSpec) -> _Encoded:
     size = float(np.sqrt(np.dot(there, there) / len(there)))
     told = ColumnRead(name, "number", (f"{there.min():g}", f"{there.max():g}"), gaps, size)
     values = np.where(missing, there.mean(), values) if gaps else values
+    if column.dates is not None:
+        told = replace(told, values=(as_date(there.min()), as_date(there.max())), date=True)
+        return _Encoded((name,), values.astype(np.float32), told, tuple(column.dates.notes(name)))
     assert column.figures is not None
     notes = tuple(number_notes(name, column.cells, there))
     if unit := column.figures.unit:

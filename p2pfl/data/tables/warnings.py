@@ -57,7 +57,7 @@ def category_notes(name: str, values: Sequence[str]) -> Iterator[str]:
     if 2 * len(quantities) > len(values):
         yield (
             f"column {name!r} is read as names, such as {quantities[0]!r}; if these are quantities or dates, write "
-            "them as plain numbers"
+            "them as plain numbers or like 2024-01-31"
         )
 
 

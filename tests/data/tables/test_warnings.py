@@ -54,7 +54,7 @@ def test_ordinary_numbers_raise_none(name: str, values: list[float]) -> None:
     assert notes(values, name) == []
 
 
-@pytest.mark.parametrize("values", [["50 kg", "110 lb"], ["120/80"], ["2024-01-31"], ["<5", "5-9"], ["08:30"]])
+@pytest.mark.parametrize("values", [["50 kg", "110 lb"], ["120/80"], ["2024-Q1"], ["<5", "5-9"], ["08:30"]])
 def test_quantities_among_names_are_told(values: list[str]) -> None:
     (note,) = category_notes("size", values)
     assert f"'size' is read as names, such as {values[0]!r}" in note

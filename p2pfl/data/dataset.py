@@ -43,6 +43,7 @@ class Dataset:
     scaling: Scaling | None = None  # applied to features that were far from 1
     standardised: Scaling | None = None  # applied by data.standardise = true: for each feature, or each channel
     on_disk: bool = False  # whether x is in a temporary file, and may be larger than memory
+    pooled_rows: int = 0  # the training rows of all sites together, if each has its own and they know the sum; else 0
 
     def with_inputs(self, change: Callable[[Tensor], Tensor]) -> Dataset:
         """The same examples with x changed. `change` must treat each row by itself."""

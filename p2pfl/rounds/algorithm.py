@@ -130,7 +130,7 @@ class Traits:
 class Algorithm:
     """The declaration of one algorithm.
 
-    `play` creates the roles of a seat; `learners` lists the seats that hold examples.
+    `play` creates the roles of a seat; `learners` lists the seats that always hold examples, and `holders` all.
     """
 
     name: str
@@ -157,6 +157,13 @@ class Algorithm:
     """Raises ConfigError if the settings do not fit the model, the data or the topology. It creates no role."""
     streams: Callable[[Any, CompressSpec], bool] = lambda settings, compress: False
     """Whether, with these settings, nodes train while changes arrive. The result then depends on timing."""
+
+    def holders(self, topology: Topology, settings: Any) -> Sequence[int]:
+        """The seats that hold examples with these settings: the learners, and a server that trains too."""
+        seats = self.learners(topology)
+        if not getattr(settings, "server_trains", False) or 0 in seats:
+            return seats
+        return range(topology.n) if len(seats) == topology.n - 1 else (0, *seats)
 
     def cast(self, settings: Any = None) -> tuple[type, ...]:
         """The roles that run with these settings, or with the default settings."""

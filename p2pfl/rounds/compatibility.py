@@ -27,6 +27,7 @@ _BY_CLIENTS = only("clients", "both")
 _NOT_BY_CLIENTS = only("server", "none")
 _SERVER, _GOSSIP = {"algorithm.server": SET}, {"algorithm.server": UNSET}
 _TABLES = ("attack", "compress", "compress.down", "course.robust", "model", "nodes", "privacy", "train")
+_TRAINS = {"course.server_trains": SET}
 _HALVED = {"model.wire": only("bfloat16")}
 _NUMBERS = Values(lambda attack: attack != "nan", "another than 'nan'")
 _DEALING = {
@@ -70,6 +71,12 @@ TABLE = (
         },
         "an elected successor has nothing but the last model",
     ),
+    # A server that trains
+    Requirement(_TRAINS, {"algorithm.rounds": SET}, "the server trains once in a round, and it has no common rounds"),
+    Requirement(_TRAINS, {"course.coordinator": only("fixed")}, "elections are planned for a seat 0 without examples"),
+    Requirement(_TRAINS, {"course.unseen": UNSET}, "the server could be drawn as a client that never trains"),
+    Requirement(_TRAINS, {"privacy": UNSET}, "the noise and the budgets are planned for clients only"),
+    Requirement(_TRAINS, {"course.privacy": only("plain")}, "only clients are members of a secure sum"),
     # Secure aggregation
     Requirement(
         {"course.privacy": _SECRET},

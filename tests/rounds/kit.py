@@ -77,7 +77,7 @@ class Played:
     events: list[tuple[float, int, Event]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        seats = self.course.learners(self.topology.union)
+        seats = self.course.holders(self.topology.union, self.settings)
         parts = partition(self.data, self.split, len(seats), self.seed)
         self.model: Model = build_model(self.model_spec, self.data, self.seed)
         self.shards: dict[int, Shard] = dict(zip(seats, parts, strict=True))

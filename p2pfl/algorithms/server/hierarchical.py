@@ -211,6 +211,7 @@ def _leaves(topology: Topology) -> tuple[int, ...]:
 
 _REQUIRES = (
     Requirement({}, {"course.unseen": only(0)}, "all clients train"),
+    Requirement({}, {"course.server_trains": only(False)}, "its server combines the models of edges, not of clients"),
     Requirement({}, {"course.privacy": only("plain")}, "edges see each update"),
 )
 HIERARCHICAL = Algorithm(

@@ -84,7 +84,7 @@ class Setup:
     def __post_init__(self) -> None:
         config, adversary = self.config, None
         if config.attack.name:
-            seats = self.algorithm.learners(self.topology.union)
+            seats = self.algorithm.holders(self.topology.union, config.course)
             adversary = Adversary(config.attack, config.seed, seats, self._honest)
         object.__setattr__(self, "trains", TrainSpecs.of(config.train, config.nodes, config.metrics.groups))
         object.__setattr__(self, "adversary", adversary)
@@ -93,6 +93,11 @@ class Setup:
     def algorithm(self) -> Algorithm:
         """The algorithm that the course names."""
         return self.course
+
+    @property
+    def servers(self) -> list[int]:
+        """The seats that aggregate for others. They have no examples, unless `course.server_trains` is set."""
+        return sorted(set(range(self.topology.n)).difference(self.algorithm.learners(self.topology.union)))
 
     @property
     def sleepers(self) -> Collection[int]:
@@ -311,7 +316,7 @@ def prepare(
         config = replace(config, data=replace(config.data, source="in memory"))
     course = ALGORITHMS[config.course.name]
     topology = build_topology(config.topology, course)
-    seats = course.learners(topology.union)
+    seats = course.holders(topology.union, config.course)
     _check_groups(config, seats)
     TrainSpecs.of(config.train, config.nodes, config.metrics.groups).check(seats)
     if course.part is not None:

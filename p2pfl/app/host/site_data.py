@@ -39,7 +39,7 @@ def terms_of(config: Config[Any]) -> Terms:
 def holders_of(config: Config[Any]) -> Sequence[int]:
     """The seats that have examples."""
     course = ALGORITHMS[config.course.name]
-    return course.learners(build_topology(config.topology, course).union)
+    return course.holders(build_topology(config.topology, course).union, config.course)
 
 
 @dataclass(frozen=True, slots=True)

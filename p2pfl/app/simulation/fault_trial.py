@@ -162,8 +162,8 @@ class Trial:
 
     @cached_property
     def leading(self) -> tuple[int, ...]:
-        """The seat of the server: seat 0, if it has no examples."""
-        return () if 0 in self._shards else (0,)
+        """The seat of the server: seat 0, if the algorithm has one."""
+        return () if 0 in self.course.learners(self.topology.union) else (0,)
 
     @cached_property
     def _model(self) -> Model:
@@ -172,7 +172,7 @@ class Trial:
 
     @cached_property
     def _shards(self) -> dict[int, Shard]:
-        seats = self.course.learners(self.topology.union)
+        seats = self.course.holders(self.topology.union, self.settings)
         spec = PartitionSpec("bootstrap", examples_per_client=_EXAMPLES)
         return dict(zip(seats, partition(self.dataset, spec, len(seats), 0), strict=True))
 

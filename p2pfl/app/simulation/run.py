@@ -173,7 +173,7 @@ class _Stretch:
     @property
     def coordinated(self) -> bool:
         """Whether the course has a server, in seat 0."""
-        return len(self.setup.shards) < self.setup.topology.n or bool(self.setup.parts)
+        return 0 not in self.setup.algorithm.learners(self.setup.topology.union) or bool(self.setup.parts)
 
     def model(self, held: list[Tensor]) -> Tensor:
         """Combine the models of the nodes into the model of the result."""
@@ -254,7 +254,7 @@ class _Stretch:
             config.seed,
             setup.sleepers,
             config.availability,
-            sorted(set(range(setup.topology.n)).difference(setup.shards)),
+            setup.servers,
             made=self.made,
         )
 

@@ -59,6 +59,11 @@ class Terms:
         mode = self.setting("privacy", "plain")
         return mode if mode in (*PRIVACY[1:], HOOD) else ""
 
+    @property
+    def server_trains(self) -> bool:
+        """Whether the server has rows too, and trains on them."""
+        return self.setting("server_trains", False)
+
     @cached_property
     def noise(self) -> PrivacySpec:
         """The table [privacy]."""

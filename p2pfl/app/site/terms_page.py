@@ -76,7 +76,8 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
 
 
 def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
-    serves = not site.trains or terms.family in ("gossip", "own") or terms.setting("coordinator", "") == "elect"
+    anybody = terms.family in ("gossip", "own") or terms.setting("coordinator", "") == "elect"
+    serves = anybody or not site.trains or (terms.server_trains and site.seat == 0)
     parts = {"node": True, "trainer": site.trains, "server": serves, "first": site.describes, "hub": site.is_hub}
     receiver = _RECEIVERS.get(terms.family, "the server")
     for each, how in leaving(terms):

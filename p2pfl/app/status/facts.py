@@ -45,7 +45,7 @@ class CourseFacts:
     def of_client(cls, tables: Mapping[str, Any], seat: int) -> CourseFacts:
         """The facts at a client of seat 0 that does not build the course. It does not read topology files."""
         seats = 0 if tables["topology"]["file"] else int(tables["topology"]["n"])
-        rounds, learners = int(tables["course"]["rounds"]), max(0, seats - 1)
+        rounds, learners = int(tables["course"]["rounds"]), max(0, seats - (not tables["course"].get("server_trains")))
         return cls(tables=tables, seat=seat, seats=seats, learners=learners, view="client", above=0, rounds=rounds)
 
     def setting(self, name: str, default: Any) -> Any:

@@ -19,7 +19,7 @@ def facts_of(setup: Setup, seat: int, roles: Iterable[object]) -> CourseFacts:
         tables=to_mapping(setup.config),
         seat=seat,
         seats=graph.n,
-        learners=len(setup.algorithm.learners(graph)),
+        learners=len(setup.algorithm.holders(graph, settings)),
         rounds=settings.rounds,
         in_step=(traits is None or traits.rounds) and not setup.algorithm.rotates,
         rotates=setup.algorithm.rotates,
@@ -29,7 +29,7 @@ def facts_of(setup: Setup, seat: int, roles: Iterable[object]) -> CourseFacts:
     )
     if facts.setting("coordinator", "") == "elect":
         facts.view = "client"  # until one is elected
-    elif facts.learners == graph.n and not setup.parts:
+    elif len(setup.algorithm.learners(graph)) == graph.n and not setup.parts:
         facts.view, facts.below = "gossip", graph.senders(seat)
         for role in roles:
             facts.mixing_weights = getattr(role, "mixing_weights", facts.mixing_weights)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.aggregators.spec import COORDINATED_RULES
+from p2pfl.errors import require
 from p2pfl.learn.model import Model
 from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
@@ -16,7 +17,7 @@ from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Strategy
+from p2pfl.rounds.server.strategy import Strategy, Training
 from p2pfl.rounds.server.wrappers.compressed import compressed
 from p2pfl.rounds.server.wrappers.finetuned import tuned
 from p2pfl.topology.graph import Topology
@@ -31,8 +32,14 @@ def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> St
     """
     settings = context.settings
     check_seat(context, algorithm, traits_of(plain, context.learner.model, algorithm.traits))
-    _check_members(context, settings.enough(len(context.topology.union.neighbors(0))))
+    _check_members(context, settings.enough(len(context.topology.union.neighbors(0)) + settings.server_trains))
     plain = tuned(plain, settings.finetuning(context.learner.train))
+    if settings.server_trains and not context.seat:
+        require(
+            type(plain.local()).personal is Training.personal,
+            f"course.server_trains is true, but each client of this {algorithm.name} course ends with a model of its "
+            "own, and the server keeps only the common one; leave out course.server_trains",
+        )
     if context.privacy.plain:
         return plain
     from p2pfl.rounds.server.wrappers.noisy import noised  # noqa: PLC0415 - loads what few courses need

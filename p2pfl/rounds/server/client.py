@@ -117,7 +117,7 @@ class Trainer:
             with node.waiting("the end of the course"):
                 await self._over.wait()
         finally:
-            self._outbox.close()
+            self.close()
         learner = self._learner.at(self._rounds)
         self.params = await self._outbox.local.personal(learner, self._final)  # the server does not wait for this
 
@@ -132,17 +132,29 @@ class Trainer:
         elif state:
             self._outbox.local.resume(state)
 
+    async def own_update(self, node: Node, request: Train) -> Update:
+        """Make the update for a request. A server that trains too calls this directly."""
+        return await self._outbox.update(node, request.round, request.params)
+
+    async def own_score(self, request: Evaluate) -> Score:
+        """Make the score for a request. A server that trains too calls this directly."""
+        return await score(self._learner, self._outbox.local, await self._read(request.params), request.round)
+
+    def close(self) -> None:
+        """Stop all work for the server."""
+        self._outbox.close()
+
     @Train.handler
     async def train(self, request: Train, peer: Peer) -> Update:
         require_seat(peer, self.server)
         self._duties.check_training(request.round)
-        return await self._outbox.update(peer.node, request.round, request.params)
+        return await self.own_update(peer.node, request)
 
     @Evaluate.handler
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         require_seat(peer, self.server)
         self._duties.check_evaluation(request.round)
-        return await score(self._learner, self._outbox.local, await self._read(request.params), request.round)
+        return await self.own_score(request)
 
     @Finish.handler
     async def finish(self, request: Finish, peer: Peer) -> Finished:

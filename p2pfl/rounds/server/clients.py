@@ -255,8 +255,12 @@ class Clients:
     async def _train_too(self, node: Node, request: Train, collector: UpdateCollector) -> None:
         """Train on the server itself. If that fails, only its update is missing in this round."""
         assert self._own is not None, "the server is in the cohort but does not train"
+        clock = asyncio.get_running_loop().time
+        began = clock()
         try:
-            await collector.take(None, await self._own.own_update(node, request), request.round)
+            update = await self._own.own_update(node, request)
+            await collector.take(None, update, request.round)
+            self._note(self.learner.seat, update, clock() - began)
             await collector.settle()
         except (ComputeError, RemoteProtocolError, ValueError) as error:
             node.emit(UpdateMissing.because(request.round + 1, node.name, error))
@@ -282,8 +286,11 @@ class Clients:
 
     def came(self, node: Node, peer: Peer, update: Update, seconds: float) -> None:
         """Record that a client has sent a usable update, `seconds` after the request."""
-        self.sampler.note(seat_of(peer), ClientRecord(seconds, update.num_examples, number(update.loss), update.round))
+        self._note(seat_of(peer), update, seconds)
         self._welcome(node, peer, update.round)
+
+    def _note(self, seat: int, update: Update, seconds: float) -> None:
+        self.sampler.note(seat, ClientRecord(seconds, update.num_examples, number(update.loss), update.round))
 
     def _welcome(self, node: Node, peer: Peer, round: int) -> None:
         """Record that a client has done what it was asked to do."""
@@ -330,7 +337,7 @@ class Clients:
         there = filter(self._there(node), (seat for seat in self.seats if (seat in self.unseen) is unseen))
         scores = ClientScores(self.learner.metrics)
         if self._own is not None and not unseen:
-            scores.take(self.learner.seat, await self._own.own_score(request))
+            await self._score_too(node, self._own, request, scores)
         while seats := list(islice(there, _AT_ONCE)):
             batch = await node.call(seats)
             await self._score(node, batch, request, scores)
@@ -351,6 +358,15 @@ class Clients:
             async with asyncio.timeout(seconds), node.ask_all(peers, request, rejoin_seconds=linger) as replies:
                 async for _ in replies:
                     pass
+
+    async def _score_too(self, node: Node, own: OwnClient, request: Evaluate, scores: ClientScores) -> None:
+        """Evaluate on the server itself. If that fails, only its score is missing."""
+        try:
+            score = await own.own_score(request)
+        except ComputeError as error:
+            node.emit(UpdateMissing.because(request.round + 1, node.name, error))
+        else:
+            scores.take(self.learner.seat, score if self._averages else _once(score))
 
     async def _score(self, node: Node, clients: Sequence[Peer], request: Evaluate, scores: ClientScores) -> None:
         asking = node.ask_all(clients, request, rejoin_seconds=self.patience(node))

@@ -16,6 +16,7 @@ from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Finish, Train, number
 from p2pfl.rounds.offload import offload
+from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients, Collected
 from p2pfl.rounds.server.cohort_share import Totals
 from p2pfl.rounds.server.round_rules import RoundRules
@@ -30,6 +31,7 @@ __all__ = ["Best", "Leader", "Server"]
 _FIRST_TERM = 1
 _CENTRAL = "central."  # prefix for the state of the server's half
 _SAMPLER = "sampler."  # prefix for the state of the sampler
+_OWN = "own."  # prefix for the state of the server's own client
 _TOTALS = "totals."  # prefix for the counts of all clients' examples
 
 
@@ -234,21 +236,44 @@ class Server(Leader):
         journal: Journal | None = None,
         strategy: Strategy | None = None,
     ) -> None:
-        """`clients`: the seats that train; `stop`: pause before this round (from 0)."""
+        """`clients`: the other seats that train; `stop`: pause before this round (from 0)."""
+        self._own = self._own_client(learner, journal, strategy) if settings.server_trains else None
         asked = self._clients_of(clients, learner, settings.rules, strategy, certify=journal is not None)
         super().__init__(learner, settings, asked, RoundStore(journal), stop, strategy)
+
+    def _own_client(self, learner: Learner, journal: Journal | None, strategy: Strategy | None) -> Trainer:
+        """The client that trains on the server's own examples. No peer can reach it, because it is no role."""
+        return Trainer(learner, learner.seat, journal, strategy)
 
     def _clients_of(
         self, seats: Iterable[int], learner: Learner, rules: RoundRules, strategy: Strategy | None, *, certify: bool
     ) -> Clients:
-        return Clients(seats, rules, learner, strategy=strategy, certify=certify)
+        return Clients(seats, rules, learner, self._own, strategy=strategy, certify=certify)
+
+    def state(self) -> RoleState:
+        if self._own is None or self._durable.journal is not None:  # a journal has this state with the newest update
+            return super().state()
+        return {**super().state(), **prefixed(_OWN, self._own.state())}
+
+    def resume(self, state: RoleState) -> None:
+        super().resume(state)
+        if self._own is not None:
+            self._own.resume(below(_OWN, state))
 
     async def run(self, node: Node) -> None:
+        try:
+            await self._run(node)
+        finally:
+            if self._own is not None:
+                self._own.close()
+
+    async def _run(self, node: Node) -> None:
         node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
         if self._round:
             await self._clients.reassemble(node)
         else:
-            await self._clients.assemble(node, self._settings.min_clients or len(self._clients.seats))
+            least = self._settings.min_clients
+            await self._clients.assemble(node, least - (self._own is not None) if least else len(self._clients.seats))
         try:
             reason = await self.lead(node)
         except UserError:  # a restart does not help, and the clients would wait for the server

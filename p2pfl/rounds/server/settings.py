@@ -59,6 +59,10 @@ class FedAvgSettings:
     """`fixed`: seat 0 is the server, and all wait while it is away. `elect`: when the server is lost, the clients
     elect a new one. A round is then committed once a majority of all seats has its model and has signed it.
     """
+    server_trains: bool = False
+    """The server in seat 0 has examples too, and trains on them like a client. It then counts as a client in all other
+    settings.
+    """
     min_clients: int = 0
     """Every round waits until so many clients are linked, and is repeated if it loses too many. 0: the first round
     waits for all, and later ones need one.

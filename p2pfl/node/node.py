@@ -141,6 +141,11 @@ class Node:
         self.dispatch.add(roles)
         self._roles.extend(roles)
 
+    @property
+    def roles(self) -> tuple[object, ...]:
+        """All roles, in the order in which they were added."""
+        return tuple(self._roles)
+
     def agree(self, *schemas: Schema) -> None:
         """Accept tensors of these shapes, whatever their size. Messages with other tensors must be small from now on.
 

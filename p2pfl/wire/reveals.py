@@ -34,6 +34,11 @@ class Reveals(Enum):
     METRICS = "metrics, and the number of examples"
     DIGESTS = "hashes and weights of updates"
 
+    MASKED_SUMS = "sums over this site's rows, masked"
+    PLAIN_SUMS = "sums over this site's rows"
+    SITE_NOTE = "categories or statistics of this site, without small groups"
+    POOLED = "a question, with statistics of all sites"
+
     IDS = "ids of rows, encrypted"
     ROWS = "places of common rows"
     RESIDUALS = "residuals of rows, encrypted"

@@ -76,6 +76,18 @@ def _digests(terms: Terms) -> str:
     return "yes" if certified else ""
 
 
+def _masked_sums(terms: Terms) -> str:
+    return "yes" if terms.family == "tables" and terms.sums else ""
+
+
+def _plain_sums(terms: Terms) -> str:
+    return "yes" if terms.family == "tables" and not terms.sums else ""
+
+
+def _any_sums(terms: Terms) -> str:
+    return _masked_sums(terms) or _plain_sums(terms)
+
+
 UPDATES = (
     Disclosure("Its update", "trainer", "{receiver}", (Reveals.UPDATE, Reveals.OWN_MODEL), _open),
     Disclosure(
@@ -99,6 +111,24 @@ DISCLOSURES = (
     ),
     Disclosure("Values of categories and classes", "first", "every node", (), _values),
     Disclosure("The mean and the deviation of each column, or the mean rating", "first", "every node", (), _means),
+    Disclosure(
+        "Counts and sums over its rows, masked so that only the total of all sites can be read",
+        "trainer",
+        "the node that adds them",
+        (Reveals.MASKED_SUMS,),
+        _masked_sums,
+    ),
+    Disclosure(
+        "Counts and sums over its rows", "trainer", "the node that adds them", (Reveals.PLAIN_SUMS,), _plain_sums
+    ),
+    Disclosure(
+        "The names of its categories that min_rows rows share",
+        "trainer",
+        "the node that adds the sums",
+        (Reveals.SITE_NOTE,),
+        _any_sums,
+    ),
+    Disclosure("Statistics over the rows of all sites", "server", "every site", (Reveals.POOLED,), _any_sums),
     Disclosure(
         "Models that combine the updates of several sites",
         "server",

@@ -1,0 +1,245 @@
+"""The side of a site in exact sums: it answers the questions of an adder. It needs no seat and no course.
+
+    async def answer(question: bytes) -> Summand:
+        return Summand(counts={"age": [len(age)]}, reals={"age": [exact_sum(age, "age")]})
+
+    async def check(sites: tuple[str, ...], masked: bool) -> None:
+        if not masked or len(sites) < 5:
+            raise CourseError("this site gives only masked answers, among at least 5 sites")
+
+    rules = SumRules(lambda peer_id: peer_id == hub, check)
+    contributor = Contributor(run, "preparation", node.transport.signer, rules, answer)
+    contributor.remember_in(journal, table=digest_of_the_rows)
+    contributor.serve(node)
+
+A node may serve several topics at once. `withdraw` ends one. See adder.py for the other side.
+
+Two totals that differ by one site, or by a few rows, would show the difference. So a contributor answers for one set of
+sites only, which its first answer fixes, and gives one answer to each question. With `remember_in`, the set of sites
+and the table also stay the same after a restart. An adder that restarts must therefore ask the same sites again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+import msgspec
+
+from p2pfl.crypto.signing import Signer
+from p2pfl.errors import AggregationAborted, ConfigError, CourseError
+from p2pfl.journal.journal import Journal
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.privacy.protocols.exact import PairMasks, Summand, SumWords
+from p2pfl.rounds.sums.messages import (
+    AddMasked,
+    AddPlain,
+    FetchSumKey,
+    MaskedSummand,
+    NoContributor,
+    PlainSummand,
+    SiteNote,
+    SumKey,
+    TellOwn,
+)
+
+__all__ = ["Contributor", "SumDesk", "SumRules", "scope_of"]
+
+_Asked = FetchSumKey | AddMasked | AddPlain | TellOwn
+
+
+def scope_of(run: str, topic: str) -> str:
+    """The text to which keys and masks are bound."""
+    return msgspec.json.encode((run, topic)).decode()
+
+
+@dataclass(frozen=True, slots=True)
+class SumRules:
+    """Whom a site answers, and for which sums."""
+
+    may_ask: Callable[[str], bool]
+    """Whether the peer with this id may ask. The site's own node always may."""
+    check: Callable[[tuple[str, ...], bool], Awaitable[None]]
+    """Gets the sorted ids of all sites of a sum and whether it is masked, before the first answer. It refuses by
+    raising CourseError, whose text the adder gets. A site that it does not know could be the adder in disguise."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Promise:
+    """What the first answer has fixed."""
+
+    sites: tuple[str, ...]
+    masked: bool
+    table: str
+
+
+class Contributor:
+    """Answers the questions of one topic in one run."""
+
+    def __init__(
+        self,
+        run: str,
+        topic: str,
+        signer: Signer | None,
+        rules: SumRules,
+        answer: Callable[[bytes], Awaitable[Summand]],
+        tell: Callable[[bytes], Awaitable[bytes]] | None = None,
+    ) -> None:
+        """`signer`: None if the site gives plain answers only. `tell` answers `SumAdder.collect`, without masks."""
+        self.run, self.topic = run, topic
+        self._rules, self._answer, self._tell = rules, answer, tell
+        self._masks = None if signer is None else PairMasks(scope_of(run, topic), signer)
+        self._journal: Journal | None = None
+        self._table = ""
+        self._promise: _Promise | None = None
+        self._checked = False
+        self._answers: dict[bytes, bytes] = {}  # the digest of each answer, by that of its question
+        self._last: tuple[bytes, SumWords] | None = None
+        self._turn = asyncio.Lock()
+
+    def remember_in(self, journal: Journal, table: str) -> None:
+        """Keep the set of sites in a journal, with `table`, a digest of the site's rows.
+
+        Raises ConfigError if the site has answered from other rows before, and JournalError.
+        """
+        self._journal, self._table = journal, table
+        if (kept := journal.intact(self._kept_name)) is not None:
+            self._promise = msgspec.json.decode(str(kept["promise"]), type=_Promise)
+            if self._promise.table != table:
+                raise ConfigError(
+                    "the table of this site has changed since it answered in this run, and new totals would show the "
+                    "difference; restore the table, or let the hub start a new run with --fresh"
+                )
+
+    @property
+    def _kept_name(self) -> str:
+        return f"sums-{self.topic}"
+
+    def serve(self, node: Node) -> None:
+        """Answer on this node from now on, in place of an earlier contributor of the topic."""
+        SumDesk.of(node).contributors[self.topic] = self
+        node.notify_change()
+
+    def withdraw(self, node: Node) -> None:
+        """Stop answering, and let the node drop this contributor."""
+        SumDesk.of(node).contributors.pop(self.topic, None)
+
+    def admits(self, peer_id: str) -> bool:
+        """Whether this peer may ask."""
+        return self._rules.may_ask(peer_id)
+
+    def key(self) -> SumKey:
+        """The site's signed key. Raises CourseError if it has none."""
+        advert = self._pairs.advert
+        return SumKey(advert.key, advert.signature)
+
+    @property
+    def _pairs(self) -> PairMasks:
+        if self._masks is None:
+            raise CourseError("this node has no key to sign with, so it cannot take part in a masked sum")
+        return self._masks
+
+    async def masked(self, ask: AddMasked) -> MaskedSummand | SumKey:
+        """The masked answer, or the site's key if it needs another list. Raises CourseError."""
+        async with self._turn:
+            pairs = self._pairs
+            if pairs.advert in ask.adverts:
+                pairs.join(ask.adverts)
+            if pairs.joined is None or pairs.joined.digest != ask.digest:
+                return self.key()
+            words = await self._words(ask.question, pairs.joined.sites, masked=True)
+            return MaskedSummand(words.layout, pairs.masked(words, ask.number, ask.question))
+
+    async def plain(self, ask: AddPlain) -> PlainSummand:
+        """The answer without masks. Raises CourseError."""
+        async with self._turn:
+            words = await self._words(ask.question, tuple(sorted(set(ask.sites))), masked=False)
+            return PlainSummand(words.layout, words.content())
+
+    async def note(self, ask: TellOwn) -> SiteNote:
+        """What the site tells of itself. Raises CourseError."""
+        if self._tell is None:
+            raise CourseError("this site gives only sums")
+        return SiteNote(await self._tell(ask.question))
+
+    async def _words(self, question: bytes, sites: tuple[str, ...], *, masked: bool) -> SumWords:
+        await self._keep_to(_Promise(sites, masked, self._table))
+        if self._last is None or self._last[0] != question:
+            words = SumWords.of(await self._answer(question), len(sites))
+            digest = hashlib.sha256(words.layout + words.content()).digest()
+            if self._answers.setdefault(hashlib.sha256(question).digest(), digest) != digest:
+                raise AggregationAborted("this site has answered this question before, and would now answer otherwise")
+            self._last = question, words
+        return self._last[1]
+
+    async def _keep_to(self, promise: _Promise) -> None:
+        if self._promise not in (None, promise):
+            raise AggregationAborted(
+                "this site has answered in this run for another set of sites, or with other masking; two such totals "
+                "would show their difference, so start a new run with --fresh"
+            )
+        if not self._checked:
+            await self._rules.check(promise.sites, promise.masked)
+            self._promise = promise
+            if self._journal is not None:
+                await self._journal.keep(self._kept_name, {"promise": msgspec.json.encode(promise).decode()})
+            self._checked = True
+
+
+class SumDesk:
+    """The role that passes each request to the contributor of its topic. A node has at most one."""
+
+    def __init__(self) -> None:
+        self.contributors: dict[str, Contributor] = {}
+
+    @classmethod
+    def of(cls, node: Node) -> SumDesk:
+        """The desk of a node. It is added if the node has none."""
+        desk = next((role for role in node.roles if isinstance(role, SumDesk)), None)
+        if desk is None:
+            node.add(desk := cls())
+        return desk
+
+    async def reply(
+        self, ask: _Asked, peer: Peer | None
+    ) -> SumKey | MaskedSummand | PlainSummand | SiteNote | NoContributor:
+        """Answer a peer, or this node itself if `peer` is None. Raises CourseError."""
+        match ask:
+            case FetchSumKey():
+                return await self.key(ask, peer)
+            case AddMasked():
+                return await self.masked(ask, peer)
+            case AddPlain():
+                return await self.plain(ask, peer)
+        return await self.note(ask, peer)
+
+    @FetchSumKey.handler
+    async def key(self, ask: FetchSumKey, peer: Peer | None) -> SumKey | NoContributor:
+        contributor = self._contributor(ask, peer)
+        return NoContributor() if contributor is None else contributor.key()
+
+    @AddMasked.handler
+    async def masked(self, ask: AddMasked, peer: Peer | None) -> MaskedSummand | SumKey | NoContributor:
+        contributor = self._contributor(ask, peer)
+        return NoContributor() if contributor is None else await contributor.masked(ask)
+
+    @AddPlain.handler
+    async def plain(self, ask: AddPlain, peer: Peer | None) -> PlainSummand | NoContributor:
+        contributor = self._contributor(ask, peer)
+        return NoContributor() if contributor is None else await contributor.plain(ask)
+
+    @TellOwn.handler
+    async def note(self, ask: TellOwn, peer: Peer | None) -> SiteNote | NoContributor:
+        contributor = self._contributor(ask, peer)
+        return NoContributor() if contributor is None else await contributor.note(ask)
+
+    def _contributor(self, ask: _Asked, peer: Peer | None) -> Contributor | None:
+        contributor = self.contributors.get(ask.topic)
+        if contributor is None or contributor.run != ask.run:
+            return None
+        if peer is not None and not contributor.admits(peer.id):
+            raise CourseError(f"{peer.label} may not ask this site for sums")
+        return contributor

@@ -44,6 +44,7 @@ class Dataset:
     standardised: Scaling | None = None  # applied by data.standardise = true: for each feature, or each channel
     on_disk: bool = False  # whether x is in a temporary file, and may be larger than memory
     pooled_rows: int = 0  # the training rows of all sites together, if each has its own and they know the sum; else 0
+    label_scale: tuple[float, float] | None = None  # (mean, divisor), if y is (label - mean) / divisor
 
     def with_inputs(self, change: Callable[[Tensor], Tensor]) -> Dataset:
         """The same examples with x changed. `change` must treat each row by itself."""
@@ -52,6 +53,13 @@ class Dataset:
     def scaled(self, scaling: Scaling | None) -> Dataset:
         """The same examples with scaled features; this data set itself if `scaling` is None."""
         return self if scaling is None else replace(self.with_inputs(scaling.apply), scaling=scaling)
+
+    def in_label_units(self, values: Tensor) -> Tensor:
+        """Convert targets, or a model's predictions of them, to the units in which the label was read."""
+        if self.label_scale is None:
+            return values
+        mean, divisor = self.label_scale
+        return values.double() * divisor + mean
 
     @property
     def input_shape(self) -> tuple[int, ...]:

@@ -16,11 +16,15 @@ BETTER = ("auto", "highest", "lowest")
 USUAL = ("accuracy", f"{CLIENT}accuracy", "loss", f"{CLIENT}loss")
 """The metrics to judge by if the settings name none; the first one that was measured is used."""
 
+_SUMMARY = r"(_(mean|min|max|bottom_decile|top_decile|bottom10|top10)|@.*)?"
 _LOW = re.compile(
-    r".*_std|(.*loss|(.*_)?(rmse|mae|calibration|perplexity))"
-    r"(_(mean|min|max|bottom_decile|top_decile|bottom10|top10)|@.*)?"
+    rf".*_std|(.*loss|(.*_)?(r?mse|mae|mape|calibration|perplexity|cross_entropy|brier(_score)?|errors?(_rate)?|cost))"
+    rf"{_SUMMARY}",
+    re.IGNORECASE,
 )
 """Metrics that are better if they are low: errors, their summaries over clients, and the spread of any metric."""
+_HIGH = re.compile(rf"(.*_)?(accuracy|auc|f1|precision|recall|sensitivity|specificity|r2|dice|iou){_SUMMARY}", re.I)
+"""Names that show that a metric of the user's own is better if it is high."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,19 @@ class Goal:
         [True, True, True, False]
         """
         return _LOW.fullmatch(name) is not None if self.better == "auto" else self.better == "lowest"
+
+    def check_direction(self, own: Sequence[str], setting: str = "course.best_is") -> None:
+        """Raise ConfigError if the metric is a function of the user, and neither its name nor `setting` says whether
+        it should rise or fall. `own`: the entries of `metrics.own`.
+        """
+        names = "|".join(re.escape(metric_name(path)) for path in own if ":" in path)
+        if self.better != "auto" or not names or not re.fullmatch(f"({CLIENT}|{UNSEEN})?({names}){_SUMMARY}", self.by):
+            return
+        if not (_LOW.fullmatch(self.by) or _HIGH.fullmatch(self.by)):
+            raise ConfigError(
+                f"{self.by!r} is a metric of your own, and its name does not show which value is best; set {setting} "
+                "to 'lowest' or 'highest'"
+            )
 
     def check(self, metrics: Mapping[str, float], own: Sequence[str] = ()) -> None:
         """Check, after an evaluation, that the metric `best_by` is measured at all. Raises ConfigError if not.

@@ -33,3 +33,19 @@ def test_a_metric_that_is_not_measured_is_refused():
     Goal("client_f1").check({"f1": 0.5})  # no client has answered
     with pytest.raises(ConfigError, match="client_f2"):
         Goal("client_f2").check({"client_f1": 0.5})
+
+
+@pytest.mark.parametrize(
+    ("by", "falls"), [("error", True), ("client_error_rate_mean", True), ("Cost", True), ("macro_f1", False)]
+)
+def test_a_usual_name_gives_the_direction_of_an_own_metric(by, falls):
+    Goal(by).check_direction([f"./m.py:{name}" for name in ("error", "error_rate", "Cost", "macro_f1")])
+    assert Goal(by).falls(by) is falls
+
+
+@pytest.mark.parametrize("by", ["misses", "client_misses", "client_misses@north"])
+def test_any_other_own_metric_needs_a_direction(by):
+    with pytest.raises(ConfigError, match=r"course\.best_is"):
+        Goal(by).check_direction(["hit_rate_10", "./m.py:misses"])
+    Goal(by, "lowest").check_direction(["./m.py:misses"])
+    Goal("hit_rate_10").check_direction(["hit_rate_10", "./m.py:misses"])

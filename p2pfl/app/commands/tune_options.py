@@ -90,6 +90,7 @@ class TuneOptions(Generic[SettingsT]):
         whole = self.rounds and self.scheduler not in ("halving", "hyperband")
         sentence = "--rounds is for --scheduler halving and hyperband; set the length of a trial with --course.rounds"
         require(not whole, sentence)
+        self.goal.check_direction(self.config.metrics.own, "--best")
 
     @property
     def goal(self) -> Goal:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
 
-from p2pfl.data.dataset import Shard
+from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.tokens import PADDING
 from p2pfl.learn.evaluation.answers import measure_answers
 from p2pfl.learn.evaluation.metrics import measure
@@ -28,7 +28,10 @@ _MAX_LOGITS = 2**25  # in a batch: a language model has one for each token of th
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """Means over the examples, or over the tokens if targets are tokens."""
+    """Means over the examples, or over the tokens if targets are tokens.
+
+    Where the label is scaled, `loss` is that of the scaled label, as in training. All others are in the label's units.
+    """
 
     loss: float  # NaN if there were no examples
     accuracy: float | None  # share of examples classified correctly; None if targets are not classes
@@ -76,10 +79,11 @@ def evaluate(params: Tensor, model: Model, shard: Shard, batch_size: int = 512, 
     loss = sum(map(mul, torch.stack(losses).cpu().tolist(), counted[:, 0].tolist()))
     found: dict[str, float] = {}
     if model.loss is LOSSES["mse"] and shard.dataset.y.is_floating_point():
-        found["rmse"] = math.sqrt(loss / weight)
+        _, divisor = shard.dataset.label_scale or (0.0, 1.0)
+        found["rmse"] = math.sqrt(loss / weight) * divisor
     if own:
         parts, labels = zip(*kept, strict=True)
-        outputs, y = tree_map(_joined, *parts), torch.cat(labels)
+        outputs, y = _unscaled(shard.dataset, tree_map(_joined, *parts), torch.cat(labels))
         users = shard.dataset.x[shard.indices, 0].cpu() if shard.dataset.sizes else None
         with seeded(0):
             found |= measure(own, outputs, y, users)
@@ -107,6 +111,12 @@ def _classes(outputs: Any, y: Tensor, classes: int) -> Tensor | None:
     if outputs.dim() < 2 or outputs[:, 0].shape != y.shape:
         return None
     return outputs.argmax(dim=1)
+
+
+def _unscaled(dataset: Dataset, outputs: Any, y: Tensor) -> tuple[Any, Tensor]:
+    """The targets in the label's own units, and the outputs too if they are one number for each target."""
+    predicts = isinstance(outputs, Tensor) and outputs.numel() == y.numel()
+    return dataset.in_label_units(outputs) if predicts else outputs, dataset.in_label_units(y)
 
 
 def _on_host(part: Any) -> Any:

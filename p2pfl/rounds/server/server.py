@@ -119,6 +119,9 @@ class Leader:
 
     async def lead(self, node: Node) -> str:
         """Run the remaining rounds. Returns why the course is over, or an empty string if it pauses."""
+        settings = self._settings
+        if not self._round and (settings.keep == "best" or settings.patience or settings.target):
+            self._goal.check_direction(self._learner.metrics.own)  # a run that has begun keeps its direction
         if self._learner.parts.halved:
             await self._round_model()
         while not self._reason and self._round < self._stop:

@@ -95,7 +95,7 @@ class FedAvgSettings:
     """
     best_is: str = "auto"
     """Whether the `highest` or the `lowest` value is best; `auto`: the lowest for a loss or an error, the highest for
-    all other metrics.
+    other built-in metrics. A metric of your own needs this setting, unless it has a usual name such as `error` or `f1`.
     """
     diagnose: bool = False
     """Report for each round how similar the updates are: dissimilarity, gradient diversity, norm, and distance to their

@@ -369,6 +369,11 @@ def test_a_metric_of_the_users_own_can_decide():
     assert torch.equal(worst.params[0], by_hand(worst)[usual.index(max(usual))])
 
 
+def test_an_own_metric_without_a_direction_cannot_decide():
+    with pytest.raises(ConfigError, match=r"course\.best_is"):
+        fedavg(metrics=MetricsSpec(own=("torch:dist",)), best_by="dist", keep="best").play()
+
+
 def test_what_is_not_measured_cannot_decide():
     with pytest.raises(ConfigError, match=r"course\.best_by is 'f1', .* train_loss, acc"):
         fedavg(best_by="f1").play()

@@ -147,3 +147,19 @@ def test_other_outputs_have_a_loss_alone(form, batch_size: int) -> None:
 
 def count(outputs, targets: Tensor) -> int:
     return len(targets)
+
+
+def test_errors_of_a_scaled_label_are_in_its_own_units() -> None:
+    prices, weights = torch.tensor([900.0, 1300.0, 700.0, 1500.0, 1000.0]), torch.tensor([0.1, 0.4])
+    y, rows = (prices - 1000) / 250, torch.arange(5)
+    dataset = Dataset("five", X, y, (), rows, rows[:0], label_scale=(1000.0, 250.0))
+    model = Model.of(nn.Linear(2, 1, bias=False), LOSSES["mse"], X, y)
+    errors = (X @ weights) * 250 + 1000 - prices
+    rmse = errors.square().mean().sqrt().item()
+    assert evaluate(weights, model, dataset.train).figures == pytest.approx({"loss": (rmse / 250) ** 2, "rmse": rmse})
+    own = evaluate(weights, model, dataset.train, own=("mae", "rmse", f"{__name__}:highest_target")).own
+    assert own == pytest.approx({"mae": errors.abs().mean().item(), "rmse": rmse, "highest_target": 1500})
+
+
+def highest_target(outputs: Tensor, targets: Tensor) -> Tensor:
+    return targets.max()

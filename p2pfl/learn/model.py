@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import math
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -265,7 +266,8 @@ def build_model(spec: ModelSpec, dataset: Dataset, seed: int) -> Model:
         loss_name = "cross_entropy" if classes else "mse"
     sentence = f"model.loss is 'bce', which needs two classes, but the data have {classes}; set it to 'cross_entropy'"
     require(loss_name != "bce" or classes <= 2, sentence)
-    outputs = classes if classes and loss_name not in ("bce", "mse") else 1
+    targets = 1 if classes else math.prod(dataset.y.shape[1:])
+    outputs = classes if classes and loss_name not in ("bce", "mse") else targets
     constructor = _find("model.name", spec.name, MODELS)
     inferred = {"input_shape": dataset.input_shape, "outputs": outputs}
     if dataset.sizes:

@@ -234,3 +234,10 @@ def test_a_module_that_needs_the_usual_order_of_memory_gets_it() -> None:
     found = fit_one(Fit(model.initial, model, shard, TrainSpec(batch_size=10), 0))
     assert found.steps == 2
     assert math.isfinite(found.loss)
+
+
+@pytest.mark.parametrize("loss", ["mse", "bce"])
+@pytest.mark.parametrize("name", ["logistic", "mlp"])
+def test_built_in_models_have_an_output_for_each_target(name: str, loss: str) -> None:
+    model = build_model(ModelSpec(name=name, loss=loss), dataset((X[:, :3] > 0).float(), ()), seed=0)
+    assert model.module(X).shape == (6, 3)

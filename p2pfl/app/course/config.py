@@ -17,7 +17,7 @@ import msgspec
 import tyro
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
-from p2pfl.app.course.identity import agreed_hash, own_table
+from p2pfl.app.course.identity import agreed_hash, is_local_source, own_table
 from p2pfl.app.course.references import (
     advice_for_programs,
     references,
@@ -46,6 +46,7 @@ __all__ = [
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
+_DATED = re.compile(rb'=[^"\n]*(?:\d{4}|\d\d[-/. ]\w|[-/. ]\d\d)')  # a feature such as "day=2024-01-31"
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +166,7 @@ def _read(path: Path) -> dict[str, Any]:
     try:
         content = path.read_bytes()
         if path.suffix == ".json":
-            return msgspec.json.decode(content, type=dict[str, Any])
+            return _with_former_dates(path, msgspec.json.decode(content, type=dict[str, Any]))
         return tomllib.loads(decode_text(content))
     except FileNotFoundError:
         raise ConfigError(
@@ -178,6 +179,20 @@ def _read(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is not UTF-8 (line {place}); save it in that encoding") from error
     except (tomllib.TOMLDecodeError, msgspec.DecodeError) as error:
         raise ConfigError(f"{path} is not {'JSON' if path.suffix == '.json' else 'TOML'}: {error}") from error
+
+
+def _with_former_dates(path: Path, given: dict[str, Any]) -> dict[str, Any]:
+    """A course that a release before 0.3.0 has stored reads dates as categories, as its run did.
+
+    Older hosts do not know this setting. So it is left out if the run's data.json has no category that may be a date.
+    """
+    data = given.get("data")
+    if path.name != "course.json" or not isinstance(data, dict) or "dates" in data or "hops" not in data:
+        return given
+    dated = is_local_source(str(data.get("source", "")))
+    with suppress(OSError):
+        dated = _DATED.search(path.with_name("data.json").read_bytes()) is not None
+    return {**given, "data": {**data, "dates": "categories"}} if dated else given
 
 
 def with_topology(config: Config[Any], folder: Path = Path()) -> Config[Any]:

@@ -57,6 +57,8 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
     name = config.course.name
     if stored.course.name != name:
         return config
+    if stored.data.dates == "categories" and not config.data.dates:
+        config = replace(config, data=replace(config.data, dates=stored.data.dates))
     usual = ALGORITHMS[name].settings()
     return replace(config, course=_restored(config.course, stored.course, usual, FORMER.get(name, {})))
 

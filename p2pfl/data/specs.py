@@ -6,17 +6,19 @@ They are plain values, and this module does not import torch.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
 from p2pfl.errors import require
 
-__all__ = ["TABLES", "DataSpec", "Option", "PartitionSpec", "choose", "is_import_path", "is_table"]
+__all__ = ["TABLES", "DataSpec", "Option", "PartitionSpec", "choose", "is_import_path", "is_leaf_file", "is_table"]
 
-TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl")
+TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json")
 """Endings of files with a row for each example. Each file may be gzipped and end in .gz."""
 _ALSO = (".tab", ".dat", ".xls", ".ndjson")
+_LEAF = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*"(users|num_samples|user_data|hierarchies)"')
 
 _IMPORT_PATH = re.compile(r"(?:.+\.py|[^\W\d]\w+(?:\.[^\W\d]\w*)*):[^\W\d]\w*")  # a single letter is a drive of Windows
 
@@ -39,12 +41,21 @@ def is_import_path(text: str) -> bool:
 
 
 def is_table(path: Path) -> bool:
-    """Whether a file is a table, by its name.
+    """Whether a file is a table, by its name. A .json file may be in LEAF's format instead.
 
     >>> is_table(Path("a.CSV")), is_table(Path("a.csv.gz")), is_table(Path("a.npz"))
     (True, True, False)
     """
-    return path.name.lower().removesuffix(".gz").endswith((*TABLES, *_ALSO))
+    return path.name.lower().removesuffix(".gz").endswith((*TABLES, *_ALSO)) and not is_leaf_file(path)
+
+
+def is_leaf_file(path: Path) -> bool:
+    """Whether a path is a .json file that begins like those of LEAF."""
+    with suppress(OSError):  # the reader of tables reports it
+        if path.suffix.lower() == ".json" and path.is_file():
+            with path.open("rb") as file:
+                return _LEAF.match(file.read(100)) is not None
+    return False
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.limits import SizeLimit
+from p2pfl.data.specs import is_leaf_file
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["ALPHABET", "Leaf", "is_leaf", "read_leaf"]
@@ -24,7 +24,6 @@ Array = npt.NDArray[Any]
 
 ALPHABET = "\n !\"&'(),-.0123456789:;>?ABCDEFGHIJKLMNOPQRSTUVWXYZ[]abcdefghijklmnopqrstuvwxyz}"
 """The characters of LEAF's Shakespeare, in order. They are the same for all hosts."""
-_KEYS = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*"(users|num_samples|user_data|hierarchies)"')
 _MAX_BYTES = 8 << 30  # of one file
 _SIDE = 28  # FEMNIST and MNIST have images of 28 x 28, written as 784 numbers
 
@@ -42,10 +41,7 @@ class Leaf(NamedTuple):
 def is_leaf(path: Path) -> bool:
     """Whether the path is a JSON file in LEAF's format, a folder of them, or has such folders `train` and `test`."""
     if path.is_file():
-        if path.suffix.lower() != ".json":
-            return False
-        with path.open("rb") as file:
-            return _KEYS.match(file.read(100)) is not None
+        return is_leaf_file(path)
     return any(is_leaf(files[0]) for files in _parts(path) if files)
 
 

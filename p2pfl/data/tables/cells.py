@@ -1,6 +1,6 @@
 """Reads the cells of a table from any common file format; `features` interprets the columns.
 
-The formats are Excel, Parquet, JSON lines, and text with commas, semicolons, tabs, bars or spaces between the cells, in
+The formats are Excel, Parquet, JSON, and text with commas, semicolons, tabs, bars or spaces between the cells, in
 UTF-8, UTF-16 or Windows-1252. Each may be gzipped. polars reads them. Text that polars and Python's csv module might
 read differently is read by the csv module, which gives the line of a mistake.
 """
@@ -17,22 +17,25 @@ import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 import numpy.typing as npt
 import polars as pl
 
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
-from p2pfl.data.tables.trial_read import Format, read_frame, read_on_trial, unreadable
+from p2pfl.data.tables.trial_read import Format, read_on_trial, unreadable
+from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError
 from p2pfl.text import decode_text
 
 if TYPE_CHECKING:
     from _csv import Reader
+
+    from fastexcel import ExcelReader
 
 __all__ = ["Grid", "grid_of", "read_grid", "read_names"]
 
@@ -62,6 +65,8 @@ class Grid:
     """Whether the file has no column names, so that the columns are called 1, 2, 3..."""
     separator: str = ""
     """The character between the cells of a text; empty for other files."""
+    stored: Mapping[str, pl.Series] = field(default_factory=dict)
+    """For columns of text from Excel: whether the file stores each cell as a number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +78,7 @@ class _Layout:
     separator: str = ","
     notes: tuple[str, ...] = ()
     nameless: bool = False
+    padded: bool = False  # whether spaces come before a quoted cell
 
 
 def read_grid(path: Path, wanted: Collection[str] = (), names: Sequence[str] = ()) -> Grid:
@@ -112,23 +118,20 @@ def read_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
 
 
 def _is_json(path: Path) -> bool:
-    return path.name.lower().removesuffix(".gz").endswith((".jsonl", ".ndjson"))
+    return path.name.lower().removesuffix(".gz").endswith((".json", ".jsonl", ".ndjson"))
 
 
 def _typed(path: Path, content: bytes, kind: Format, wanted: Collection[str]) -> Grid:
     read_on_trial(path, kind)
-    return grid_of(read_frame(content, kind), wanted)
+    return grid_of(read_parquet(content) if kind == "parquet" else read_json_lines(json_lines(path, content)), wanted)
 
 
 def grid_of(frame: pl.DataFrame, wanted: Collection[str] = ()) -> Grid:
     """The cells of a data frame. `wanted`: columns that it should have."""
-    frame = frame.with_columns(
-        pl.col(pl.Boolean).cast(pl.String).str.to_titlecase(),  # as pandas writes them to CSV
-        pl.col(pl.Duration).dt.total_microseconds() / 1e6,
-    )
     index = [name for name in frame.columns if re.fullmatch(r"__index_level_\d+__", name) and name not in wanted]
     notes = ("it has an index of pandas, which is left out",) if index else ()
-    return Grid(frame.drop(index).to_dict(), np.arange(1, len(frame) + 1), notes)
+    columns = {name: plain_types(column) for name, column in frame.drop(index).to_dict().items()}
+    return Grid(columns, np.arange(1, len(frame) + 1), notes)
 
 
 def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:
@@ -160,8 +163,31 @@ def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequen
     if len(book.sheet_names) > 1:
         which = f"the first, {name!r}," if name == book.sheet_names[0] else repr(name)
         notes += (f"it has {len(book.sheet_names)} sheets, of which {which} is read",)
-    frame = frame.slice(layout.above)
-    return _grid(path, frame, np.arange(len(frame)) + layout.above + 1, layout, notes)
+    frame, stored = _with_numbers(book, name, frame)
+    grid = _grid(path, frame.slice(layout.above), np.arange(layout.above, len(frame)) + 1, layout, notes)
+    masks = {layout.names[place]: mask.gather(grid.lines - 1) for place, mask in stored.items()}
+    return replace(grid, stored=masks)
+
+
+def _with_numbers(book: ExcelReader, sheet: str, texts: pl.DataFrame) -> tuple[pl.DataFrame, dict[int, pl.Series]]:
+    """The cells of a sheet, and by the place of a column, which of them it stores as numbers.
+
+    fastexcel writes a number with at most nine decimals. So small numbers are read again, with all their digits.
+    """
+
+    def read_as(kind: Literal["boolean", "float"]) -> pl.DataFrame:
+        return book.load_sheet(sheet, header_row=None, skip_rows=0, dtypes=kind).to_polars()
+
+    columns, stored, floats = texts.get_columns(), {}, None
+    places = [at for at, each in enumerate(columns) if not _is_void(each) and each.str.contains(r"\d\.|^-?0$").any()]
+    not_zero = read_as("boolean") if places else texts  # None for texts and dates
+    for place in places:
+        column = columns[place]
+        stored[place] = not_zero[:, place].is_not_null() & ~column.is_in(["true", "false"])
+        if (small := not_zero[:, place] & column.str.contains(r"^-?0(\.000\d*)?$")).any():
+            floats = read_as("float") if floats is None else floats
+            columns[place] = floats[:, place].cast(pl.String).zip_with(small.fill_null(value=False), column)
+    return pl.DataFrame(columns), stored
 
 
 def _of_text(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:
@@ -169,6 +195,7 @@ def _of_text(path: Path, content: bytes, wanted: Collection[str], names: Sequenc
     if not content.strip():
         raise ConfigError(f"{path} is empty; it needs a line of names and a line for each example")
     layout = _sniff(path, content, wanted, names)
+    layout = replace(layout, padded=b' "' in content and _is_padded(content, layout.separator))
     rows = _count(content, b"\n", 0) + 1
     cells = rows + _count(content, layout.separator.encode(), 0)
     if is_packed(path):
@@ -213,12 +240,20 @@ def _as_utf8(path: Path, content: bytes) -> tuple[bytes, tuple[str, ...]]:
 
 def _rows(text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
     """The rows of a text, each with the number of its last line. Empty lines are skipped."""
-    reader = _reader(io.StringIO(text, newline=""), separator)
+    reader = _reader(io.StringIO(text, newline=""), separator, padded=_is_padded(text.encode(), separator))
     return ((reader.line_num, row) for row in reader if row)
 
 
-def _reader(lines: Iterable[str], separator: str, *, strict: bool = False) -> Reader:
-    return csv.reader(lines, delimiter=separator, skipinitialspace=separator == _SPACES, strict=strict)
+def _reader(lines: Iterable[str], separator: str, *, padded: bool, strict: bool = False) -> Reader:
+    return csv.reader(lines, delimiter=separator, skipinitialspace=padded or separator == _SPACES, strict=strict)
+
+
+def _is_padded(content: bytes, separator: str) -> bool:
+    """Whether a quoted cell may have spaces before it, as in `1, "Bern, BE"`."""
+    starts = (re.escape(separator.encode()), b"\n")
+    return separator != _SPACES and (
+        any(re.search(start + b' +"', content) for start in starts) or re.match(b' +"', content) is not None
+    )
 
 
 def _sniff(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> _Layout:
@@ -336,7 +371,7 @@ def _is_number(cell: str) -> bool:
 
 def _quickly(content: bytes, layout: _Layout) -> pl.DataFrame | None:
     """The rows, read by polars; None if the csv module might read them differently, or if there is a mistake."""
-    if layout.separator == _SPACES:
+    if layout.separator == _SPACES or layout.padded:
         return None
     mark = layout.separator.encode()
     schema = {str(number): pl.String for number in range(len(layout.names))}
@@ -379,12 +414,12 @@ def _carefully(path: Path, content: bytes, layout: _Layout) -> tuple[pl.DataFram
             yield line
 
     frames, rows, lines = [pl.DataFrame(schema=schema)], [], []
-    reader = _reader(physical(), layout.separator)
+    reader = _reader(physical(), layout.separator, padded=layout.padded)
     last: list[str] = []
     try:
         for row in reader:
             line = layout.above + reader.line_num
-            if len(taken) > 1 and _breaks(taken, layout.separator):
+            if len(taken) > 1 and _breaks(taken, layout):
                 raise _unclosed(path, line - len(taken) + 1)
             last, taken[:] = taken[:], []
             if not row or (len(row) < width and not any(map(str.strip, row))):
@@ -400,16 +435,16 @@ def _carefully(path: Path, content: bytes, layout: _Layout) -> tuple[pl.DataFram
                 rows = []
     except csv.Error as error:
         raise unreadable(path, f"line {layout.above + reader.line_num}: {error}") from error
-    if last and len(list(_reader([*last, "\n", "end"], layout.separator))) < 2:
+    if last and len(list(_reader([*last, "\n", "end"], layout.separator, padded=layout.padded))) < 2:
         raise _unclosed(path, layout.above + reader.line_num - len(last) + 1)
     frames.append(pl.DataFrame(rows, schema, orient="row"))
     return pl.concat(frames), np.array(lines, np.int64)
 
 
-def _breaks(lines: Sequence[str], separator: str) -> bool:
+def _breaks(lines: Sequence[str], layout: _Layout) -> bool:
     """Whether a row's text continues after a closing quotation mark, which happens if an earlier one is missing."""
     try:
-        list(_reader(lines, separator, strict=True))
+        list(_reader(lines, layout.separator, padded=layout.padded, strict=True))
     except csv.Error:
         return True
     return False

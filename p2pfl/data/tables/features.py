@@ -292,13 +292,15 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
         )
     listed = spec.labels if name and name == spec.label else spec.categories.get(name, ())
     is_text = bool(name) and name == spec.text
+    stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
     free = not is_text and not listed and name not in spec.categories
     if free and not _has_digit(spec.missing_values) and (plain := plain_figures(raw)) is not None:
-        return Column(path, name, plain.cells, grid.lines, plain, raw)
+        return Column(path, name, plain.cells, grid.lines, plain.with_stored(stored), raw)
     cells = _cells(raw, spec, listed)
     if is_text or listed:
         return Column(path, name, cells, grid.lines, None, raw)
-    figures = _figures(cells, spec)
+    if (figures := _figures(cells, spec)) is not None:
+        figures = figures.with_stored(stored)
     dated = free and figures is None and spec.dates != "categories"
     if dated and (dates := dates_of(cells, spec.dates, gaps=not spec.missing_values)) is not None:
         return Column(path, name, dates.cells, grid.lines, None, raw, dates)

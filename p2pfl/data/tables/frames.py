@@ -72,6 +72,7 @@ def _as_polars(path: Path, frame: Any) -> pl.DataFrame:
     for name in frame.columns:
         column = frame[name]
         require(getattr(column, "ndim", 1) == 1, f"{path} has two columns {str(name)!r}; rename one of them")
+        column = column.dt.to_timestamp() if str(column.dtype).startswith("period") else column
         cells = [None if missing else cell for cell, missing in zip(column.tolist(), column.isna(), strict=True)]
         try:
             columns[str(name)] = pl.Series(str(name), cells)

@@ -30,11 +30,11 @@ _COMMA = r"^[+-]?(\d{1,3}([.'’\s]\d{3})+|\d+|\d*,\d+|(\d{1,3}([.'’\s]\d{3})+
 # Numbers that can only have been written with a decimal point, or only with a decimal comma.
 _SURELY_POINT = (
     r"^[+-]?(\d+\.\d{1,2}|\d*\.\d{4,}|0?\.\d+|0\d*\.\d+|\d{4,}\.\d+|.*,\d{3}\.\d*|\d+(,\d{3}){2,})([eE].*)?$"
-    r"|^[+-]?(\d+\.\d+[eE]|\d{1,2}(,\d{2})+,\d{3}(\.|$))"
+    r"|^[+-]?(\d+\.\d+[eE]|\d{1,2}(,\d{2})+,\d{3}(\.|$))|^[+-]?\d{1,3}(['’\s]\d{3})+\.\d"
 )
 _SURELY_COMMA = (
     r"^[+-]?(\d+,\d{1,2}|\d*,\d{4,}|0?,\d+|0\d*,\d+|\d{4,},\d+|.*\.\d{3},\d*|\d+(\.\d{3}){2,})([eE].*)?$"
-    r"|^[+-]?\d+,\d+[eE]"
+    r"|^[+-]?\d+,\d+[eE]|^[+-]?\d{1,3}(['’\s]\d{3})+,\d"
 )
 _MAYBE = r"\d|(?i:nan|inf)"  # matches every number
 _EITHER = r"^[+-]?\d{1,3}[.,]\d{3}$"
@@ -53,15 +53,30 @@ class Figures:
     plain: pl.Series  # Float64, for cells that any program can read; None elsewhere
     decimal: str  # "." or ","; "?" if the column does not decide; "" if it does not matter
     unit: str = ""  # the text behind each number
+    stored: pl.Series | None = None  # true for cells that the file stores as numbers
+
+    @property
+    def written(self) -> pl.Series:
+        """The cells whose decimal mark a person or a program has chosen; None for those stored as numbers."""
+        return self.cells if self.stored is None else self.cells.set(self.stored, None)
+
+    def with_stored(self, stored: pl.Series | None) -> Figures:
+        """The same column, if the file stores these cells as numbers. No decimal mark applies to them."""
+        if stored is None:
+            return self
+        known = replace(self, stored=stored.fill_null(value=False))
+        return replace(known, decimal=self.decimal and _decimal(known.written))
 
     def filter(self, kept: pl.Series) -> Figures:
         """The column with only some of its rows."""
-        return replace(self, cells=self.cells.filter(kept), plain=self.plain.filter(kept))
+        stored = None if self.stored is None else self.stored.filter(kept)
+        return replace(self, cells=self.cells.filter(kept), plain=self.plain.filter(kept), stored=stored)
 
     @property
     def unclear(self) -> int | None:
         """The row of a cell that could mean one number or a thousand times as much, if the table does not decide."""
-        return int(self.cells.str.contains(_EITHER).arg_true()[0]) if self.decimal == "?" else None
+        rows = self.written.str.contains(_EITHER).arg_true() if self.decimal == "?" else ()
+        return int(rows[0]) if len(rows) else None
 
     def values(self) -> tuple[npt.NDArray[np.float64], int | None]:
         """The numbers, with NaN for missing ones, and the row of the first cell that is not a number, if any."""
@@ -72,6 +87,7 @@ class Figures:
             marked = self.cells.str.contains(_COMMA)
             bare = self.cells.str.replace_all(r"[.'’\s]", "").str.replace(",", ".", literal=True)
             numbers = _floats(bare.set(~marked.fill_null(value=False), None))
+            numbers = numbers if self.stored is None else self.plain.zip_with(self.stored, numbers)
         elif (odd := numbers.is_null() & self.cells.is_not_null()).any():
             marked = odd & self.cells.str.contains(_POINT)
             bare = self.cells.set(~marked.fill_null(value=False), None).str.replace_all(r"[,'’\s]", "")
@@ -116,7 +132,7 @@ def settle_decimals(columns: Mapping[str, Figures], given: str) -> Mapping[str, 
         return {name: replace(column, decimal=given) for name, column in columns.items()}
     if not any(column.decimal for column in columns.values()):
         return columns  # no cell has a comma
-    told = {name: column.decimal or _decimal(column.cells) for name, column in columns.items()}
+    told = {name: column.decimal or _decimal(column.written) for name, column in columns.items()}
     sure = set(told.values()) - {"", "?"}
     common = sure.pop() if len(sure) == 1 else "?"
     return {
@@ -129,11 +145,11 @@ def unsure_point(columns: Mapping[str, Figures]) -> tuple[str, str] | None:
 
     In files with commas between the cells, a point stands before decimals. In files with semicolons, a comma may do so.
     """
-    told = {name: _decimal(column.cells) for name, column in columns.items()}
+    told = {name: _decimal(column.written) for name, column in columns.items()}
     name = next((name for name, mark in told.items() if mark == "?"), None)
     if name is None or not {"", "?"}.issuperset(told.values()):
         return None
-    cells = columns[name].cells
+    cells = columns[name].written
     return name, str(cells.filter(cells.str.contains(_EITHER).fill_null(value=False))[0])
 
 

@@ -1,4 +1,4 @@
-"""Reads Excel, Parquet and JSON lines on trial, in a process with limits on its memory and its processor time.
+"""Reads Excel, Parquet and JSON on trial, in a process with limits on its memory and its processor time.
 
 The parsers of these formats are native code. They allocate what a file asks for, and abort if they cannot. The size
 that a file states does not help, because it may be missing or false. So a file is read only after it has passed here.
@@ -24,10 +24,10 @@ import orjson
 import polars as pl
 
 from p2pfl.data.limits import CELL_BYTES, MAX_DEPTH, SizeLimit, unpacked
+from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError, require
-from p2pfl.text import decode_text
 
-__all__ = ["Format", "read_frame", "read_on_trial", "unreadable"]
+__all__ = ["Format", "read_on_trial", "unreadable"]
 
 Format = Literal["excel", "parquet", "jsonl"]
 
@@ -56,13 +56,6 @@ def read_on_trial(path: Path, kind: Format) -> list[str]:
     if isinstance(found, str):
         raise ConfigError(found)
     return list(found)
-
-
-def read_frame(content: bytes, kind: Format) -> pl.DataFrame:
-    """The table in Parquet or JSON lines."""
-    if kind == "parquet":
-        return pl.read_parquet(content)
-    return pl.read_ndjson(decode_text(content).encode(), infer_schema_length=None)
 
 
 def unreadable(path: Path, error: object) -> ConfigError:
@@ -102,15 +95,19 @@ def _try(kind: Format, limit: SizeLimit) -> list[str]:
         with suppress(zipfile.BadZipFile), zipfile.ZipFile(io.BytesIO(content)) as archive:  # .xls is no archive
             size = sum(member.file_size for member in archive.infolist())
         limit.require(size, f"unpacks to {size:,} bytes", "keep fewer cells or sheets in it")
-    elif kind == "jsonl":
+    memory_bytes = _START_BYTES + 2 * limit.max_bytes
+    if kind == "jsonl":
+        _confine(memory_bytes, _START_SECONDS + (size + limit.max_bytes // CELL_BYTES) // _BYTES_PER_SECOND)
+        content = json_lines(limit.path, content)
         size += _least_cells(content, limit)
-    _confine(_START_BYTES + 2 * limit.max_bytes, _START_SECONDS + size // _BYTES_PER_SECOND)
+    _confine(memory_bytes, _START_SECONDS + size // _BYTES_PER_SECOND)
     if kind == "excel":
         _try_sheets(content, limit)
         return []
     if kind == "jsonl":
-        _require_shallow(limit.path, decode_text(content).encode())
-    frame = read_frame(content, kind)
+        _require_shallow(limit.path, content)
+    frame = read_parquet(content) if kind == "parquet" else read_json_lines(content)
+    frame = pl.DataFrame([plain_types(column) for column in frame.iter_columns()])
     _require_small(frame, limit, _MENDS[kind])
     return frame.columns
 

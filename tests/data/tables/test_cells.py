@@ -35,6 +35,8 @@ def read(folder: Path, content: str | bytes, name: str = "people.csv", **options
         (ROWS.encode("utf-16-le"), "a.csv"),
         (ROWS.encode("cp1252"), "a.csv"),
         (GERMAN, "a.csv"),
+        ('"' + GERMAN.replace(";", '", "').replace("\n", '"\n "')[:-2], "a.csv"),
+        (ROWS.replace(",Bern", ',  "Bern"'), "a.csv"),
         ("sep=;\r\n" + GERMAN.replace("\n", "\r\n"), "a.csv"),
         (GERMAN.replace(";", "\t"), "a.tsv"),
         (ROWS.replace(",", "|"), "a.txt"),

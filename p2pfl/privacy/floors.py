@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -31,27 +31,33 @@ class Floors:
     admits: Callable[[str], bool] = field(default=lambda peer: True)
     record: SumRecord | None = None
     """The sums of all runs with this client's data; None: only those of this process count."""
+    counts_server: bool = True
+    """Whether a server that trains counts for `min_cohort`, although its update hides nothing from itself."""
+    server: str = ""
+    """The id of the server, which may be on the list too."""
 
     def __post_init__(self) -> None:
         require(self.min_cohort >= 3, f"min_cohort is {self.min_cohort}; it must be at least 3, or a sum hides nothing")
         require(0 <= self.min_threshold < 1, f"min_threshold is {self.min_threshold}; it must lie in [0, 1)")
         require(self.sessions_per_hour >= 0, f"sessions_per_hour is {self.sessions_per_hour}; it must not be negative")
 
-    def accepts(self, plan: ThresholdPlan) -> bool:
-        """Whether enough clients must collude to unmask one."""
-        return plan.threshold > self.min_threshold * (plan.degree + 1)
+    def accepts(self, plan: ThresholdPlan, *, server_holds: bool = False) -> bool:
+        """Whether enough clients must collude to unmask one. `server_holds`: the server has one share itself."""
+        return plan.threshold - server_holds > self.min_threshold * (plan.degree + 1 - server_holds)
+
+    def counted(self, peers: Collection[str]) -> int:
+        """The number of these members that count for `min_cohort`."""
+        return len(peers) - (not self.counts_server and self.server in peers)
 
     def check(self, roster: SessionRoster) -> None:
         """Raise AggregationAborted for a list of clients that does not meet these requirements."""
         strangers = tuple(peer for peer in roster.peers if not self.admits(peer))
         if strangers:
             raise AggregationAborted("is on the list of clients, but is not admitted here", culprits=strangers)
-        if len(roster) < self.min_cohort:
-            raise AggregationAborted(
-                f"{len(roster)} clients are on the list, but this client asks for {self.min_cohort}"
-            )
+        if (count := self.counted(roster.peers)) < self.min_cohort:
+            raise AggregationAborted(f"{count} clients are on the list, but this client asks for {self.min_cohort}")
         plan = roster.plan
-        if not self.accepts(plan):
+        if not self.accepts(plan, server_holds=self.server in roster):
             raise AggregationAborted(
                 f"{plan.threshold} of {plan.degree + 1} clients could unmask this client, but its min_threshold asks "
                 f"for more than {self.min_threshold:g} of them"

@@ -20,8 +20,8 @@ class Policy:
     """The rules of a site. Each is a key of policy.toml, an option, and a keyword of `p2pfl.join`."""
 
     require: Literal["secure-sum", "noise"] | None = None
-    """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over several sites.
-    `noise`: they leave only with differential privacy."""
+    """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over at least three
+    sites besides the hub. `noise`: they leave only with differential privacy."""
     min_rows: int | None = None
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. The
     default is 10. Without a policy file or this option, a course without a secure sum only causes a warning."""
@@ -43,7 +43,7 @@ class Policy:
     one site."""
     min_cohort: int | None = None
     """Updates go only into secure sums of at least so many sites. A course without secure sums is refused. Unless this
-    is set, a sum needs 3."""
+    is set, a sum needs 3. A hub that trains counts as one of them only for a site that has no rule about sums."""
     min_threshold: float | None = None
     """More than this share of the other sites must collude to reveal an update. A course without secure sums is
     refused. Unless this is set, the share is 0.5."""
@@ -75,7 +75,7 @@ class Policy:
         usual = Floors()
         cohort = usual.min_cohort if self.min_cohort is None else self.min_cohort
         threshold = usual.min_threshold if self.min_threshold is None else self.min_threshold
-        return Floors(cohort, threshold, self.sessions_per_hour)
+        return Floors(cohort, threshold, self.sessions_per_hour, counts_server=not self.sum_rules)
 
     @property
     def sum_rules(self) -> list[str]:

@@ -76,7 +76,6 @@ TABLE = (
     Requirement(_TRAINS, {"course.coordinator": only("fixed")}, "elections are planned for a seat 0 without examples"),
     Requirement(_TRAINS, {"course.unseen": UNSET}, "the server could be drawn as a client that never trains"),
     Requirement(_TRAINS, {"privacy": UNSET}, "the noise and the budgets are planned for clients only"),
-    Requirement(_TRAINS, {"course.privacy": only("plain")}, "only clients are members of a secure sum"),
     # Secure aggregation
     Requirement(
         {"course.privacy": _SECRET},

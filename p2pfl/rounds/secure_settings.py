@@ -12,7 +12,7 @@ from p2pfl.privacy.thresholds import Resilience
 
 __all__ = [
     "ADDITIVE", "CONSISTENT", "HOOD", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec", "SecAggSpec", "absence_notes",
-    "stranger_notes",
+    "server_notes", "stranger_notes",
 ]  # fmt: skip
 
 SECAGG = "secagg"
@@ -70,6 +70,16 @@ def absence_notes(settings: Any, mode: str) -> list[str]:
         f"sums can reveal nearly the update of such a client{counted}; set it to 1, or privacy.mode to 'ddp'"
         for name in ("fraction", "quorum")
         if getattr(settings, name) < 1
+    ]
+
+
+def server_notes(settings: Any) -> list[str]:
+    """A note for a secure sum whose server is one of its members."""
+    if getattr(settings, "privacy", "plain") not in PRIVACY[1:] or not getattr(settings, "server_trains", False):
+        return []
+    return [
+        "course.server_trains is true, so the hub can subtract its own update from each secure sum; with three sites, "
+        "it knows the sum of the other two"
     ]
 
 

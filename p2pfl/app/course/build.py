@@ -38,7 +38,7 @@ from p2pfl.learn.training.train import fit
 from p2pfl.privacy.floors import Floors
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.secure_settings import absence_notes
+from p2pfl.rounds.secure_settings import absence_notes, server_notes
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.topology.families import build
 from p2pfl.topology.file import loads
@@ -243,7 +243,7 @@ def topology_notes(config: Config[Any]) -> list[str]:
 def privacy_notes(config: Config[Any]) -> list[str]:
     """Notes about what others can learn from this node's updates, one line each; none if updates are hidden."""
     if not config.privacy.plain or getattr(config.course, "privacy", "plain") != "plain":
-        return [*config.privacy.notes, *absence_notes(config.course, config.privacy.mode)]
+        return [*config.privacy.notes, *server_notes(config.course), *absence_notes(config.course, config.privacy.mode)]
     usual = "privacy is plain: links are encrypted, but anyone who receives an update can infer training data"
     return str(getattr(config.course, "exposed", usual)).splitlines()
 

@@ -20,7 +20,7 @@ from p2pfl.app.status.budget import budget_warning
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.account import Account
-from p2pfl.rounds.secure_settings import absence_notes, stranger_notes
+from p2pfl.rounds.secure_settings import absence_notes, server_notes, stranger_notes
 
 __all__ = ["Review", "review_course"]
 
@@ -44,7 +44,7 @@ async def review_course(enrolment: Enrolment) -> Review:
         if not site.is_absent(config, seat):
             setup = await site.read(config, seat, None)
             facts, more = site.facts(setup, seat, describes=True), _budget(options, setup, seat)
-        return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config))
+        return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
     left = begun(options, enrolment.node.id)
     course = await course_to_play(enrolment.node, options, enrolment.display.line, left, drafts=True)
     try:
@@ -68,7 +68,7 @@ async def review_course(enrolment: Enrolment) -> Review:
             more += (Breach("data", note, binding=False) for note in setup.dataset.notes)
         except ConfigError as error:
             more.append(Breach("fitting data", f"the data of this site do not fit the course: {error}"))
-    return Review(terms, facts, more, _notes(enrolment, config))
+    return Review(terms, facts, more, _notes(enrolment, config, options.seat))
 
 
 def _budget(options: NodeOptions, setup: Setup, seat: int) -> list[Breach]:
@@ -80,7 +80,7 @@ def _budget(options: NodeOptions, setup: Setup, seat: int) -> list[Breach]:
     return [Breach("epsilon_max", sentence, binding=False)] if sentence else []
 
 
-def _notes(enrolment: Enrolment, config: Config[Any]) -> list[str]:
+def _notes(enrolment: Enrolment, config: Config[Any], seat: int | None) -> list[str]:
     """The risks that remain in a course with protection."""
-    strangers = stranger_notes(config.course, enrolment.options.policies)
+    strangers = server_notes(config.course) if seat == 0 else stranger_notes(config.course, enrolment.options.policies)
     return [*strangers, *absence_notes(config.course, config.privacy.mode), *config.privacy.notes]

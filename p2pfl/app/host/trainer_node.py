@@ -132,7 +132,8 @@ class TrainerNode:
             self._display.detail(f"training is computed by {self._compute!r}")
         exposed: list[str] = []
         if seat in setup.shards:
-            exposed = [*privacy_notes(setup.config), *stranger_notes(setup.config.course, self._options.policies)]
+            strangers = stranger_notes(setup.config.course, self._options.policies) if seat else []
+            exposed = [*privacy_notes(setup.config), *strangers]
         config = setup.config
         said = (*code_notes(config), *exposed, *attack_notes(config), *compression_notes(config), *data_notes(setup))
         for note in said:

@@ -18,11 +18,11 @@ __all__ = ["PrivacyAnswer", "Viewpoint", "who_can_read"]
 _GUESSED = "Records can be guessed from an update."
 _SUMS = {
     "secagg": (
-        "{who} gets only sums of 3 or more, as long as it keeps to the protocol and few clients help it. "
+        "{who} gets only sums of {least} or more, as long as it keeps to the protocol and few clients help it. "
         "If it cheats, it can unmask one."
     ),
     "secagg+consistency": (
-        "{who} gets only sums of 3 or more, as long as few clients help it. "
+        "{who} gets only sums of {least} or more, as long as few clients help it. "
         "If it cheats, this holds only for clients with an allow list."
     ),
     "additive": (
@@ -63,7 +63,7 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
             f"{who}, in effect", f"It gets only sums, but with {setting} a sum can show single records."
         )
     if sums in _SUMS:
-        detail = _SUMS[sums].format(who=who, colluders=_colluders(course.get("secagg", {})))
+        detail = _sums_seen(course, who)
         if mode != "ddp":
             detail += " Sums of several rounds can still reveal one."
         return PrivacyAnswer("Nobody directly", detail)
@@ -72,6 +72,14 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
         return PrivacyAnswer(f"{who}, with noise", f"Epsilon limits what others learn about a node{limit}.")
     more = "Noise is added only afterwards, to the sum." if mode == "cdp" else "Secure aggregation would hide it."
     return PrivacyAnswer(who, f"{_GUESSED} {more}")
+
+
+def _sums_seen(course: Mapping[str, Any], who: str) -> str:
+    """What the receiver of secure sums learns."""
+    trains = course.get("server_trains") is True
+    seen = _SUMS[course["privacy"]].format(who=who, least=3 - trains, colluders=_colluders(course.get("secagg", {})))
+    own = " It trains too and knows its own update: with three sites, it knows the sum of the other two."
+    return seen + own * trains
 
 
 def _undermining(config: Mapping[str, Any]) -> str:

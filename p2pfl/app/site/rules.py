@@ -121,7 +121,7 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
                 f"{_OWN_CODE if site.own_code else fix}, or remove the rule",
             )
         return
-    floors, rounds = policy.floors, terms.setting("rounds", 0)
+    rounds = terms.setting("rounds", 0)
     if 0 < policy.sessions_per_hour < rounds:
         yield Breach(
             "sessions_per_hour",
@@ -129,24 +129,40 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
             "out the rounds above that limit, and these fail if too few sites remain; raise --sessions-per-hour",
             binding=False,
         )
-    if terms.cohort < floors.min_cohort:
-        yield Breach(
-            "min_cohort",
-            f"min_cohort is {floors.min_cohort}, but a sum of this course has at most {terms.cohort} sites; ask the "
-            "hub for more sites, or lower --min-cohort",
-        )
-    elif terms.sums != HOOD and not floors.accepts(found := plan(terms.cohort, terms.secagg.resilience(terms.sums))):
-        yield Breach(
-            "min_threshold",
-            f"min_threshold is {floors.min_threshold:g}, but {found.threshold} of {found.degree + 1} sites could "
-            "unmask an update; ask the hub for a higher course.secagg.adversaries, or lower --min-threshold",
-        )
+    yield from _cohort(policy, terms, site)
     if terms.inequality and not (policy.unequal_sums or terms.is_noisy):
         yield Breach(
             "unequal_sums",
             f"{terms.inequality} makes the members of a secure sum train differently, so a sum can be nearly this "
             "site's own update; ask the hub to remove it, or allow it with --unequal-sums",
         )
+
+
+def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """The size and the threshold of a sum. A hub that trains knows its own update and holds a share."""
+    floors, with_hub = policy.floors, terms.server_trains and site.seat != 0
+    if terms.cohort < floors.min_cohort:
+        yield Breach(
+            "min_cohort",
+            f"min_cohort is {floors.min_cohort}, but a sum of this course has at most {terms.cohort} sites; ask the "
+            "hub for more sites, or lower --min-cohort",
+        )
+    elif with_hub and not floors.counts_server and terms.cohort == floors.min_cohort:
+        rule = "min_cohort" if policy.min_cohort else policy.sum_rules[0]
+        yield Breach(
+            rule,
+            f"the policy has {rule}, so a sum needs {floors.min_cohort} sites, but the hub trains too and would know "
+            f"the sum of the other {terms.cohort - 1}; ask the hub for one more site, or remove the rule",
+        )
+    elif terms.sums != HOOD:
+        found = plan(terms.cohort, terms.secagg.resilience(terms.sums))
+        if not floors.accepts(found, server_holds=with_hub):
+            yield Breach(
+                "min_threshold",
+                f"min_threshold is {floors.min_threshold:g}, but {found.threshold - with_hub} of "
+                f"{found.degree + 1 - with_hub} sites could unmask an update; ask the hub for a higher "
+                "course.secagg.adversaries, or lower --min-threshold",
+            )
 
 
 def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:

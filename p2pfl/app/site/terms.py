@@ -122,10 +122,10 @@ class Terms:
 
     @property
     def cohort(self) -> int:
-        """The most sites that a secure sum can have."""
-        others = self.seats - 1
+        """The most sites that a secure sum can have, including a server that trains."""
         if self.sums == HOOD:
-            return others
+            return self.seats - 1
+        others = self.seats - (not self.server_trains)
         expected = max(1, round(self.setting("fraction", 1.0) * others))
         asked = min(others, math.ceil(expected * (1 + self.setting("over_selection", 0.0)) - 1e-9))
         return math.ceil(asked / (self.setting("robust", {"groups": 0}).get("groups") or 1))
@@ -194,7 +194,7 @@ class Terms:
                 "privacy.colluders": self.noise.coalition,
             }
         if self.sums:
-            levels |= {"topology.n": self.cohort, "[nodes]": not self.inequality}
+            levels |= {"topology.n": self.cohort - self.server_trains, "[nodes]": not self.inequality}
             levels |= {f"course.{name}": self.setting(name, 1.0) for name in ("fraction", "quorum")}
             secagg: Mapping[str, float] = self.setting("secagg", {})
             levels |= {f"course.secagg.{name}": secagg.get(name, 0) for name in ("adversaries", "colluders", "window")}

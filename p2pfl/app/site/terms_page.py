@@ -77,9 +77,9 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
 
 def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
     anybody = terms.family in ("gossip", "own") or terms.setting("coordinator", "") == "elect"
-    serves = anybody or not site.trains or (terms.server_trains and site.seat == 0)
+    serves = anybody or not site.trains or _is_server(terms, site)
     parts = {"node": True, "trainer": site.trains, "server": serves, "first": site.describes, "hub": site.is_hub}
-    receiver = _RECEIVERS.get(terms.family, "the server")
+    receiver = _RECEIVERS.get(terms.family, "the server" + ", which is this site" * _is_server(terms, site))
     for each, how in leaving(terms):
         if parts[each.sender]:
             form = "" if how == "yes" else f" ({how})"
@@ -95,12 +95,23 @@ def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
         yield "The method is code of the course's authors, which may send more. Read it before you allow it."
 
 
+def _is_server(terms: Terms, site: SiteFacts) -> bool:
+    """Whether this site is a server that trains."""
+    return terms.server_trains and site.seat == 0
+
+
 def _readers(terms: Terms, site: SiteFacts, notes: Sequence[str]) -> Iterator[str]:
     if not site.trains:
         yield "Nobody: it has none."
         return
     answer = who_can_read(terms.tables, "gossip" if terms.family == "gossip" else "client")
-    yield f"{answer.answer}. {answer.detail}"
+    if _is_server(terms, site):
+        yield (
+            "Nobody directly: this site is the server. The other sites get the common model, so together they can "
+            "compute this site's update."
+        )
+    else:
+        yield f"{answer.answer}. {answer.detail}"
     if terms.noise.plain:
         yield "No noise is added, so nothing limits what the trained model can tell about a single person."
     elif terms.epsilon < math.inf:

@@ -231,8 +231,8 @@ class Client:
             raise AggregationAborted("we have sent our vector, but are reported as lost")
         if not chosen <= self._sharers:
             raise AggregationAborted("a client is reported to have sent a vector, but it has not shared its seeds")
-        if len(chosen) < self._floors.min_cohort:
-            raise AggregationAborted(f"the sum has {len(chosen)} vectors, but we ask for {self._floors.min_cohort}")
+        if (count := self._floors.counted(chosen)) < self._floors.min_cohort:
+            raise AggregationAborted(f"the sum has {count} vectors, but we ask for {self._floors.min_cohort}")
         self._enough(chosen, "have sent a vector")
         self.roster.check_sum(chosen)
         return chosen

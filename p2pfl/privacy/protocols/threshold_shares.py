@@ -54,7 +54,9 @@ class Sharer(Splitter):
                 yield seal(self._agreed(other), self.roster.sid, self.me, other, share.tobytes())
 
     def _givers(self, dealers: Sequence[int]) -> tuple[str, ...]:
-        chosen, least = self.roster.chosen(dealers), max(self.roster.plan.threshold, self._floors.min_cohort)
+        chosen = self.roster.chosen(dealers)
+        uncounted = len(chosen) - self._floors.counted(chosen)
+        least = max(self.roster.plan.threshold, self._floors.min_cohort + uncounted)
         if self.me not in chosen or len(chosen) < least:
             raise AggregationAborted(
                 f"{len(chosen)} clients are reported to have shared; {least} are needed, including us"

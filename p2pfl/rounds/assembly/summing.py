@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from p2pfl.journal.journal import Journal
@@ -14,7 +15,7 @@ from p2pfl.rounds.secure.session import Secrecy
 from p2pfl.rounds.secure.shares_client import AdditiveTrainer, ThresholdTrainer
 from p2pfl.rounds.secure.shares_server import AdditiveClients
 from p2pfl.rounds.secure_settings import ADDITIVE, CONSISTENT, SECAGG, THRESHOLD
-from p2pfl.rounds.server.client import duties_of
+from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.server import Server
@@ -35,9 +36,16 @@ class SummingServer(Server):
         clients: Iterable[int],
         stop: int | None = None,
         journal: Journal | None = None,
+        member: PledgedTrainer[Any] | None = None,
     ) -> None:
+        """`member`: its own client, with `course.server_trains`."""
         self._secrecy = secrecy
+        self._member = member
         super().__init__(learner, settings, clients, stop, journal, secrecy.strategy)
+
+    def _own_client(self, learner: Learner, journal: Journal | None, strategy: Strategy | None) -> Trainer:
+        assert self._member is not None, "a server that trains is given its client"
+        return self._member
 
 
 class SecretServer(SummingServer):
@@ -46,7 +54,7 @@ class SecretServer(SummingServer):
     def _clients_of(
         self, seats: Iterable[int], learner: Learner, rules: RoundRules, strategy: Strategy | None, *, certify: bool
     ) -> Clients:
-        return SecretClients(seats, rules, learner, self._secrecy, certify=certify)
+        return SecretClients(seats, rules, learner, self._secrecy, self._member, certify=certify)
 
 
 class AdditiveServer(SummingServer):
@@ -55,7 +63,7 @@ class AdditiveServer(SummingServer):
     def _clients_of(
         self, seats: Iterable[int], learner: Learner, rules: RoundRules, strategy: Strategy | None, *, certify: bool
     ) -> Clients:
-        return AdditiveClients(seats, rules, learner, self._secrecy, certify=certify)
+        return AdditiveClients(seats, rules, learner, self._secrecy, self._member, certify=certify)
 
 
 SECRET_ROLES: Mapping[str, tuple[type[SummingServer], type[PledgedTrainer[Any]]]] = {
@@ -73,7 +81,9 @@ def secret_role(context: SeatContext, strategy: Strategy) -> SummingServer | Ple
     """
     secrecy = Secrecy.of(context, strategy)
     server, client = SECRET_ROLES[context.settings.privacy]
+    member = partial(client, context.learner, 0, context.journal, secrecy, context.floors, duties_of(context))
     if context.seat:
-        return client(context.learner, 0, context.journal, secrecy, context.floors, duties_of(context))
+        return member()
+    own = member() if secrecy.server_trains else None
     clients = context.topology.union.neighbors(0)
-    return server(secrecy, context.learner, context.settings, clients, context.stop, context.journal)
+    return server(secrecy, context.learner, context.settings, clients, context.stop, context.journal, own)

@@ -28,6 +28,7 @@ from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Ma
 from p2pfl.rounds.secure.session import UNSAVED, AggregationLeft, Secrecy, SessionInput, digest, signer_of, unhurried
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.duties import Duties
+from p2pfl.wire.message import Message, Request, handled_by
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
 
@@ -49,6 +50,7 @@ class Takes(Protocol):
 
 
 ClientT = TypeVar("ClientT", bound=Takes)
+ReplyT = TypeVar("ReplyT", bound=Message)
 
 
 @dataclass(slots=True, eq=False)
@@ -111,11 +113,15 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         """Always false: a client that only trains would show its update."""
         return False
 
-    async def run(self, node: Node) -> None:
-        try:
-            await super().run(node)
-        finally:
-            self._leave()
+    async def answer(self, request: Request[ReplyT], own: Peer) -> ReplyT:
+        """Answer the server of this very node, which trains too. `own` stands for this node."""
+        (handler,) = (getattr(self, name) for name, kind in handled_by(type(self)) if kind is type(request))
+        reply: ReplyT = await handler(request, own)
+        return reply
+
+    def close(self) -> None:
+        super().close()
+        self._leave()
 
     # -- refused requests ------------------------------------------------------------------------------------------
 
@@ -152,11 +158,11 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
                 difference = strategy.up.vector(update.params) - self._secrecy.reference(received)
-                self._begin(node, session, update, difference, await self._learner.digest(difference))
+                self._begin(peer, session, update, difference, await self._learner.digest(difference))
             client = self._pledged(request.session).client
         return Keys(client.advert.keys, client.advert.signature)
 
-    def _begin(self, node: Node, session: AggregationSession, update: Update, difference: Tensor, found: str) -> None:
+    def _begin(self, server: Peer, session: AggregationSession, update: Update, difference: Tensor, found: str) -> None:
         """Join a session, and leave any earlier one."""
         self._leave()
         if self._secrecy.run and session.run != self._secrecy.run:
@@ -166,11 +172,20 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         if found in self._given:
             raise AggregationAborted("this update was already given to another session")
         self._record.begin(self._floors.sessions_per_hour)
-        signer = signer_of(node)
-        floors = replace(self._floors, admits=node.transport.admits)
+        signer = signer_of(server.node)
+        floors = self._floors_with(server, signer.peer_id)
         client, weight = self.client_type(session, signer, floors), self._secrecy.weight(update.num_examples)
         given = SessionInput(difference, weight, update.loss, self._secrecy.seed(signer))
         self._pledge = PledgedUpdate(client, given, found, session.round)
+
+    def _floors_with(self, server: Peer, me: str) -> Floors:
+        """This client's requirements in a session of this server, which is a member only if the course says so."""
+        trains, trusts = self._secrecy.server_trains, server.node.transport.admits
+        return replace(
+            self._floors,
+            admits=lambda peer: peer == me or (trains if peer == server.id else trusts(peer)),
+            server="" if server.id == me else server.id,
+        )
 
     def _is_used(self, model: str) -> bool:
         return model in self._used or self._record.is_used(model)

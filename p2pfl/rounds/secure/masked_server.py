@@ -10,14 +10,15 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from functools import partial
+from typing import Any, Generic, Protocol, TypeVar
 
 import numpy as np
 import torch
 
-from p2pfl.errors import AggregationAborted, RemoteProtocolError
+from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Contribution
-from p2pfl.node.events import AggregationFailed, Event
+from p2pfl.node.events import AggregationFailed, Event, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
@@ -27,6 +28,7 @@ from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Reve
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import Train
+from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
 from p2pfl.rounds.secure.session import Secrecy, digest, signer_of, unhurried
 from p2pfl.rounds.server.clients import Clients, Cohort, Collected, ReplyT, seat_of
@@ -58,10 +60,12 @@ AggregatorT = TypeVar("AggregatorT", bound=Enlists)
 class Play(Generic[AggregatorT]):
     """The state of a session in progress."""
 
-    def __init__(self, node: Node, aggregator: AggregatorT, peers: Iterable[Peer]) -> None:
+    def __init__(self, node: Node, aggregator: AggregatorT, cohort: Cohort) -> None:
         self.node = node
         self.aggregator = aggregator
-        self.peers = {peer.id: peer for peer in peers}
+        self.own = Peer(node, node.id) if cohort.own else None
+        """The server itself, if it is a member. It is never linked."""
+        self.peers = {peer.id: peer for peer in (*cohort.peers, self.own) if peer is not None}
         self.survivors: list[int] = []
 
     @property
@@ -100,10 +104,21 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
     """
 
     def __init__(
-        self, seats: Iterable[int], rules: RoundRules, learner: Learner, secrecy: Secrecy, *, certify: bool = False
+        self,
+        seats: Iterable[int],
+        rules: RoundRules,
+        learner: Learner,
+        secrecy: Secrecy,
+        own: PledgedTrainer[Any] | None = None,
+        *,
+        certify: bool = False,
     ) -> None:
-        """`certify`: record the hash of each masked update. Its weight is unknown and recorded as 1."""
-        super().__init__(seats, rules, learner, strategy=secrecy.strategy, certify=certify)
+        """`own`: the server's own client, if it trains too. It is a member of the sessions like any other.
+
+        `certify`: record the hash of each masked update. Its weight is unknown and recorded as 1.
+        """
+        super().__init__(seats, rules, learner, own, strategy=secrecy.strategy, certify=certify)
+        self._member = own
         self._secrecy = secrecy
         self._revealing = False  # whether clients have begun to reveal a sum from the current model
         self._refused = False  # whether a client has refused the model of this round
@@ -163,11 +178,15 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         If all clients are asked, the groups stay the same, because changing groups reveal more.
         """
         many, asked = self.rules.robust.groups, [seat_of(peer) for peer in cohort.peers]
-        dealt = self._trainers if self.rules.asked(self.total) == self.total else asked
+        own = [self.learner.seat] if cohort.own else []
+        dealt = self._trainers if self.rules.asked(self.total) == self.total else (*own, *asked)
         drawn = sorted(dealt, key=lambda seat: seed_of(self.learner.seed, "group", seat))
         group = {seat: place % many for place, seat in enumerate(drawn)}
         return [
-            Cohort(tuple(peer for peer, seat in zip(cohort.peers, asked, strict=True) if group.get(seat) == number))
+            Cohort(
+                tuple(peer for peer, seat in zip(cohort.peers, asked, strict=True) if group.get(seat) == number),
+                cohort.own and group[self.learner.seat] == number,
+            )
             for number in range(many)
         ]
 
@@ -205,14 +224,26 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         return AggregationSession(self._secrecy.run, request.round, nonce, model, self._secrecy.terms)
 
     async def _ask(
-        self, play: Play[AggregatorT], requests: Mapping[Peer, Request[ReplyT]], take: _Take[ReplyT]
+        self, play: Play[AggregatorT], requests: Mapping[Peer, Request[ReplyT]], take: _Take[ReplyT], enough: int = 0
     ) -> None:
-        """Run a later stage of a session.
+        """Run a stage of a session, until there are `enough` answers.
 
-        It waits for all remaining clients, since each lost one burdens the others.
+        By default it waits for all remaining clients, since each lost one burdens the others.
         """
-        asking = Replies(play.node, requests, self.patience(play.node))
-        await self._gather(asking, play.node, play.round, take, len(requests))
+        node, others = play.node, {peer: each for peer, each in requests.items() if peer is not play.own}
+        first = partial(self._ask_own, play, play.own, requests[play.own], take) if play.own in requests else None
+        asking = Replies(node, others, self.patience(node))
+        await self._gather(asking, node, play.round, take, enough or len(requests), first)
+
+    async def _ask_own(self, play: Play[AggregatorT], own: Peer, request: Request[ReplyT], take: _Take[ReplyT]) -> int:
+        """Let the server's own client answer. Returns the number of usable answers."""
+        assert self._member is not None, "the server is in the cohort but does not train"
+        try:
+            await take(own, await self._member.answer(request, own), 0.0)
+        except (P2pflError, ValueError) as error:
+            play.node.emit(UpdateMissing.because(play.round + 1, play.node.name, error))
+            return 0
+        return 1
 
     async def _advertise(self, play: Play[AggregatorT], request: Train) -> None:
         async def take(peer: Peer, keys: Keys, _: float) -> None:
@@ -222,9 +253,8 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
             play.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 
         enlist = Enlist(play.nonce, self._secrecy.run, request.round, request.params)
-        asking = play.node.ask_all(play.peers.values(), enlist, rejoin_seconds=self.patience(play.node))
         enough = min(self.rules.enough(self.total) // (self.rules.robust.groups or 1), len(play.peers))
-        await self._gather(asking, play.node, play.round, take, enough)
+        await self._ask(play, dict.fromkeys(play.peers.values(), enlist), take, enough)
 
     def _collected(
         self, play: Play[AggregatorT], total: Words, hashes: Mapping[str, bytes], request: Train, members: int
@@ -253,7 +283,7 @@ class SecretClients(SummedClients[Aggregator]):
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         session = await self._begin(node, request)
         aggregator = Aggregator(session, self._secrecy.strategy.up.numel, signer_of(node).verifies)
-        play = Play(node, aggregator, cohort.peers)
+        play = Play(node, aggregator, cohort)
         await self._advertise(play, request)
         await self._share(play)
         await self._mask(play)

@@ -87,13 +87,15 @@ class Secrecy:
     """The name of the run; empty without a journal."""
     noise: Source | None = None
     """The source of seeds for rounding and noise; None: the source of the node's keys."""
+    server_trains: bool = False
+    """Whether the server is a member of the sums."""
 
     @classmethod
     def of(cls, context: SeatContext, strategy: Strategy) -> Secrecy:
         """Derive the parameters from the settings of a course. Raises ConfigError for settings that conflict."""
         settings, learner = context.settings, context.learner
         spec: SecAggSpec = settings.secagg
-        clients = len(context.topology.union.neighbors(0)) if context.topology.n > 1 else 0
+        clients = len(context.topology.union.neighbors(0)) + settings.server_trains if context.topology.n > 1 else 0
         additive, resilience = settings.privacy == ADDITIVE, spec.resilience(settings.privacy)
         few = settings.privacy in (ADDITIVE, THRESHOLD)
         _check_size(settings.rules, clients, resilience, MAX_CLIENTS if few else _MAX_CLIENTS)
@@ -108,7 +110,9 @@ class Secrecy:
             encoding.ring(clients)  # raises if the sum does not fit
             noise = source_of(context.privacy.deterministic_noise, learner.seed, "shares of noise", learner.seat)
         terms = SessionTerms(encoding, resilience, clients, weighed, schema, wide=additive)
-        return cls(strategy, terms, context.journal.run if context.journal is not None else "", noise)
+        return cls(
+            strategy, terms, context.journal.run if context.journal is not None else "", noise, settings.server_trains
+        )
 
     @property
     def additive(self) -> bool:
@@ -199,7 +203,8 @@ def _check_size(rules: RoundRules, clients: int, resilience: Resilience, most: i
     require(
         enough >= _LEAST_CLIENTS,
         f"{who} can finish with {enough} clients; secure aggregation needs at least {_LEAST_CLIENTS}; raise "
-        "topology.n (it counts the server too), course.fraction or course.quorum, or lower course.robust.groups",
+        "topology.n (it counts the server too), course.fraction or course.quorum, or lower course.robust.groups; with "
+        "course.server_trains, the server counts as a client",
     )
     require(
         asked <= most,

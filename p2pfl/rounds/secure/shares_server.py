@@ -68,7 +68,7 @@ class AdditiveClients(SummedClients[Adder]):
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
         session, kind = await self._begin(node, request), Adder if self._secrecy.additive else Interpolator
-        play = Play(node, kind(session, self._secrecy.size, signer_of(node).verifies), cohort.peers)
+        play = Play(node, kind(session, self._secrecy.size, signer_of(node).verifies), cohort)
         await self._advertise(play, request)
         await self._split(play)
         await self._add(play)

@@ -21,7 +21,7 @@ from p2pfl.journal.certificate import Contribution
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.node.replies import Asking
+from p2pfl.node.replies import Asking, Replies
 from p2pfl.rounds.client_metrics import CLIENT, UNSEEN, ClientScores, ClientsEvaluated, weighted_mean
 from p2pfl.rounds.learner import LARGE, Learner, seed_of
 from p2pfl.rounds.messages import Evaluate, Finish, Score, Train, Update, number
@@ -229,25 +229,34 @@ class Clients:
 
         `take` raises AggregationAborted, RemoteProtocolError or ValueError if it cannot use an answer. Clients without
         a usable answer are reported as missing. `first` runs before any answer is read; it does the server's own
-        part and returns the number of updates so far.
+        part and returns the number of updates so far. If it misses the deadline, the answers until then still count.
         """
         clock, came = asyncio.get_running_loop().time, 0
         began = clock()
+
+        async def use(peer: Peer, reply: ReplyT) -> bool:
+            try:
+                await take(peer, reply, clock() - began)
+            except (AggregationAborted, RemoteProtocolError, ValueError) as error:
+                self.missed(node, round, peer, error, clock() - began)
+                return False
+            return True
+
+        unread: Replies[ReplyT] | None = None
         with suppress(TimeoutError):
             async with asyncio.timeout(self.rules.deadline_seconds or None) as limit, asking as replies:
                 if first is not None:
-                    came = await first()
+                    unread = replies
+                    came, unread = await first(), None
                 async for peer, reply in replies:
-                    try:
-                        await take(peer, reply, clock() - began)
-                    except (AggregationAborted, RemoteProtocolError, ValueError) as error:
-                        self.missed(node, round, peer, error, clock() - began)
-                        continue
-                    came += 1
-                    if came >= enough:
+                    if await use(peer, reply) and (came := came + 1) >= enough:
                         if not self.rules.grace_seconds:
                             break
                         _shorten(limit, self.rules.grace_seconds)
+        if unread is not None:
+            node.emit(UpdateMissing(round + 1, node.name, LATE, "late"))
+            async for peer, reply in unread:
+                came += await use(peer, reply)
         for peer, failure in asking.failed.items():
             self.missed(node, round, peer, failure, clock() - began)
         self._outrun(node, round, asking.waiting, clock() - began, late=came < enough)

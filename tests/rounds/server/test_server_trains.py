@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
 
-from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.algorithms.server.fedavg import FEDAVG
+from p2pfl.app.course.build import Setup, prepare, privacy_notes
+from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import simulate
+from p2pfl.app.site.readers import who_can_read
+from p2pfl.app.site.rules import SiteFacts, breaches
+from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.of_setup import facts_of
-from p2pfl.errors import ConfigError
+from p2pfl.compute.inline import Inline
+from p2pfl.compute.job import FitJob
+from p2pfl.errors import ConfigError, CourseError
+from p2pfl.node.events import RoundEnded, UpdateMissing
+from p2pfl.privacy.policy import Policy
+from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.learner import seed_of
-from tests.rounds.kit import fit
+from p2pfl.rounds.secure.masked_client import PledgedTrainer
+from p2pfl.rounds.secure_settings import PRIVACY
+from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.topology.families import build
+from tests.rounds.kit import Played, Roles, fit
 
 
 def prepared(tables: dict[str, Any] | None = None, **course: Any) -> Setup:
@@ -69,3 +84,78 @@ def test_the_status_shows_a_server_and_three_nodes_that_train() -> None:
 def test_courses_that_cannot_have_it_refuse_it(course: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"course\.server_trains"):
         prepared(**course)
+
+
+@pytest.mark.parametrize("privacy", PRIVACY[1:])
+def test_a_secure_sum_of_three_sites_gives_the_plain_model(privacy: str) -> None:
+    setup = prepared(privacy=privacy, rounds=2, secagg={"bits": 24, "most_examples": 144})
+    outcome = simulate(setup)
+    assert [each.participants for each in outcome.rounds] == [3, 3]
+    torch.testing.assert_close(outcome.params, simulate(prepared(rounds=2)).params, atol=1e-5, rtol=0)
+    for said in (*privacy_notes(setup.config), who_can_read(to_mapping(setup.config), "client").detail):
+        assert "the other two" in said
+
+
+def test_the_server_is_in_one_group() -> None:
+    setup = prepared({"topology": {"n": 9}}, privacy="secagg", robust={"rule": "median", "groups": 3})
+    assert simulate(setup).rounds[0].participants == 9
+
+
+def broken(policy: Policy, n: int, seat: int | None = None) -> list[str]:
+    terms = Terms({"course": {"name": "fedavg", "privacy": "secagg", "server_trains": True}, "topology": {"n": n}})
+    return [each.rule for each in breaches(policy, terms, SiteFacts(seat=seat))]
+
+
+def test_a_policy_does_not_count_the_hub() -> None:
+    assert not broken(Policy(), 3)
+    for policy in (Policy(require="secure-sum"), Policy(min_cohort=3), Policy(min_threshold=0.5)):
+        assert broken(policy, 3) == policy.sum_rules
+        assert not broken(policy, 4) and not broken(policy, 3, seat=0)
+    assert broken(Policy(min_cohort=5), 5) == ["min_cohort"]
+    assert broken(Policy(min_threshold=0.7), 4) == ["min_threshold"]  # 3 of 4 shares, but 2 of 3 other sites
+    assert not broken(Policy(min_threshold=0.7), 4, seat=0)
+
+
+def played(settings: FedAvgSettings, n: int, policy: Policy, *, clients_know: bool = True) -> Played:
+    """A course whose clients have this policy, and may have a course in which the server does not train."""
+
+    def recast(seat: int, roles: Roles) -> Roles:
+        if not seat:
+            return roles
+        context = SeatContext(seat, course.topology, course.learner(seat), settings, floors=policy.floors)
+        (role,) = FEDAVG.play(context)
+        assert isinstance(role, PledgedTrainer)
+        role._secrecy = replace(role._secrecy, server_trains=clients_know)
+        return (role,)
+
+    course = Played(FEDAVG, settings, build("star", n), recast=recast)
+    return course.play()
+
+
+@pytest.mark.parametrize("privacy", ["secagg", "additive"])
+def test_a_client_does_not_count_the_hub_in_a_session(privacy: str) -> None:
+    settings = FedAvgSettings(rounds=1, privacy=privacy, server_trains=True)
+    assert played(settings, 4, Policy(min_cohort=3)).told(RoundEnded)[0].participants == 4
+    for policy in (Policy(min_cohort=4), Policy(min_threshold=0.7)):
+        with pytest.raises(CourseError):
+            played(settings, 4, policy)
+    with pytest.raises(CourseError):
+        played(settings, 4, Policy(), clients_know=False)
+
+
+class Slow(Inline):
+    async def run(self, job: Any) -> Any:
+        await asyncio.sleep(100 if isinstance(job, FitJob) else 0)
+        return await super().run(job)
+
+
+@pytest.mark.parametrize("privacy", ["plain", "secagg"])
+def test_a_server_that_is_late_loses_only_its_own_update(privacy: str) -> None:
+    settings = FedAvgSettings(rounds=2, privacy=privacy, server_trains=True, deadline_seconds=50)
+
+    def recast(seat: int, roles: Roles) -> Roles:
+        return roles if seat else FEDAVG.play(SeatContext(0, course.topology, course.learner(0, Slow()), settings))
+
+    course = Played(FEDAVG, settings, build("star", 4), recast=recast)
+    assert [each.participants for each in course.play().told(RoundEnded)] == [3, 3]
+    assert [each.cause for each in course.told(UpdateMissing)] == ["late", "late"]

@@ -77,13 +77,13 @@ class Table:
         return await getattr(self.trainers[seat], names[type(request)])(request, self.peers[seat])
 
     def enlist(self, nonce: str, round: int = 0) -> Enlist:
-        return Enlist(nonce, self.run, round, self.secrecy.rule.down.tensors(self.params))
+        return Enlist(nonce, self.run, round, self.secrecy.strategy.down.tensors(self.params))
 
     async def begin(self, nonce: str, round: int = 0) -> Aggregator:
         """A session up to its list."""
         session = AggregationSession(self.run, round, nonce, model_hash(self.params), self.secrecy.terms)
         verifies = SimulatedSigner("seat0000000").verifies
-        aggregator = Aggregator(session, self.secrecy.rule.up.numel, verifies)
+        aggregator = Aggregator(session, self.secrecy.strategy.up.numel, verifies)
         for seat, peer in self.peers.items():
             keys = await self.ask(seat, self.enlist(nonce, round))
             aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
@@ -116,7 +116,7 @@ class Table:
 
 async def test_updates_and_scores_in_the_clear_are_refused_and_told() -> None:
     table = Table()
-    params = table.secrecy.rule.down.tensors(table.params)
+    params = table.secrecy.strategy.down.tensors(table.params)
     for ask, what in ((Train(0, params), "update"), (Evaluate(0, params, each=False), "score")):
         with pytest.raises(AggregationAborted, match=r"which course.privacy forbids"):
             await table.ask(1, ask)
@@ -297,7 +297,7 @@ async def test_a_session_of_another_run_or_another_model() -> None:
         if seat == 3:
             forged = keys
     session = AggregationSession("run", 0, nonce, model_hash(table.played.model.initial), table.secrecy.terms)
-    aggregator = Aggregator(session, table.secrecy.rule.up.numel, SimulatedSigner("seat0000000").verifies)
+    aggregator = Aggregator(session, table.secrecy.strategy.up.numel, SimulatedSigner("seat0000000").verifies)
     with pytest.raises(AggregationAborted, match="has not signed these keys for this session, model and terms"):
         aggregator.enlist("seat0000003", AdvertisedKeys("seat0000003", forged.keys, forged.signature))
 

@@ -73,7 +73,7 @@ def test_cohorts_that_cannot_be(n: int, settings: dict[str, object], sentence: s
 def test_terms_are_those_of_the_course() -> None:
     one = secrecy(n=6)
     assert one.terms == secrecy(n=6).terms and one.terms.resilience.active
-    assert one.terms.most_clients == 5 and one.size == one.rule.up.numel + 3
+    assert one.terms.most_clients == 5 and one.size == one.strategy.up.numel + 3
     others = [secrecy(n=7), secrecy(weights="equal"), secrecy(secagg=SecAggSpec(clip=1.0))]
     assert all(other.terms.digest != one.terms.digest for other in others)
 
@@ -100,7 +100,7 @@ def noisy(seat: int, session_of: str = "nonce") -> tuple[Secrecy, AggregationSes
 
 def test_clients_and_coordinator_turn_by_what_the_session_tells_all() -> None:
     """Five sums of one update, in the clear, decoded by the server of this session, and of another."""
-    (secrecy, session), update = noisy(1), torch.linspace(-0.01, 0.01, noisy(1)[0].rule.up.numel)
+    (secrecy, session), update = noisy(1), torch.linspace(-0.01, 0.01, noisy(1)[0].strategy.up.numel)
     total = np.zeros(secrecy.size, dtype=secrecy.terms.ring.dtype)
     for seat in range(5):
         words = np.empty_like(total)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 import numpy as np
 import numpy.typing as npt
@@ -56,6 +57,7 @@ _SAMPLE = 200  # cells that are checked first, before all others
 _SECONDS = 86_400
 
 
+@lru_cache
 def _months() -> dict[str, int]:
     """The number of each month by its names and their abbreviations."""
     found = defaultdict(set)
@@ -64,9 +66,6 @@ def _months() -> dict[str, int]:
             for length in range(3, len(name) + 1):
                 found[name[:length]].add(number)
     return {name: min(numbers) for name, numbers in found.items() if len(numbers) == 1}
-
-
-_MONTHS = _months()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -179,7 +178,7 @@ def _readings(parts: pl.DataFrame, given: str) -> tuple[dict[str, Floats], bool]
     """
     first, second, third = (_numbers(parts[name]) for name in ("first", "second", "third"))
     named = np.isnan(second)
-    second = np.where(named, _numbers(parts["second"].replace_strict(_MONTHS, default=None)), second)
+    second = np.where(named, _numbers(parts["second"].replace_strict(_months(), default=None)), second)
     early, late = (_numbers(parts[name].str.len_bytes()) for name in ("first", "third"))
     as_first, as_third = _year(first, early), _year(third, late)
     time, fixed = _time(parts), named | (early == 4)

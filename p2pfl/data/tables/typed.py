@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from threading import Lock
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -19,7 +19,7 @@ from p2pfl.text import decode_text
 __all__ = ["json_lines", "plain_types", "read_json_lines", "read_parquet"]
 
 _ANY_ZONE = "POLARS_IGNORE_TIMEZONE_PARSE_ERROR"
-_ENVIRONMENT = Lock()
+_ENVIRONMENT = threading.Lock()
 _TEXT_OR_WORD = re.compile(rb'"(?:[^"\\\n]++|\\.)*+"?|NaN|-?Infinity')
 _WORDS = {b"NaN": b"null", b"Infinity": b'"inf"', b"-Infinity": b'"-inf"'}  # Python writes them, but JSON has none
 _MONTHS = {"M": 1, "Q-DEC": 3, "Y-DEC": 12, "A-DEC": 12}  # in a period of pandas

@@ -17,6 +17,7 @@ from p2pfl.app.course.run_files import STATUS
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.site.readers import PrivacyAnswer, who_can_read
 from p2pfl.app.status.budget import budget_answer, budget_status, spent_epsilon
+from p2pfl.app.status.curve import expected_metric
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.peers import MemberTable
 from p2pfl.app.status.rounds import RoundTracker, SeatHistory
@@ -192,7 +193,7 @@ class StatusBoard:
             needed=min(facts.rules.enough(len(facts.below)), len(tracker.asked)) if facts.rules and counted else None,
             coordinator=self._table.coordinator(),
             members=self._table.members(),
-            metric=tracker.curve.metric or "accuracy",
+            metric=tracker.curve.metric or expected_metric(facts.tables),
             curve=[*tracker.curve.points],
             privacy=self._privacy(),
             machine=self._machine(),

@@ -4,13 +4,29 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from typing import Any
 
 from p2pfl.app.status.status import CurvePoint
 
-__all__ = ["MetricCurve"]
+__all__ = ["MetricCurve", "expected_metric", "metric_title"]
 
-_PREFERRED = ("accuracy", "client_accuracy", "loss", "client_loss", "train_loss")
+_PREFERRED = ("accuracy", "client_accuracy", "rmse", "client_rmse", "loss", "client_loss", "train_loss")
 _MAX_POINTS = 400
+
+
+def expected_metric(tables: Mapping[str, Any]) -> str:
+    """The metric that the curve of a course will show, for its title before the first value."""
+    rates = tables.get("model", {}).get("name") == "matrix-factorization"
+    return "rmse" if rates or tables.get("data", {}).get("task") == "regression" else "accuracy"
+
+
+def metric_title(metric: str) -> str:
+    """The name of a metric at the beginning of a title.
+
+    >>> metric_title("client_accuracy"), metric_title("rmse")
+    ('Client accuracy', 'RMSE')
+    """
+    return metric.replace("_", " ").capitalize().replace("Rmse", "RMSE").replace("rmse", "RMSE")
 
 
 class MetricCurve:
@@ -36,7 +52,9 @@ class MetricCurve:
             points.pop()
         spread = f"client_{best.removeprefix('client_')}"
         low, high = found.get(f"{spread}_bottom10"), found.get(f"{spread}_top10")
-        points.append(CurvePoint(round, found[best], *((high, low) if best.endswith("loss") else (low, high))))
+        points.append(
+            CurvePoint(round, found[best], *((high, low) if best.endswith(("loss", "rmse")) else (low, high)))
+        )
         if len(points) > _MAX_POINTS:
             self.points = points[::2]
             self._gap = max(2, (round - points[0].round) // (len(self.points) - 1))

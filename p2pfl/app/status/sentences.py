@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from p2pfl.app.status.curve import metric_title
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.status import MemberStatus, NodeStatus, Phrase
 from p2pfl.app.terminal.words import clock, counted, listed, short
@@ -105,7 +106,7 @@ def _presence(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatu
         return [Phrase("All edge servers are here.")]
     if any(member.link == "none" for member in status.members) or len(status.members) < len(facts.below):
         return [Phrase(f"{status.expected:,} of {count:,} {_are(status.expected)} asked.")]  # the others sleep
-    return [Phrase("Everybody is here.")]
+    return [Phrase("All nodes are connected.")]
 
 
 def _progress(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatus]) -> str:
@@ -151,7 +152,7 @@ def _metric_name(metric: str) -> str:
 
 
 def _curve_title(status: NodeStatus, facts: CourseFacts) -> str:
-    name = _metric_name(status.metric).capitalize()
+    name = metric_title(_metric_name(status.metric))
     if status.view == "gossip" and not facts.rotates:
         return f"{name} of this node's own model"
     if status.view == "client":

@@ -14,7 +14,7 @@ from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint, who_can_read
-from p2pfl.app.status.curve import MetricCurve
+from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
 from p2pfl.app.status.status import BudgetStatus, MachineStatus, NodeStatus, Phrase, PrivacyStatus
 from p2pfl.app.terminal.words import clock, counted, size, span
 from p2pfl.journal.json_lines import object_of
@@ -86,6 +86,7 @@ def _rebuilt(result: Result) -> NodeStatus:
         seat=seat,
         view=view,
         simulated=simulated,
+        metric=expected_metric(config),
         rounds=config.get("course", {}).get("rounds"),
         machine=MachineStatus(sent_bytes=sent, received_bytes=figures.get("bytes_received")),
         privacy=PrivacyStatus(
@@ -124,7 +125,7 @@ def _add_curve(status: NodeStatus, result: Result) -> None:
     # The rows of a simulation are about all nodes, and its status may be about one.
     if curve.points and not (status.simulated and status.curve and status.curve[-1].round >= curve.points[-1].round):
         if curve.metric != status.metric or not status.curve_title or status.simulated:
-            status.curve_title = curve.metric.replace("_", " ").capitalize()
+            status.curve_title = metric_title(curve.metric)
         status.metric, status.curve = curve.metric, curve.points
     status.curve_note = "" if status.curve else "This folder has no measured value"
 

@@ -14,6 +14,7 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.status.board import StatusBoard
+from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.sent import read_sent
 from p2pfl.link.memory import MemoryNetwork
@@ -165,3 +166,12 @@ async def test_both_ends_of_a_relayed_link_see_its_carrier_and_the_progress(tmp_
         shares = [member.progress for member in end if member.state == "sending"]
         assert shares == sorted(shares) and 0 < shares[0] < 0.5 < shares[-1] <= 1 and end[-1].state == "here"
     assert read_sent(there.path)[0].bytes == pytest.approx(LargeUpdates.SIZE, abs=500)
+
+
+def test_the_chart_of_a_regression_shows_its_error_from_the_start(tmp_path: Path) -> None:
+    (table := tmp_path / "a.csv").write_text("x,label\n" + "".join(f"{row / 40},{row / 20}\n" for row in range(40)))
+    tables = {"course": {"name": "fedavg", "rounds": 2}, "data": {"source": str(table), "task": "regression"}}
+    server, client, _ = watched(prepare(from_mapping({**tables, "topology": {"n": 3}})), tmp_path / "runs")
+    assert server.status().curve_title.startswith("RMSE")
+    server.tracker.curve = MetricCurve()  # as before the first value
+    assert {board.status().metric for board in (server, client)} <= {"rmse", "train_loss"}

@@ -115,6 +115,7 @@ def test_dots_show_progress_weight_and_carrier(browser: Browser, show: Show) -> 
     assert browser.each("#history .row", "it.querySelectorAll('.past').length") == [3, 3, 3, 3, 2]
     assert browser.each(".budget :is(.now, .past)", "it.getAttribute('width')") == ["75%", "25%"]
     assert browser.each("#round .picture", "it.ariaLabel") == ["2 of 5 updates are here."]
+    browser.sees("#round .picture", "2of 5 came in")
     assert browser.each("#round tbody tr > *")[:2] == ["Tartu", "gone for 17 min"]
 
 

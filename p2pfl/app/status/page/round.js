@@ -82,7 +82,8 @@ function middleCount(status, { x, y }, room) {
   const dots = Math.max(0, status.here - gone.length);
   const [here, expected] = status.state === "starting" ? [linked.length, near.length] : [dots, status.expected];
   if (!expected) return label("middle", { x, y: y + 4 }, status.round ? "" : "no round yet");
-  const words = room >= 60 && status.members.length <= MOST_NAMED ? ` ${here === 1 ? "is" : "are"} here` : "";
+  const verb = status.state === "starting" ? ` ${here === 1 ? "is" : "are"} here` : " came in";
+  const words = room >= 60 && status.members.length <= MOST_NAMED ? verb : "";
   const small = room < 44 || expected > 999;
   return [
     label(`middle count${small ? " small" : ""}`, { x, y: y + (small ? 4 : 8) }, grouped(here)),

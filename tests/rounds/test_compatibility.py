@@ -122,7 +122,6 @@ def test_all_mistakes_are_told_together() -> None:
     starts = ["course.rounds is 0", "course.quorum is 1.4", "train.lrr is not known", "train.lr: expected", "models is"]
     starts += [
         "privacy.mode is 'cdp', and course.diagnose",
-        "course.weights is 'examples'",
         "course.evaluate is 'clients'",
     ]
     assert len(found) == len(starts)

@@ -31,8 +31,9 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
-from p2pfl.privacy.spec import PrivacySpec
+from p2pfl.privacy.spec import COORDINATED, PrivacySpec
 from p2pfl.rounds.compatibility import CHECKPOINTS, Conflict, conflicts
+from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.availability import AvailabilitySpec
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.network import NetworkSpec
@@ -234,6 +235,8 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
         _check_nodes(config)
     except ConfigError as error:
         raise ConfigError("\n".join((*reader.mistakes.values(), str(error)))) from error
+    if config.privacy.mode in COORDINATED and "weights" not in course and isinstance(config.course, FedAvgSettings):
+        config = dataclasses.replace(config, course=dataclasses.replace(config.course, weights="equal"))
     found = _conflicts(config) if check or reader.mistakes else []
     found = [each for each in found if not any(map(each.is_about, reader.mistakes))]
     said = [

@@ -31,6 +31,7 @@ _ONCE_SWITCHES = {
 }
 """Former switches that now have a third value: their old negative spelling, and that value. Old spellings still
 work."""
+_TRUTHS = {"true": "True", "false": "False"}  # as in a course file, and as tyro wants them
 
 
 def parse(options: Any, arguments: list[str], program: str, default: Any = None, page: HelpPage | None = None) -> Any:
@@ -173,11 +174,17 @@ def _spelt_out(arguments: list[str]) -> list[str]:
     ['--data.source', 'my.csv']
     >>> _spelt_out(["--course.adapt", "--data.standardise", "auto"])
     ['--course.adapt=True', '--data.standardise', 'auto']
+    >>> _spelt_out(["--data.standardise", "true", "--course.adapt=false"])
+    ['--data.standardise', 'True', '--course.adapt=False']
     """
     short = _SHORT | {off: f"{option}=False" for option, (off, _) in _ONCE_SWITCHES.items()}
     spelt = []
     for each in arguments:
         name, equals, value = each.partition("=")
+        if name in _ONCE_SWITCHES:
+            value = _TRUTHS.get(value.lower(), value)
+        elif spelt and spelt[-1] in _ONCE_SWITCHES:
+            name = _TRUTHS.get(name.lower(), name)
         spelt.append(f"{short.get(name, name)}{equals}{value}")
     for at, (each, following) in enumerate(pairwise([*spelt, ""])):
         if each in _ONCE_SWITCHES and following not in ("True", "False", _ONCE_SWITCHES[each][1]):

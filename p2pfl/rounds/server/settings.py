@@ -54,7 +54,9 @@ class FedAvgSettings:
     most_examples: int = 100_000_000
     """The most examples that an update may claim. The server rejects updates that claim more."""
     weights: str = "examples"
-    """`examples`: an update counts by its client's number of examples. `equal`: all updates count the same."""
+    """`examples`: an update counts by its client's number of examples. `equal`: all updates count the same. That is
+    the default in a course file with [privacy].
+    """
     coordinator: str = "fixed"
     """`fixed`: seat 0 is the server, and all wait while it is away. `elect`: when the server is lost, the clients
     elect a new one. A round is then committed once a majority of all seats has its model and has signed it.

@@ -110,3 +110,15 @@ def test_mistakes_with_a_course_file(arguments: list[str], words: str) -> None:
         parse_options(SimulateOptions, arguments, "simulate")
     assert words in str(caught.value)
     assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("words", "value"),
+    [
+        (["--data.standardise", "true"], True),
+        (["--data.standardise", "FALSE"], False),
+        (["--data.standardise=false"], False),
+    ],
+)
+def test_truth_values_are_spelt_as_in_a_course_file(words: list[str], value: bool) -> None:
+    assert parse_options(SimulateOptions, [DIGITS, *words], "p2pfl").config.data.standardise is value

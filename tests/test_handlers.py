@@ -28,6 +28,7 @@ from p2pfl.app.host.source_files import SourceServer
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.status.disks import DiskReports
+from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteError
 from p2pfl.learn.arrays import ArrayLayout
@@ -346,7 +347,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
     plain = [prepare(from_mapping(tables_of(name))) for name in ALGORITHMS]
     protected = [setup for name in ("fedavg", "dpsgd", *VARIANTS) for setup in setups(name)]
-    covered = handlers({SumDesk, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
+    covered = handlers({SumDesk, MetricsPool, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
     assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
 
 

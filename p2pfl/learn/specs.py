@@ -202,6 +202,9 @@ class MetricsSpec:
     clients.jsonl."""
     groups: dict[str, tuple[int, ...]] = field(default_factory=dict)
     """The groups for `groups`: the seats of each, by name."""
+    pooled: bool = False
+    """With partition.scheme `own`: at the end of a run, the sites add up how well the model does on their held-out
+    rows, in a masked sum if there are at least three. Clients that evaluate rounds use these rows too."""
 
     def __post_init__(self) -> None:
         for form in self.clients:

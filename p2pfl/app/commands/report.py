@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.table import Table
 
 from p2pfl.app.runs.summaries import Result, Summary, check_metric, common_metric, read_all, summarise
+from p2pfl.app.runs.verdict_lines import as_block
 from p2pfl.app.status.html_page import page
 from p2pfl.app.terminal.console import plain_console, spread_table, table, writing
 from p2pfl.errors import require
@@ -73,6 +74,8 @@ def _tell(options: argparse.Namespace, results: list[Result], summaries: list[Su
     elif str(options.csv) != "-":
         console = plain_console()
         console.print(_fitting(console, f"by {goal.by}", columns, rows))
+        for line in (line for result in results for line in as_block(f"verdict on {result.name}", result.verdict)):
+            console.print(one_line(line), markup=False, soft_wrap=True)
         for run, found in _over_nodes(results).items():
             console.print(f"run {one_line(run)}, spread over those of its nodes that you gave:", markup=False)
             console.print(spread_table(found))

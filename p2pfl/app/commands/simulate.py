@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Generic, Literal, TypeVar
 
 import tyro
 from torch import Tensor
@@ -36,6 +36,7 @@ from p2pfl.app.runs.divergence import diverging
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.run_folder import RunFolder, set_aside
 from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers, tracked
+from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.profile import Profile, profile_table, profiling
 from p2pfl.app.simulation.report import figures_of
@@ -44,6 +45,8 @@ from p2pfl.app.terminal.console import Display, spread_table, table
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.words import command_line, counted, measured
+from p2pfl.app.verdict.judge import Judge
+from p2pfl.compute.job import Compute
 from p2pfl.compute.processes import Processes
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of
@@ -122,6 +125,9 @@ class SimulateOptions(Generic[SettingsT]):
     """With --live, a round takes at least so many real seconds; 0: full speed. The result stays the same."""
     verbose: bool = False
     """Print more details, and a table of the rounds."""
+    compare_alone: Literal["auto", "always", "never"] = "auto"
+    """After the run, train each site alone and all rows in one place, to show whether the sites have gained. auto: only
+    if that takes a few seconds."""
 
     def __post_init__(self) -> None:
         sentence = f"--checkpoint-every is {self.checkpoint_every}; it must not be negative"
@@ -159,6 +165,7 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
         compute.start([setup.model, setup.dataset])
     display = Display(as_json=options.json, total=options.config.course.rounds, verbose=options.verbose)
     with (
+        _closing(compute),
         _live(options, display) as live,
         _folder(options, where, start) as folder,
         tracked(folder.path, options.track, display.line),
@@ -184,14 +191,14 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
             if (folder.path / CHECKPOINT).exists():
                 display.line(f"to resume from the last checkpoint: {command_line('simulate', folder.path, '--resume')}")
             raise
-        finally:
-            asyncio.run(compute.close())
         outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
         seconds = time.perf_counter() - started
         results: dict[str, Any] = figures_of(setup, outcome, seconds) | device_figures(compute, seconds)
         _keep_models(display, folder, setup, outcome)
         if profile is not None:
             results["profile"] = profile.figures()
+        judge = Judge(setup, compute, outcome.params, _last_metrics(outcome), options.compare_alone, own=outcome.own)
+        results["verdict"] = asyncio.run(judge.verdict())
         folder.report(results)
         if reached := results["seconds_to_accuracy"]:
             display.detail("accuracy " + ", ".join(f"{level} after {at:.2f} s" for level, at in reached.items()))
@@ -199,6 +206,18 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
     if (privacy := setup.report()) is not None:
         display.line(str(privacy))
     return _exit_code(display, outcome, folder)
+
+
+@contextmanager
+def _closing(compute: Compute) -> Iterator[None]:
+    try:
+        yield
+    finally:
+        asyncio.run(compute.close())
+
+
+def _last_metrics(outcome: Outcome) -> dict[str, float]:
+    return next((dict(done.metrics) for done in reversed(outcome.rounds) if done.metrics), {})
 
 
 def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
@@ -284,6 +303,7 @@ def _tell_again(options: SimulateOptions[Any], where: Path) -> bool:
     with Display(as_json=options.json, total=0) as display:
         display.row("report", **results, folder=str(where))
         display.line("this run has ended; to go on, add --course.rounds with a higher number")
+        print_verdict(display, results)
         display.line(f"final model {results['model_hash']}")
     return True
 
@@ -369,7 +389,8 @@ def _show_end(display: Display, outcome: Outcome, results: dict[str, Any], folde
         display.line(line)
     if outcome.balance is not None:
         display.line(str(outcome.balance))
-    if metrics := next((done.metrics for done in reversed(outcome.rounds) if done.metrics), None):
+    print_verdict(display, results)
+    if metrics := _last_metrics(outcome):
         display.line(f"result: {measured(metrics)}")
     display.line(f"final model {results['model_hash']}  trace {outcome.trace}")
     display.line(f"run folder {folder.path}")

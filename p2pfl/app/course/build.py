@@ -152,6 +152,8 @@ class Setup:
         if shard is not None and holdout > 0:
             shard, validation = shard.split(holdout, config.seed, by_class=by_class)
         test, own_test = self.dataset.test, self.tests.get(seat)
+        if own_test is None and shard is not None and config.metrics.pooled and config.partition.scheme == "own":
+            own_test = shard.dataset.test
         model = self.parts.get(seat, self.model)
         return Learner(
             seat, config.seed, model, self.trains[seat], compute, shard, validation, test, own_test, config.metrics

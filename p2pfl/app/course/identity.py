@@ -25,6 +25,7 @@ ADDED: Mapping[str, Any] = {
     "data": {"dates": ""},
     "FedAvgSettings": {"server_trains": False},
     "gossip-diloco": {"fragments": 1, "gain": 1.0, "history": 32, "retain": 0.5},
+    "metrics": {"pooled": False},
     "model": {"start": "", "wire": "float32"},
     "train": {"checkpoint_seconds": 300.0, "warmup_rounds": 0},
 }

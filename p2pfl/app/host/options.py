@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Generic, TypeVar
+from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import tyro
 
@@ -47,6 +47,9 @@ class NodeOptions(SiteOptions):
     restarts: int = field(default=0, kw_only=True)
     """Start the node again, up to so many times, if it is killed, for example for lack of memory. This is faster than
     a new command, because torch stays loaded in a parent process. Linux only."""
+    compare_alone: Literal["auto", "always", "never"] = field(default="auto", kw_only=True)
+    """After the run, train a model at this site alone, to show whether the site has gained. auto: only if that takes
+    a few seconds. The result stays at this site."""
     privacy_ledgers: Path = field(default_factory=usual_folder)
     """Folder of the privacy ledgers, which record the privacy loss of this host's data in all runs. Never delete it."""
     privacy_data: str = USUAL_DATA

@@ -17,6 +17,7 @@ from p2pfl.app.host.service.contact import remember
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.divergence import diverging
 from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import command_line, measured
 from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
@@ -101,6 +102,7 @@ def print_saved_report(
 
 def _tell(display: Display, folder: RunFolder, results: Mapping[str, Any]) -> None:
     display.row("report", **results, folder=str(folder.path))
+    print_verdict(display, results)
     if metrics := measured(results.get("metrics", {})):
         display.line(f"result: {metrics}")
     display.line(f"final model {results['model_hash']}")

@@ -35,6 +35,8 @@ from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.tracker_processes import tracked
 from p2pfl.app.status.of_setup import facts_of
 from p2pfl.app.terminal.exit_codes import Exit, at_last
+from p2pfl.app.verdict.judge import Judge
+from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.checkpointed import Checkpointed
 from p2pfl.compute.meter import FlopMeter
@@ -110,12 +112,15 @@ class TrainerNode:
                     self._keep_models(enrolled, roles)
                     self._begin_status(enrolled, roles)
                     playing, classes = (enrolled.courier, *roles), len(enrolled.setup.dataset.classes)
+                    pool = MetricsPool(node, enrolled.setup, enrolled.kept.journal, self._options.rows)
                     played = await play(node, enrolled.kept, self._display, playing, classes)
+                    judge = self._judge(enrolled, played, roles)
+                    pooled = judge and await pool.pooled(judge)
+                verdict = await judge.verdict(pooled) if judge else {}  # no other node waits for this
             finally:
                 await self._compute.close()
-            for role in roles:
-                if isinstance(role, HoldsModel):
-                    await offload(len(role.params), self._report, enrolled, played, role.params)
+            if judge is not None:
+                await offload(len(judge.params), self._report, enrolled, played, judge.params, verdict)
         for reason in self._attempts.hopeless.values():
             at_last(enrolled.kept.folder.end)
             raise CourseError(f"training failed on this node in every round; the last error: {reason}")
@@ -176,7 +181,13 @@ class TrainerNode:
             if isinstance(role, HoldsModel):
                 self.node.observe(ModelKeeper(enrolled.kept.folder, layout, every, partial(getattr, role, "params")))
 
-    def _report(self, enrolled: Enrolled, played: Played, params: Tensor) -> None:
+    def _judge(self, enrolled: Enrolled, played: Played, roles: tuple[object, ...]) -> Judge | None:
+        """The judge of the model that this node ends with; None if it has none."""
+        models = [role.params for role in roles if isinstance(role, HoldsModel)]
+        compare, seat = self._options.compare_alone, enrolled.kept.mark.seat
+        return Judge(enrolled.setup, self._compute, models[-1], played.metrics, compare, seat) if models else None
+
+    def _report(self, enrolled: Enrolled, played: Played, params: Tensor, verdict: dict[str, Any]) -> None:
         setup = enrolled.setup
         more = scaling_figures(setup) | device_figures(self._compute, time.perf_counter() - self._started)
         for line in device_lines(more):
@@ -184,7 +195,7 @@ class TrainerNode:
         if (spent := setup.report()) is not None:
             more["privacy"] = asdict(spent)
             self._display.line(str(spent))
-        layout = ArrayLayout(setup.model.layout.schema)
+        layout, more["verdict"] = ArrayLayout(setup.model.layout.schema), verdict
         report(enrolled.kept, self._display, played, layout, params.numpy(), train_flops=self._meter.flops, **more)
         enrolled.kept.folder.adapter(setup.model.module)
 

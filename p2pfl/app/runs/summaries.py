@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from p2pfl.app.runs.verdict_lines import training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.learn.evaluation.fairness import spread_names, spreads
@@ -61,6 +62,12 @@ class Result:
         names = dict.fromkeys(name for row in self.rows for name in row["metrics"])
         spread = spread_names(names)
         return [name for name in names if name not in spread]
+
+    @property
+    def verdict(self) -> list[str]:
+        """The sentences of the verdict. A run without one has at most a note on the rows that it was measured on."""
+        note = training_rows_note(self.config, self.metrics)
+        return verdict_lines(self.figures) or [f"note: {note}"] * bool(note)
 
     @property
     def sent_bytes(self) -> int | None:

@@ -71,17 +71,25 @@ def _metrics(terms: Terms) -> str:
     return "yes" if terms.sends_metrics else ""
 
 
+def _held_out(terms: Terms) -> str:
+    return terms.pooling and f"once, at the end, in a {terms.pooling} sum, if there are min_rows such rows"
+
+
 def _digests(terms: Terms) -> str:
     certified = terms.setting("coordinator", "") == "elect" or terms.setting("signed", False)
     return "yes" if certified else ""
 
 
 def _masked_sums(terms: Terms) -> str:
-    return "yes" if terms.family == "tables" and terms.sums else ""
+    return "yes" if (terms.family == "tables" and terms.sums) or terms.pooling == "masked" else ""
 
 
 def _plain_sums(terms: Terms) -> str:
-    return "yes" if terms.family == "tables" and not terms.sums else ""
+    return "yes" if (terms.family == "tables" and not terms.sums) or terms.pooling == "plain" else ""
+
+
+def _category_names(terms: Terms) -> str:
+    return "yes" if terms.family == "tables" else ""
 
 
 def _any_sums(terms: Terms) -> str:
@@ -105,6 +113,13 @@ DISCLOSURES = (
     Disclosure(
         "Metrics of a model on its rows, such as the accuracy", "trainer", "the server", (Reveals.METRICS,), _metrics
     ),
+    Disclosure(
+        "On its held-out rows: counts of the final model's scores by class, or sums of its errors and of the label",
+        "trainer",
+        "seat 0, which tells every site the metrics of all together",
+        (),
+        _held_out,
+    ),
     Disclosure("The hash and the weight of each update", "node", "every node", (Reveals.DIGESTS,), _digests),
     Disclosure(
         "The names of its columns, and the shape of an example", "first", "every node", (Reveals.DESCRIPTION,), _of_rows
@@ -119,16 +134,26 @@ DISCLOSURES = (
         _masked_sums,
     ),
     Disclosure(
-        "Counts and sums over its rows", "trainer", "the node that adds them", (Reveals.PLAIN_SUMS,), _plain_sums
+        "Counts and sums over its rows",
+        "trainer",
+        "the node that adds them",
+        (Reveals.PLAIN_SUMS,),
+        lambda terms: _plain_sums(terms) or "yes" * (terms.pooling == "plain"),
     ),
     Disclosure(
         "The names of its categories that min_rows rows share",
         "trainer",
         "the node that adds the sums",
         (Reveals.SITE_NOTE,),
-        _any_sums,
+        _category_names,
     ),
-    Disclosure("Statistics over the rows of all sites", "server", "every site", (Reveals.POOLED,), _any_sums),
+    Disclosure(
+        "Statistics over the rows of all sites",
+        "server",
+        "every site",
+        (Reveals.POOLED,),
+        lambda terms: _any_sums(terms) or "yes" * bool(terms.pooling),
+    ),
     Disclosure(
         "Models that combine the updates of several sites",
         "server",

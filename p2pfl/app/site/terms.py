@@ -14,6 +14,7 @@ from p2pfl.app.course.catalogue import entry_of
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
+from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.privacy.spec import LARGE_DELTA, PrivacySpec
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.secure_settings import HOOD, PRIVACY, SECAGG, SecAggSpec
@@ -121,6 +122,15 @@ class Terms:
         return asked or entry_of(self.algorithm).tunes
 
     @property
+    def pooling(self) -> str:
+        """The sum by which sites pool their held-out metrics at the end: `masked`, `plain`, or empty for none."""
+        wanted = self.setting("pooled", False, "metrics") and self.family != "tables"
+        if not (wanted and self.partition.scheme == "own" and self.noise.plain):
+            return ""
+        sites = self.seats - (self.family in ("server", "personal", "own") and not self.server_trains)
+        return "masked" if sites >= MIN_MASKED else "" if self.sums else "plain"
+
+    @property
     def cohort(self) -> int:
         """The most sites that a secure sum can have, including a server that trains."""
         if self.sums == HOOD:
@@ -183,6 +193,7 @@ class Terms:
             "course.privacy": {"": 0, SECAGG: 1, HOOD: 1}.get(self.sums, 2),
             "privacy.mode": _NOISE[self.noise.mode],
             "course.evaluate": not self.sends_metrics,
+            "metrics.pooled": ("plain", "masked", "").index(self.pooling),
             "course.coordinator": self.setting("coordinator", "fixed") == "fixed",
             "train.batch_size and train.steps": min(self.rows_behind(), min_rows),
         }

@@ -10,7 +10,9 @@ from typing import Any
 
 from msgspec import Struct
 
+from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.runs.summaries import Result, check_metric, common_metric
+from p2pfl.app.runs.verdict_lines import training_rows_note, verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern
 from p2pfl.app.terminal.words import counted, short
 from p2pfl.rounds.client_metrics import CLIENT
@@ -92,14 +94,20 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
     columns = [
         *_columns_to_target(runs, target),
         _column(f"best {goal.by}", [run.best for run in runs], ".3f", sign),
+        _held_out_column(results),
         _column("worst client", worst, ".3f", sign),
         _column("MB in all", [_megabytes(result.sent_bytes) if alike else None for result in results], ",.2f", -1),
     ]
+    sentence, detail = _sentence(runs, target, goal.by), _detail(runs, clients, goal.by, sign)
+    if note := next(filter(None, (training_rows_note(result.config, [goal.by]) for result in results)), ""):
+        if any(entry_of(result.course).kind == "personal" for result in results):  # such a model can memorise them
+            sentence, detail = "Training rows cannot tell which run is better", ""
+        detail = f"{detail} Note: {note}.".lstrip()
     return RunComparison(
         title=f"{len(runs)} {'finished ' * all(result.figures for result in results)}runs",
         about=_about(results),
-        sentence=_sentence(runs, target, goal.by),
-        detail=_detail(runs, clients, goal.by, sign),
+        sentence=sentence,
+        detail=detail,
         metric=goal.by,
         time_unit="virtual seconds" if True in virtual else "seconds since round 1",
         runs=runs,
@@ -230,6 +238,15 @@ def _columns_to_target(runs: Sequence[ComparedRun], target: float) -> list[Compa
                 column.cells[place] = "not reached"
         columns.append(column)
     return columns
+
+
+def _held_out_column(results: Sequence[Result]) -> ComparedColumn | None:
+    """The metric of the verdicts, if all runs have the same one."""
+    found = [verdict_value(result.figures) for result in results]
+    names = {name for name, _ in found}
+    if len(names) > 1 or not (name := names.pop()):
+        return None
+    return _column(f"held-out {name}", [value for _, value in found], ",.3f", -1 if Goal().falls(name) else 1)
 
 
 def _column(title: str, values: Sequence[float | None], form: str, sign: int) -> ComparedColumn | None:

@@ -7,6 +7,7 @@ from html import escape
 from typing import Any
 
 from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.verdict_lines import WARNING
 from p2pfl.app.status.comparison import comparison_of
 from p2pfl.app.status.page import common_style
 from p2pfl.app.status.svg_charts import ChartLine, chart, key
@@ -45,6 +46,7 @@ def page(
 <h1>{sentence}</h1>
 <p class="detail">{detail}</p>
 <div class="wide" tabindex="0">{_table(columns, rows)}</div>
+{"".join(_verdict(result) for result in results if result.verdict)}
 <div class="charts">
 {body}
 </div>
@@ -62,6 +64,12 @@ def _table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
         told = "".join(f"<td>{escape(cell)}</td>" for cell in cells)
         lines.append(f'<tr><th scope="row">{key(place)} {escape(name)}</th>{told}</tr>')
     return "\n".join([*lines, "</tbody></table>"])
+
+
+def _verdict(result: Result) -> str:
+    kinds = {True: ' class="urgent"', False: ""}
+    items = "".join(f"<li{kinds[line.startswith(WARNING)]}>{escape(line)}</li>" for line in result.verdict)
+    return f'<section class="verdict"><h2>Verdict on {escape(result.name)}</h2><ul>{items}</ul></section>'
 
 
 def _headline(results: Sequence[Result], goal: Goal) -> tuple[str, str, str]:

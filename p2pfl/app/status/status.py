@@ -170,6 +170,8 @@ class NodeStatus(Struct, kw_only=True):
     sentence: list[Phrase] = []
     detail: str = ""
     """The line below the sentence."""
+    verdict: list[str] = []
+    """The sentences of the verdict of a stored run. Those that warn begin with "WARNING: "."""
     command: str = ""
     """Before the start: what the others type to join."""
     troubles: list[TroubleRow] = []

@@ -45,6 +45,7 @@ def status_of(result: Result) -> NodeStatus:
     status.state = "finished" if figures else "stopped"
     status.time, status.utc_offset_seconds = time.time(), time.localtime().tm_gmtoff
     status.run, status.round, status.troubles, status.command = result.name, done, [], ""
+    status.verdict = result.verdict
     _add_curve(status, result)
     status.sentence = [Phrase(_sentence(status))]
     status.detail = _cost(status, figures) if figures else reason or _unfinished(status)

@@ -21,7 +21,7 @@ def status_text(status: NodeStatus) -> str:
     sentence = ["".join(phrase.text for phrase in status.sentence), status.detail]
     if status.command:
         sentence.append(f"Others join with: {status.command}")
-    blocks = (head, sentence, [*_troubles(status)], _aligned([*_figures(status)]), _members(status))
+    blocks = (head, sentence, status.verdict, [*_troubles(status)], _aligned([*_figures(status)]), _members(status))
     return "\n\n".join("\n".join(one_line(line) for line in block if line) for block in blocks if any(block))
 
 

@@ -14,11 +14,17 @@ function runView(status, width) {
     body: [
       commandButton(status.command, "The others join with: "),
       status.troubles.length > 0 && el("ul.troubles", { "aria-label": "What to do" }, status.troubles.map(troubleRow)),
+      verdictSection(status.verdict),
       el("div.pictures", {},
         hasEnded(status) ? historyFigure(status, width) : [roundFigure(status, left), historyFigure(status, right)]),
       privacySection(status),
     ],
   };
+}
+
+function verdictSection(lines = []) {
+  const row = (text) => el("li", { class: text.startsWith("WARNING: ") && "urgent" }, text);
+  return lines.length > 0 && el("section.verdict", {}, el("h2", {}, "Verdict"), el("ul", {}, lines.map(row)));
 }
 
 function troubleRow({ key, kind, title, note, meaning, advice, command }) {

@@ -1,0 +1,53 @@
+"""Reads the verdict of a stored run, and says where metrics come from training rows. Needs no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from p2pfl.app.terminal.console import Display
+from p2pfl.rounds.client_metrics import CLIENT
+
+__all__ = ["WARNING", "as_block", "print_verdict", "training_rows_note", "verdict_lines", "verdict_value"]
+
+WARNING = "WARNING: "
+"""The start of a line that warns."""
+
+
+def verdict_lines(report: Mapping[str, Any]) -> list[str]:
+    """The sentences of the verdict in a report.json; none if the run has not ended, or is of an older release."""
+    verdict = report.get("verdict")
+    lines = verdict.get("lines") if isinstance(verdict, Mapping) else None
+    return [str(line) for line in lines] if isinstance(lines, list) else []
+
+
+def verdict_value(report: Mapping[str, Any]) -> tuple[str, float | None]:
+    """The metric that the verdict in a report.json goes by, and its value; an empty name if there is none."""
+    match report.get("verdict"):
+        case {"quality": {"by": str(by), "metrics": dict(metrics)}} if isinstance(metrics.get(by), float):
+            return by, metrics[by]
+    return "", None
+
+
+def print_verdict(display: Display, report: Mapping[str, Any]) -> None:
+    """Print the verdict in a report.json as one block."""
+    for line in as_block("verdict", verdict_lines(report)):
+        display.line(line)
+
+
+def as_block(title: str, lines: Iterable[str]) -> list[str]:
+    """The sentences of a verdict for a terminal: the first after a title, and the others indented."""
+    return [f"  {line}" if number else f"{title}: {line}" for number, line in enumerate(lines)]
+
+
+def training_rows_note(course: Mapping[str, Any], metrics: Iterable[str]) -> str:
+    """A sentence if clients have measured one of these metrics on the rows that they train on, or else empty.
+
+    `course`: as nested tables.
+    """
+    name, partition = next((name for name in metrics if name.startswith(CLIENT)), ""), course.get("partition", {})
+    own_tests = partition.get("scheme") == "own" and course.get("metrics", {}).get("pooled")
+    if not name or not partition or partition.get("holdout") or partition.get("consistent") or own_tests:
+        return ""
+    fix = "partition.holdout = 0.2" if partition.get("scheme") == "bootstrap" else "partition.consistent = true"
+    return f"{name} is measured on training rows, which favours models that memorise them; set {fix}"

@@ -1,0 +1,134 @@
+"""The findings of a verdict, and the sentences that tell them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, field
+from statistics import fmean
+from typing import Any
+
+from p2pfl.app.runs.verdict_lines import WARNING
+from p2pfl.app.terminal.words import counted, short
+from p2pfl.learn.evaluation.totals import Quality
+
+__all__ = ["Comparison", "SiteGain", "Verdict"]
+
+_NAMES = {"auc": "AUC", "rmse": "RMSE", "mae": "MAE", "f1": "F1"}
+_OUTCOMES = {1: "gains", -1: "does better alone", 0: "shows no clear difference"}
+_MAX_LISTED = 4  # sites with a line each
+_MANY_REPEATS = 0.02  # of the held-out rows; real tables have a few equal rows by chance
+_LOW_RECALL = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class SiteGain:
+    """A site's result with the model of the course, and with one that it has trained alone."""
+
+    seat: int
+    by: str
+    together: float
+    alone: float
+    lead: int  # 1: the model of the course is clearly better; -1: clearly worse; 0: neither
+    rows: int
+    own_rows: bool  # False: the site holds no rows out, so these are the common test rows
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The results of training in other ways than the course's."""
+
+    sites: tuple[SiteGain, ...] = ()
+    pooled_model: float | None = None  # in a simulation: the verdict's metric for a model trained on all rows
+    skipped: str = ""  # why there is no comparison, unless the user has turned it off
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Verdict:
+    """What a run has achieved."""
+
+    quality: Quality | None = None
+    scope: str = ""
+    """Whose rows were measured, such as "pooled over 3 sites"; without a quality, the reason for that."""
+    cause: str = ""
+    """The likely cause, if the model is not clearly better than guessing."""
+    repeated_share: float | None = None
+    """The share of the held-out rows on this host that also occur among its training rows."""
+    comparison: Comparison = field(default_factory=Comparison)
+    notes: tuple[str, ...] = ()
+
+    def figures(self, classes: Sequence[str], seat: int | None = None) -> dict[str, Any]:
+        """The entry `verdict` of report.json. `seat`: that of this host; None in a simulation."""
+        lines = [*self._headline(classes), *self._comparison(seat), *self._warnings(classes)]
+        return {**asdict(self), "lines": [*lines, *(f"note: {note}" for note in self.notes)]}
+
+    def _headline(self, classes: Sequence[str]) -> Iterator[str]:
+        quality = self.quality
+        if quality is None:
+            yield f"none, because {self.scope}"
+            return
+        names = _NAMES if quality.rare is None else _NAMES | {"rare_recall": f"recall of {_rare(quality, classes)}"}
+        guessed = {name: f" (guessing {_number(value)})" for name, value in quality.guessing.items()}
+        values = [f"{names.get(name, name)} {_number(v)}{guessed.get(name, '')}" for name, v in quality.metrics.items()]
+        rows = f"{counted(quality.rows, 'held-out row')} {self.scope}".rstrip()
+        yield f"{', '.join(values) or 'no usable predictions'} on {rows}"
+
+    def _comparison(self, seat: int | None) -> Iterator[str]:
+        sites, pooled = self.comparison.sites, self.comparison.pooled_model
+        if len(sites) > _MAX_LISTED:
+            yield _summary(sites)
+        for site in sites if len(sites) <= _MAX_LISTED else ():
+            who = f"seat {site.seat}" if seat is None else "this site"
+            rows = f"its {counted(site.rows, 'held-out row')}" if site.own_rows else "the common test rows"
+            yield f"{who} {_OUTCOMES[site.lead]}: {_both(site.by, site.together, site.alone)}, on {rows}"
+        if pooled is not None and self.quality is not None:
+            by = self.quality.by
+            yield f"a model trained on all rows in one place has {_NAMES.get(by, by)} {_number(pooled)}"
+        if self.comparison.skipped:
+            yield f"not compared with training alone: {self.comparison.skipped}"
+
+    def _warnings(self, classes: Sequence[str]) -> Iterator[str]:
+        quality = self.quality
+        if quality is not None and self.cause:
+            how = "not clearly" if quality.lead > 0 else "no"
+            yield f"{WARNING}the model is {how} better than guessing: {self.cause}"
+        elif quality is not None and (recall := quality.metrics.get("rare_recall", 1.0)) < _LOW_RECALL:
+            yield (
+                f"{WARNING}the model {'hardly ever' if recall else 'never'} finds the rare class "
+                f"{_rare(quality, classes)}; use the probabilities of p2pfl predict with a lower threshold"
+            )
+        if self.repeated_share is not None and self.repeated_share >= _MANY_REPEATS:
+            yield (
+                f"{WARNING}{self.repeated_share:.0%} of the held-out rows here also occur among the training rows; if "
+                "they are copies, as from a sampler that repeats rows, the metrics are too good, so remove the copies"
+            )
+
+
+def _summary(sites: Sequence[SiteGain]) -> str:
+    gains, losses = (sum(site.lead == lead for site in sites) for lead in (1, -1))
+    alike = [site for site in sites if site.by == sites[0].by]
+    means = _both(sites[0].by, fmean(site.together for site in alike), fmean(site.alone for site in alike))
+    rows = "their own held-out rows" if all(site.own_rows for site in sites) else "the common test rows"
+    return f"of {len(sites)} sites, {gains} gain and {losses} do better alone: mean {means}, on {rows}"
+
+
+def _both(by: str, together: float, alone: float) -> str:
+    return f"{_NAMES.get(by, by)} {_number(together)} together and {_number(alone)} alone"
+
+
+def _rare(quality: Quality, classes: Sequence[str]) -> str:
+    assert quality.rare is not None, "there is a rare class"
+    return repr(short(classes[quality.rare]))
+
+
+def _number(value: float) -> str:
+    """A metric with about three digits that matter.
+
+    >>> [_number(value) for value in (0.84251, 0.0, 2.5e-5, 68_412.3, math.nan)]
+    ['0.843', '0.000', '2.5e-05', '68,412', 'undefined']
+    """
+    if not math.isfinite(value):
+        return "undefined"
+    if value and not 0.01 <= abs(value) < 1e12:
+        return f"{value:.3g}"
+    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3f}"

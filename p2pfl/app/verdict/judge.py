@@ -1,0 +1,293 @@
+"""Makes the verdict of a run from its final models, for a simulation or for one host."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.catalogue import entry_of
+from p2pfl.app.course.config import to_mapping
+from p2pfl.app.runs.verdict_lines import training_rows_note
+from p2pfl.app.verdict.alone import in_one_place, steps_of, trained_alone
+from p2pfl.app.verdict.findings import Comparison, SiteGain, Verdict
+from p2pfl.compute.job import Compute
+from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.errors import ComputeError, P2pflError
+from p2pfl.learn.evaluation.evaluate import evaluate
+from p2pfl.learn.evaluation.predictions import Predictions, lead_of, predictions_of
+from p2pfl.learn.evaluation.repeats import repeated_share
+from p2pfl.learn.evaluation.totals import Quality, quality_of
+from p2pfl.learn.training.flops import training_flops
+from p2pfl.rounds.learner import Learner
+
+__all__ = ["Judge", "Pooled"]
+
+# The limits of what `auto` does. Each stands for at most a few seconds on one core.
+_MAX_SITES = 20
+_MAX_STEPS = 20_000
+_MAX_TRIAL_STEPS = 4_000  # where one data set is partitioned, so that there are no real sites
+_MAX_FLOPS = 1e11
+_MAX_NUMBERS = 2_000_000  # in the model
+_MAX_OUTPUTS = 20_000_000  # for all held-out rows
+_MAX_OWN_MODELS = 1000
+
+_SAMPLE = 2000  # training rows that are measured to find out why a model is bad
+_FEW_ROWS = 100
+_FORCE = "--compare-alone always does it"
+
+
+class Pooled(NamedTuple):
+    """The outcome of pooling among hosts: the quality over so many sites, or else the reason why there is none."""
+
+    quality: Quality | None = None
+    sites: int = 0
+    reason: str = ""
+
+
+@dataclass(frozen=True)
+class Judge:
+    """Judges the final models of the seats that are on this host. Nothing leaves the host."""
+
+    setup: Setup
+    compute: Compute
+    params: Tensor  # the final model
+    metrics: Mapping[str, float]  # of the last round that had some
+    compare: Literal["auto", "always", "never"] = "auto"
+    seat: int | None = None  # of this host; None: a simulation
+    own: Mapping[int, Tensor] = field(default_factory=dict)  # the models of seats that end with another than `params`
+
+    @cached_property
+    def predictions(self) -> Predictions | str:
+        """The predictions for the held-out rows on this host, or the reason why there are none."""
+        try:
+            if reason := self._obstacle():
+                return reason
+            model = self.setup.model
+            return Predictions.joined([predictions_of(params, model, rows) for params, rows in self._measured])
+        except ComputeError as error:
+            return str(error)
+        except Exception as error:  # noqa: BLE001 - the user's own model may raise anything, and its run has succeeded
+            return f"the model failed on the held-out rows: {type(error).__name__}: {error}"
+
+    @property
+    def distinct_rows(self) -> int:
+        """The number of different held-out rows on this host."""
+        return sum(len(rows.indices.unique()) for _, rows in self._measured)
+
+    async def verdict(self, pooled: Pooled | None = None) -> dict[str, Any]:
+        """The entry `verdict` of report.json. `pooled`: what a host has learned from the others."""
+        verdict = await asyncio.to_thread(self._assessed, pooled or Pooled())
+        if verdict.quality is not None:
+            verdict = replace(verdict, comparison=await self._compared(verdict.quality))
+            verdict = replace(verdict, cause=await asyncio.to_thread(self._cause, verdict))
+        return verdict.figures(self.setup.dataset.classes, self.seat)
+
+    # -- the rows ------------------------------------------------------------------------------------------------------
+
+    @property
+    def _has_own_files(self) -> bool:
+        return self.setup.config.partition.scheme == "own"
+
+    @property
+    def _is_personal(self) -> bool:
+        """Whether the result of the course is a model for each site."""
+        course = self.setup.config.course
+        personal = entry_of(course.name).kind == "personal" and course.name != "pooled"
+        return personal or bool(getattr(course, "private", ()))
+
+    @cached_property
+    def _sites(self) -> list[Learner]:
+        """The honest seats on this host that train, with their data as they are in the last round."""
+        setup = self.setup
+        seats = setup.shards if self.seat is None else [self.seat] * (self.seat in setup.shards)
+        learners = (setup.learner(seat, self.compute) for seat in seats if seat not in setup.config.attack.seats)
+        return [each.at(setup.config.course.rounds - 1) for each in learners if each.shard]
+
+    def _held_out(self, site: Learner) -> Shard | None:
+        """The rows that this site alone holds out, if there are any."""
+        assert site.shard is not None, "a site trains"
+        return site.own_test or (site.shard.dataset.test if self._has_own_files else None) or site.validation or None
+
+    @cached_property
+    def _measured(self) -> list[tuple[Tensor, Shard]]:
+        """The held-out rows on this host, each part with the model that is used for it."""
+        sites = self._sites if self._is_personal or self._has_own_files else []
+        parts = ((self.own.get(site.seat, self.params), self._held_out(site)) for site in sites)
+        found, common = [(params, rows) for params, rows in parts if rows], self.setup.dataset.test
+        if self._is_personal or not all(_is_same(rows, found[0][1]) for _, rows in found[1:]):
+            return found
+        return found[:1] or [(self.params, common)] * bool(common)  # seats may all have read the same file
+
+    @property
+    def _trained(self) -> list[Shard]:
+        """The rows on this host that are trained on."""
+        if self._has_own_files or self._is_personal:
+            return [site.shard for site in self._sites if site.shard is not None]
+        return [self.setup.dataset.train]
+
+    @cached_property
+    def _flops(self) -> float:
+        """The operations for training on one example; infinite for a large model."""
+        model = self.setup.model
+        if model.layout.numel > _MAX_NUMBERS:
+            return math.inf
+        if self.setup.config.train.function or not len(self.setup.dataset.train_indices):
+            return 6.0 * model.layout.numel  # as in linear layers
+        return training_flops(model, self.setup.dataset, 2)
+
+    def _obstacle(self) -> str:
+        """Why the final model is not measured here; empty if it is."""
+        setup = self.setup
+        if setup.parts:
+            return "the party with the labels measures the model"
+        if setup.dataset.vocabulary:
+            return "this node has not measured the language model on held-out text"
+        if self._is_personal and self.seat is None and len(setup.shards) > _MAX_OWN_MODELS:
+            return f"more than {_MAX_OWN_MODELS:,} clients have models of their own"
+        rows = sum(len(shard) for _, shard in self._measured)
+        if not rows and self._is_personal and self._sites:
+            return "each client has its own model, but no held-out rows of its own; set partition.consistent = true"
+        if not rows:
+            return "the clients have models of their own" if self._is_personal else "this node has no held-out rows"
+        costly = rows * self._flops / 3 > _MAX_FLOPS or rows * len(setup.dataset.classes) > _MAX_OUTPUTS
+        return "measuring would take long; p2pfl evaluate does it" if costly and self.compare != "always" else ""
+
+    # -- the quality -------------------------------------------------------------------------------------------------
+
+    def _assessed(self, pooled: Pooled) -> Verdict:
+        """The verdict without the comparison."""
+        config, found = self.setup.config, self.predictions
+        notes = [training_rows_note(to_mapping(config), self.metrics)]
+        quality: Quality | None
+        if pooled.quality is not None:
+            quality, scope = pooled.quality, f"pooled over {pooled.sites} sites"
+        elif isinstance(found, Predictions):
+            quality, scope = quality_of(found, config.metrics.own), self._scope(len(self._measured))
+        else:
+            quality = None if self._is_personal else _of_last_round(self.metrics, self.setup.dataset)
+            scope = found if quality is None else f"{self._scope(0)} in the last round".lstrip()
+        if pooled.reason and self._has_own_files and not self.setup.parts:
+            notes.append(f"the metrics are not pooled over the sites: {pooled.reason}")
+        if quality is not None and getattr(config.course, "keep", "") == "best":
+            notes.append("course.keep chose the round by its metrics, so these may be slightly too good")
+        share = None if isinstance(found, str) else repeated_share([rows for _, rows in self._measured], self._trained)
+        return Verdict(quality=quality, scope=scope, repeated_share=share, notes=tuple(filter(None, notes)))
+
+    def _scope(self, parts: int) -> str:
+        """Words for the rows of so many sites. 0: for those on which rounds are evaluated."""
+        if parts > 1:
+            return f"pooled over {parts} sites{', each with its own model' * self._is_personal}"
+        if self.seat is not None:
+            return "of this site only" if self._has_own_files or self._is_personal else ""
+        return "of one site only" if self._has_own_files and not parts else ""
+
+    # -- the comparison ------------------------------------------------------------------------------------------------
+
+    async def _compared(self, quality: Quality) -> Comparison:
+        setup, config = self.setup, self.setup.config
+        trains = self.seat is None or self.seat in setup.shards
+        if self.compare == "never" or not trains or config.course.name == "local" or setup.parts:
+            return Comparison()
+        if setup.dataset.vocabulary:
+            return Comparison(skipped="that is not done for language models")
+        if not isinstance(self.predictions, Predictions):
+            return Comparison(skipped=f"that would take long; {_FORCE}" if self.compare == "auto" else self.predictions)
+        if self.compare == "auto" and len(setup.shards) > _MAX_SITES and self.seat is None:
+            return Comparison(skipped=f"there are more than {_MAX_SITES} sites; {_FORCE}")
+        if not self._affords():
+            return Comparison(skipped=f"that may take long; {_FORCE}")
+        pooled = [in_one_place(self._sites)] if len(self._sites) > 1 else []
+        try:
+            models = await trained_alone([*self._sites, *pooled], config.course.rounds)
+        except P2pflError as error:
+            return Comparison(skipped=str(error))
+        return await asyncio.to_thread(self._comparison, models, quality.by)
+
+    def _affords(self) -> bool:
+        """Whether the models for the comparison are cheap to train, or the user wants them in any case."""
+        config, twice = self.setup.config, 2 if len(self._sites) > 1 else 1
+        steps = [(twice * steps_of(site, config.course.rounds), site.train) for site in self._sites]
+        flops = self._flops * sum(count * spec.batch_size for count, spec in steps)
+        real = self._has_own_files or config.partition.scheme == "natural"
+        cheap = sum(count for count, _ in steps) <= (_MAX_STEPS if real else _MAX_TRIAL_STEPS) and flops <= _MAX_FLOPS
+        return self.compare == "always" or (cheap and not any(spec.function for _, spec in steps))
+
+    def _comparison(self, models: list[Tensor], by: str) -> Comparison:
+        """`models`: that of each site alone, and then perhaps the one from all rows."""
+        model, gains = self.setup.model, []
+        for site, alone in zip(self._sites, models, strict=False):
+            own = self._held_out(site)
+            if rows := own or (None if self._has_own_files or self._is_personal else self.setup.dataset.test):
+                ours, theirs = (predictions_of(p, model, rows) for p in (self.own.get(site.seat, self.params), alone))
+                metric = "accuracy" if by == "auc" and len(rows.labels.unique()) < 2 else by
+                values = ours.value(metric), theirs.value(metric), lead_of(ours, theirs, metric)
+                gains.append(SiteGain(site.seat, metric, *values, len(rows), own is not None))
+        if len(models) == len(self._sites):
+            return Comparison(tuple(gains))
+        pooled = Predictions.joined([predictions_of(models[-1], model, rows) for _, rows in self._measured])
+        return Comparison(tuple(gains), pooled.value(by))
+
+    # -- the cause of a bad result -----------------------------------------------------------------------------------
+
+    def _cause(self, verdict: Verdict) -> str:
+        """The likely reason why the model is not clearly better than guessing; empty if it is better."""
+        quality, config = verdict.quality, self.setup.config
+        if quality is None or quality.lead > quality.chance:
+            return ""
+        on_training, diverged = self._on_training_rows()
+        pooled = verdict.comparison.pooled_model
+        reference = quality if pooled is None else replace(quality, metrics={quality.by: pooled})
+        causes = (
+            (quality.guessing[quality.by] == (quality.by == "accuracy"), "all held-out rows have the same label"),
+            (config.attack.name, "the course has attackers; try a rule of course.robust"),
+            (not config.privacy.plain, "the noise may be too strong; raise privacy.epsilon, or add sites"),
+            (not quality.metrics or diverged, "training has diverged; lower train.lr"),
+            (quality.lead > 0 and quality.rows < _FEW_ROWS, "there are too few held-out rows to tell; bring more rows"),
+            (
+                reference.lead > 2 * quality.chance or any(site.lead < 0 for site in verdict.comparison.sites),
+                "the rows can be learned, but not yet together; raise course.rounds, or train less in each round",
+            ),
+            (
+                on_training is not None and on_training.lead > max(on_training.chance, 2 * quality.chance),
+                "it has only memorised its training rows; the features may say little about the label",
+            ),
+        )
+        usual = "it has learned little; raise course.rounds or train.lr, and check that the features can tell the label"
+        return next((cause for applies, cause in causes if applies), usual)
+
+    def _on_training_rows(self) -> tuple[Quality | None, bool]:
+        """The quality on some training rows, and whether their loss is far above that before the training."""
+        if isinstance(self.predictions, str) or not self._trained:
+            return None, False
+        model, params, rows = self.setup.model, self._measured[-1][0], self._trained[-1]
+        rows = replace(rows, indices=rows.indices[:: 1 + len(rows) // _SAMPLE])
+        before, after = (evaluate(each, model, rows).loss for each in (model.initial, params))
+        return quality_of(predictions_of(params, model, rows)), not after <= before + abs(before) / 2
+
+
+def _is_same(one: Shard, other: Shard) -> bool:
+    """Whether two shards have equal examples."""
+    return len(one) == len(other) and torch.equal(*(each.dataset.batch(each.indices)[0] for each in (one, other)))
+
+
+def _of_last_round(metrics: Mapping[str, float], dataset: Dataset) -> Quality | None:
+    """The quality by the metrics that a round has measured on the test rows; None if it has not."""
+    rows = len(dataset.test_indices)
+    if not rows:
+        return None
+    if dataset.vocabulary:
+        by, guessing, chance = "loss", math.log(dataset.vocabulary), 0.0  # all tokens are equally likely
+    elif (y := dataset.test.labels).is_floating_point():
+        by, guessing, chance = "rmse", float(dataset.in_label_units(y).var(0, correction=0).mean().sqrt()), 0.0
+    else:
+        by, guessing = "accuracy", int(y.unique(return_counts=True)[1].max()) / y.numel()
+        chance = 2 * math.sqrt(guessing * (1 - guessing) / rows)
+    return Quality(rows, by, {by: metrics[by]}, {by: guessing}, chance) if by in metrics else None

@@ -1,0 +1,206 @@
+"""Pools the held-out metrics of hosts after the last round, by one exact sum. Seat 0 adds, and tells all the result.
+
+Each site measures the model that it has ended with. So the question is empty, and no peer chooses a model for it. The
+sum has all sites or does not happen: totals over different sets of sites would show their difference.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import math
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.config import to_mapping
+from p2pfl.app.site.terms import Terms
+from p2pfl.app.verdict.judge import Judge, Pooled
+from p2pfl.errors import ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError
+from p2pfl.journal.journal import Journal
+from p2pfl.learn.evaluation.totals import METRICS, Quality, quality_from, totals_of, totals_size
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer, require_seat
+from p2pfl.privacy.protocols.exact import Summand
+from p2pfl.rounds.sums.adder import SumAdder
+from p2pfl.rounds.sums.contributor import Contributor, SumDesk, SumRules
+from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
+
+__all__ = ["MetricsPool", "PooledTaken", "TakePooled"]
+
+log = logging.getLogger("p2pfl.app")
+
+_TOPIC, _ADDER = "verdict", 0
+_LIMIT_SECONDS = 60.0  # for the whole exchange
+_AWAY_SECONDS = 5.0  # a node without a link for so long has gone
+
+
+class PooledTaken(Message, reveals=Reveals.NOTHING):
+    """The site has the pooled metrics."""
+
+
+class TakePooled(Request[PooledTaken], reveals=Reveals.POOLED):
+    """These are the metrics on the held-out rows of all sites; None if they could not be pooled."""
+
+    quality: Quality | None
+
+
+class MetricsPool:
+    """The role of a host in a course with `metrics.pooled`. Make it before the run, and call `pooled` after it."""
+
+    def __init__(self, node: Node, setup: Setup, journal: Journal, min_rows: int) -> None:
+        self._node, self._setup, self._journal, self._min_rows = node, setup, journal, min_rows
+        self._terms = Terms(to_mapping(setup.config))
+        self._masked = self._terms.pooling == "masked"
+        self._seats = setup.algorithm.holders(setup.topology.union, setup.config.course)
+        self._told: asyncio.Future[Quality | None] = asyncio.get_running_loop().create_future()
+        if self._terms.pooling:
+            SumDesk.of(node)  # it puts off an adder that is ready before this site
+            node.add(self)
+
+    async def pooled(self, judge: Judge) -> Pooled:
+        """Take part in the sum. This ends within about a minute, whatever the other nodes do."""
+        if not self._terms.pooling:
+            return Pooled(reason=self._why_not())
+        if judge.seat != _ADDER and judge.seat not in self._seats:
+            return Pooled(reason="this node neither has rows nor adds the sums")
+        refusal = await self._offer(judge) if judge.seat in self._seats else ""
+        try:
+            quality = await (self._add() if judge.seat == _ADDER else self._hear())
+        except TimeoutError:
+            return Pooled(reason=refusal or f"seat {_ADDER}, which adds them, has gone or does not answer")
+        if quality is None:
+            return Pooled(reason=refusal or "another site has gone, or cannot take part; its own verdict says why")
+        return Pooled(quality, len(self._seats))
+
+    def _why_not(self) -> str:
+        if not self._setup.config.metrics.pooled:
+            return "the course does not have metrics.pooled = true"
+        if not self._terms.noise.plain:
+            return "exact sums would get around the noise"
+        return "a masked sum needs three sites with rows"
+
+    # -- a site ------------------------------------------------------------------------------------------------------
+
+    async def _offer(self, judge: Judge) -> str:
+        """Answer the adder from now on. Returns why the answer is a refusal, or an empty text."""
+        found = await asyncio.to_thread(getattr, judge, "predictions")
+        refusal, totals = "", np.zeros(0)
+        if isinstance(found, str):
+            refusal = found
+        elif judge.distinct_rows < self._min_rows:
+            refusal = f"this site holds out fewer rows than its min_rows, {self._min_rows}; raise data.test_share"
+        else:
+            totals = await asyncio.to_thread(totals_of, found)
+
+        async def check(sites: tuple[str, ...], masked: bool) -> None:
+            admitted = not self._terms.sums or all(map(node.transport.admits, set(sites) - {node.id}))
+            if refusal or masked != self._masked or sites != self._sites() or not admitted:
+                raise CourseError("this site does not take part in this sum")
+
+        async def answer(question: bytes) -> Summand:
+            return Summand(reals={_TOPIC: totals})
+
+        node = self._node
+        rules = SumRules(lambda peer_id: node.members.seat_of(peer_id) == _ADDER, check)
+        contributor = Contributor(self._journal.run, _TOPIC, node.transport.signer, rules, answer)
+        try:
+            contributor.remember_in(self._journal, hashlib.sha256(totals.tobytes()).hexdigest())
+        except (ConfigError, JournalError) as error:
+            refusal = refusal or str(error)
+        contributor.serve(node)
+        return refusal
+
+    async def _hear(self) -> Quality | None:
+        """Wait for the result. Raises TimeoutError."""
+        adder = self._node.members.at(_ADDER)
+        if adder is None:
+            raise TimeoutError
+        with suppress(TimeoutError):
+            async with self._while_there([adder.id], _LIMIT_SECONDS + _AWAY_SECONDS):
+                await asyncio.shield(self._told)
+        if not self._told.done():
+            raise TimeoutError
+        return self._told.result()
+
+    @TakePooled.handler
+    async def take(self, request: TakePooled, peer: Peer) -> PooledTaken:
+        require_seat(peer, _ADDER)
+        if request.quality is not None and not self._is_sound(request.quality):
+            raise RemoteProtocolError("the pooled metrics are malformed")
+        if not self._told.done():
+            self._told.set_result(request.quality)
+        return PooledTaken()
+
+    def _is_sound(self, quality: Quality) -> bool:
+        values = (*quality.metrics.values(), *quality.guessing.values(), quality.chance)
+        known = {*quality.metrics, *quality.guessing} <= METRICS and quality.by in ("accuracy", "auc", "rmse")
+        classes = len(self._setup.dataset.classes)
+        rare = "rare_recall" not in quality.metrics if quality.rare is None else 0 <= quality.rare < classes
+        fits = quality.by in quality.guessing and (quality.by == "rmse") == (not classes)
+        return known and rare and fits and quality.rows > 0 and all(map(math.isfinite, values))
+
+    # -- the adder ---------------------------------------------------------------------------------------------------
+
+    async def _add(self) -> Quality | None:
+        """Add the totals of all sites, and tell them the result."""
+        node, sites, quality = self._node, self._sites(), None
+        try:
+            if len(sites) < len(self._seats):
+                raise CourseError("a seat is empty")
+            async with self._while_there(sites, _LIMIT_SECONDS):
+                total = await SumAdder(node, self._journal.run, _TOPIC, sites, masked=self._masked).total(b"")
+            quality = self._quality(np.array(total.reals.get(_TOPIC, ()), dtype=np.float64))
+        except (ConfigError, CourseError, JournalError, LinkError, TimeoutError) as error:
+            log.info("the metrics are not pooled: %s", str(error) or "a site has gone, or does not answer")
+        peers = [peer for site in sites if site != node.id and (peer := node.peer(site)).connected]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_AWAY_SECONDS), node.ask_all(peers, TakePooled(quality)) as replies:
+                async for _ in replies:
+                    pass
+        return quality
+
+    def _quality(self, totals: npt.NDArray[np.float64]) -> Quality:
+        """Raises CourseError if the totals cannot be those of honest sites."""
+        dataset = self._setup.dataset
+        if len(totals) == totals_size(len(dataset.classes), dataset.y[:1].numel()) and 1 <= totals[0] < 2**53:
+            quality = quality_from(totals, len(dataset.classes), self._setup.config.metrics.own)
+            if self._is_sound(quality):
+                return quality
+        raise CourseError("the totals of the sites are malformed")
+
+    # -- both --------------------------------------------------------------------------------------------------------
+
+    def _sites(self) -> tuple[str, ...]:
+        """The sorted ids of the nodes in the seats with rows, as far as this node knows them."""
+        return tuple(sorted(member.id for member in map(self._node.members.at, self._seats) if member is not None))
+
+    @asynccontextmanager
+    async def _while_there(self, ids: Iterable[str], seconds: float) -> AsyncIterator[None]:
+        """Raise TimeoutError in the block after so many seconds, or soon after one of these nodes has gone."""
+        node, clock = self._node, asyncio.get_running_loop().time
+        peers, end = [node.peer(each) for each in ids if each != node.id], clock() + seconds
+        for member in filter(None, (node.members.get(peer.id) for peer in peers if not peer.connected)):
+            node.dialler.want_peer(member)
+
+        async def watch() -> None:
+            complete = True
+            with suppress(LinkError):  # this node has stopped
+                while not limit.expired():
+                    seen = node.changes
+                    if complete != all(peer.connected for peer in peers):
+                        complete = not complete
+                        limit.reschedule(end if complete else min(end, clock() + _AWAY_SECONDS))
+                    await node.change(seen)
+
+        async with asyncio.timeout_at(end) as limit:
+            watching = asyncio.create_task(watch())
+            try:
+                yield
+            finally:
+                watching.cancel()

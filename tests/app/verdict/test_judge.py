@@ -1,0 +1,171 @@
+"""The verdict of a simulation, in the terminal, in the report and in the data of the page."""
+
+from __future__ import annotations
+
+import doctest
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import orjson
+import pytest
+import torch
+from sklearn.metrics import roc_auc_score
+
+from p2pfl.app.commands.main import main
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import course_text, from_mapping
+from p2pfl.app.runs.summaries import read_all
+from p2pfl.app.simulation.run import simulate
+from p2pfl.app.status.comparison import comparison_of
+from p2pfl.app.status.stored import stored_status
+from p2pfl.app.verdict import findings
+from p2pfl.app.verdict.judge import Judge
+from p2pfl.compute.inline import Inline
+from p2pfl.rounds.stopping import Goal
+from p2pfl.sim.loop import run_virtual
+
+
+def config(**tables):
+    usual = {
+        "course": {"name": "fedavg", "rounds": 5, "server_trains": True},
+        "topology": {"n": 3},
+        "partition": {"scheme": "own"},
+        "model": {"name": "logistic"},
+        "train": {"steps": 5, "lr": 0.5},
+    }
+    return from_mapping({name: usual.get(name, {}) | tables.get(name, {}) for name in usual | tables})
+
+
+def sites(label, rows=400, width=4):
+    """The examples of three seats. `label(x, seat, rng)` makes the targets."""
+    rng = np.random.default_rng(0)
+    inputs = [rng.normal(size=(rows, width)).astype("f") for _ in range(3)]
+    return {seat: (x, label(x, seat, rng)) for seat, x in enumerate(inputs)}
+
+
+def noisy(x, seat, rng):
+    return (x[:, 0] + rng.normal(size=len(x)) > 0).astype(int)
+
+
+def judged(examples, compare="auto", **tables):
+    setup = prepare(config(**tables), data=examples)
+    outcome = simulate(setup)
+    judge = Judge(setup, Inline(), outcome.params, outcome.rounds[-1].metrics, compare, own=outcome.own)
+    return run_virtual(judge.verdict()), setup, outcome
+
+
+def auc(setup, params, seats):
+    tests = [setup.shards[seat].dataset for seat in seats]
+    x, y = map(torch.cat, zip(*(each.batch(each.test_indices) for each in tests), strict=True))
+    with setup.model.using(params, training=False), torch.no_grad():
+        return roc_auc_score(y, setup.model.module(x).double().softmax(1)[:, 1])
+
+
+def warnings(verdict):
+    return [line for line in verdict["lines"] if line.startswith("WARNING")]
+
+
+def test_examples():
+    assert doctest.testmod(findings).failed == 0
+
+
+def test_metrics_are_those_of_all_held_out_rows_and_alone_is_the_algorithm_local():
+    verdict, setup, outcome = judged(sites(noisy))
+    assert verdict["quality"]["rows"] == 240 and not warnings(verdict)
+    assert verdict["quality"]["metrics"]["auc"] == pytest.approx(auc(setup, outcome.params, range(3)))
+    _, _, local = judged(sites(noisy), course={"name": "local", "server_trains": False})
+    for site in verdict["comparison"]["sites"][1:]:
+        seat = site["seat"]
+        expected = auc(setup, outcome.params, [seat]), auc(setup, local.own[seat], [seat])
+        assert (site["together"], site["alone"], site["rows"]) == pytest.approx((*expected, 80))
+    assert verdict["comparison"]["pooled_model"] == pytest.approx(verdict["quality"]["metrics"]["auc"], abs=0.02)
+
+
+def test_a_site_with_few_rows_gains_and_one_with_other_labels_does_not():
+    data = sites(lambda x, seat, rng: ((x.sum(1) > 0) != (seat == 2)).astype(int), rows=1000, width=40)
+    data[1], data[2] = (tuple(each[:rows] for each in data[seat]) for seat, rows in ((1, 120), (2, 300)))
+    verdict, _, _ = judged(data, data={"test_share": 0.7})
+    assert [site["lead"] for site in verdict["comparison"]["sites"][1:]] == [1, -1]
+
+
+@pytest.mark.parametrize(
+    ("label", "width", "train", "cause"),
+    [
+        (lambda x, seat, rng: rng.integers(2, size=len(x)), 300, {}, "memorised"),
+        (lambda x, seat, rng: x[:, 0], 4, {"lr": 1.5}, "train.lr"),
+        (lambda x, seat, rng: x[:, 0] * x[:, 1], 4, {"lr": 0.01}, "course.rounds"),
+    ],
+)
+def test_a_model_that_is_no_better_than_guessing_gets_a_warning_with_its_cause(label, width, train, cause):
+    examples = sites(label, width=width)
+    task = "regression" if examples[0][1].dtype.kind == "f" else "classification"
+    verdict, _, _ = judged(examples, "never", train=train, data={"task": task})
+    assert cause in verdict["cause"] and [verdict["cause"] in line for line in warnings(verdict)] == [True]
+    assert ("diverged" in verdict["cause"]) == (train.get("lr") == 1.5)
+
+
+def test_a_rare_class_that_is_never_predicted_gets_a_warning():
+    verdict, _, _ = judged(sites(lambda x, seat, rng: (rng.random(len(x)) < 0.15 * (x[:, 0] > 0.3)).astype(int)))
+    assert verdict["quality"]["metrics"]["rare_recall"] == 0 and not verdict["cause"]
+    assert ["rare class '1'" in line for line in warnings(verdict)] == [True]
+
+
+def test_held_out_rows_that_another_site_trains_on_are_found():
+    examples = sites(noisy)
+    assert judged(examples, "never")[0]["repeated_share"] == 0
+    examples[2] = tuple(each[::-1].copy() for each in examples[1])
+    verdict, _, _ = judged(examples, "never")
+    assert verdict["repeated_share"] == pytest.approx(2 / 3 * 0.8, abs=0.1) and len(warnings(verdict)) == 1
+
+
+def test_errors_are_in_the_units_of_the_label():
+    setup = prepare(config(data={"task": "regression"}), data=sites(lambda x, seat, rng: x[:, 0]))
+
+    def quality(scale):
+        shards = {at: replace(each.dataset, label_scale=scale).train for at, each in setup.shards.items()}
+        judge = Judge(replace(setup, shards=shards), Inline(), setup.model.initial, {}, "never")
+        found = run_virtual(judge.verdict())["quality"]
+        return np.array([*found["metrics"].values(), *found["guessing"].values()])
+
+    assert quality((5000.0, 200.0)) == pytest.approx(200 * quality(None))
+
+
+def test_expensive_training_is_not_repeated_unless_the_user_asks():
+    setup = prepare(config(course={"rounds": 1000}), data=sites(noisy))
+    for compare in ("auto", "never"):
+        comparison = run_virtual(Judge(setup, None, setup.model.initial, {}, compare).verdict())["comparison"]
+        assert not comparison["sites"] and ("--compare-alone" in comparison["skipped"]) == (compare == "auto")
+    many = prepare(from_mapping({"course": {"name": "fedavg", "rounds": 1}, "topology": {"n": 23}}))
+    for compare, count in (("auto", 0), ("always", 22)):
+        verdict = run_virtual(Judge(many, Inline(), many.model.initial, {}, compare).verdict())
+        assert len(verdict["comparison"]["sites"]) == count and len(verdict["lines"]) <= 4
+
+
+def test_clients_of_a_pooled_course_evaluate_on_held_out_rows():
+    for pooled, rows in ((False, 320), (True, 80)):
+        verdict, setup, _ = judged(sites(noisy), "never", course={"evaluate": "clients"}, metrics={"pooled": pooled})
+        assert len(setup.learner(1, Inline()).measured) == rows
+        assert any("training rows" in note for note in verdict["notes"]) != pooled
+
+
+def test_terminal_report_and_page_tell_the_same(tmp_path: Path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    for seat, (x, y) in sites(lambda x, seat, rng: rng.random(len(x)) < 0.1, rows=200).items():
+        lines = (f"{a},{b},{'<b>' if rare else 'no'}" for (a, b, *_), rare in zip(x, y, strict=True))
+        Path(f"{seat}.csv").write_text("\n".join(["a,b,label", *lines]))
+    course = config(course={"evaluate": "clients", "server_trains": False}, data={"source": "{seat}.csv"})
+    Path("course.toml").write_text(course_text(course))
+    for name in ("local", "fedavg"):
+        capsys.readouterr()
+        assert main(["simulate", "course.toml", "--course.name", name, "--run", name]) == 0
+    simulated = capsys.readouterr().out
+    lines = orjson.loads(Path("runs/fedavg/report.json").read_bytes())["verdict"]["lines"]
+    assert main(["report", "runs/fedavg", "--html", "a.html"]) == 0
+    reported, page = capsys.readouterr().out, Path("a.html").read_text()
+    assert len(lines) > 3 and all(line in simulated and line in reported for line in lines)
+    assert stored_status(Path("runs/fedavg")).verdict == lines
+    assert page.count("</li>") == len(lines) and "&lt;b&gt;" in page and "<b>" not in page
+    compared = comparison_of(read_all([Path("runs/local"), Path("runs/fedavg")]), Goal())
+    assert "local" not in compared.sentence and "partition.consistent" in compared.detail
+    assert "held-out auc" in [column.title for column in compared.columns]

@@ -1,0 +1,174 @@
+"""Hosts pool their held-out metrics by one sum, and never wait long for it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+
+import orjson
+import pytest
+
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import course_text
+from p2pfl.app.host.options import host_command
+from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.host.trainer_node import TrainerNode
+from p2pfl.app.simulation.run import simulate
+from p2pfl.app.site.disclosures import barred, leaving
+from p2pfl.app.verdict.judge import Judge
+from p2pfl.app.verdict.pooling import MetricsPool, TakePooled
+from p2pfl.compute.inline import Inline
+from p2pfl.errors import CourseError, RemoteError
+from p2pfl.learn.evaluation.predictions import Predictions
+from p2pfl.learn.evaluation.totals import Quality, quality_of
+from p2pfl.node.node import Node
+from p2pfl.privacy.policy import Policy
+from p2pfl.rounds.sums.adder import SumAdder
+from p2pfl.wire.reveals import Reveals
+from tests.app.host.kit import Sites, course, patients
+from tests.end_to_end.process import places
+from tests.node.kit import until
+
+NAMES = ("hub", "a", "b")
+
+
+def pooled_course(source, n=3, **settings):
+    tables = {"topology": {"n": n}, "metrics": {"pooled": True}, "data": {"standardise": False}}
+    return course(source, course={"server_trains": True, "rounds": 2, **settings}, **tables)
+
+
+@dataclass
+class Host:
+    node: Node
+    pool: MetricsPool
+    judge: Judge
+    run: str
+    sent: set = field(default_factory=set)
+
+    def sending(self, peer, body):
+        self.sent.add(body.reveals)
+
+    def received(self, peer, content):
+        pass
+
+
+@asynccontextmanager
+async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), **settings):
+    files = [patients(tmp_path / f"{name}.csv", 100) for name in names]
+    sites, found = Sites(tmp_path, pooled_course(files[0], len(names), **settings)), []
+    async with AsyncExitStack() as stack:
+        for name, file, least in zip(names, files, min_rows, strict=False):
+            node = await stack.enter_async_context(sites.node(name))
+            enrolled = await sites.enrol(node, "" if name == "hub" else file)
+            setup, journal = enrolled.setup, enrolled.kept.journal
+            judge = Judge(setup, Inline(), setup.model.initial, {}, "never", node.seat)
+            found.append(Host(node, MetricsPool(node, setup, journal, least), judge, journal.run))
+            node.dispatch.tap, node.dispatch.expecting = found[-1], False
+        await until(lambda: all(host.node.members.at(seat) for host in found for seat in range(len(names))))
+        yield found
+
+
+async def ends(these, delays=(0, 3, 20)):
+    async def end(host, delay):
+        await asyncio.sleep(delay)
+        return await host.pool.pooled(host.judge)
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(end(*pair)) for pair in zip(these, delays, strict=False)]
+    return [task.result() for task in tasks]
+
+
+@pytest.mark.parametrize(("names", "kind"), [(NAMES, Reveals.MASKED_SUMS), (NAMES[:2], Reveals.PLAIN_SUMS)])
+async def test_all_sites_get_the_metrics_of_all_rows(tmp_path, names, kind):
+    async with hosts(tmp_path, names) as found:
+        first, *others = await ends(found)
+    exact = quality_of(Predictions.joined([host.judge.predictions for host in found]))
+    assert all(each == first for each in others) and (first.sites, first.quality.rows) == (len(names), 20 * len(names))
+    assert first.quality.metrics == pytest.approx(exact.metrics, abs=0.02) and first.quality.guessing == exact.guessing
+    assert found[1].sent - {Reveals.NOTHING, Reveals.NODE} == {kind}
+
+
+async def test_a_site_with_too_few_rows_sends_no_sum(tmp_path):
+    async with hosts(tmp_path, min_rows=(10, 21, 10)) as found:
+        results = await ends(found)
+    assert [(each.quality, "min_rows" in each.reason) for each in results] == [(None, n == 1) for n in range(3)]
+    assert Reveals.MASKED_SUMS not in found[1].sent
+
+
+@pytest.mark.parametrize("absent", [0, 2])
+@pytest.mark.parametrize(("stops", "seconds"), [(True, 15), (False, 75)])
+async def test_nobody_waits_long_for_a_site_that_has_gone_or_hangs(tmp_path, absent, stops, seconds):
+    async with hosts(tmp_path) as found:
+        gone = found.pop(absent)
+        if stops:
+            await gone.node.stop()
+        async with asyncio.timeout(seconds):
+            results = await ends(found)
+    assert all(each.quality is None and each.reason for each in results)
+
+
+@pytest.mark.parametrize(("asker", "masked", "sites"), [(0, False, [0, 1, 2]), (0, False, [1]), (1, True, [0, 1, 2])])
+async def test_a_site_refuses_other_sums_than_that_of_its_course(tmp_path, asker, masked, sites):
+    async with hosts(tmp_path) as found, asyncio.TaskGroup() as group:
+        for host in found[1:]:
+            group.create_task(host.pool.pooled(host.judge))
+        await asyncio.sleep(1)
+        adder = SumAdder(found[asker].node, found[0].run, "verdict", [found[n].node.id for n in sites], masked=masked)
+        with pytest.raises(CourseError):
+            await adder.total(b"")
+    assert not any(host.sent & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS} for host in found[1:])
+
+
+@pytest.mark.parametrize(
+    "quality", [Quality(9, "auc", {"click here": 1.0}, {"auc": 0.5}), Quality(9, "auc", {}, {"auc": 0.5}, rare=2)]
+)
+async def test_malformed_metrics_are_refused(tmp_path, quality):
+    async with hosts(tmp_path) as found:
+        with pytest.raises(RemoteError):
+            await found[0].node.at(1).ask(TakePooled(quality))
+
+
+@pytest.mark.parametrize(
+    ("tables", "pooling"),
+    [
+        ({}, "masked"),
+        ({"topology": {"n": 3}}, "plain"),
+        ({"metrics": {"pooled": False}}, ""),
+        ({"privacy": {"mode": "ldp", "epsilon": 8.0}, "course": {"weights": "equal"}}, ""),
+    ],
+)
+def test_sums_leave_only_in_a_course_that_declares_them(tables, pooling):
+    terms = terms_of(course("a.csv", **{"metrics": {"pooled": True}, **tables}))
+    assert terms.pooling == pooling
+    assert any("held-out" in row.what for row, _ in leaving(terms)) == bool(pooling)
+    kinds = {"masked": Reveals.MASKED_SUMS, "plain": Reveals.PLAIN_SUMS}
+    assert [name for name, kind in kinds.items() if kind not in barred(Policy(), terms)] == [pooling] * bool(pooling)
+    without = terms_of(course("a.csv", **{**tables, "metrics": {}}))
+    assert terms.weaker_than(without, 10) == ["metrics.pooled"] * bool(pooling)
+
+
+@pytest.mark.sockets
+async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simulation(tmp_path):
+    ages = [str(row % 7 / 7 + row % 2 / 2) for row in range(100)]
+    for seat in range(4):
+        patients(tmp_path / f"{seat}.csv", 100, age=ages, pressure=[str(row * seat % 101 / 101) for row in range(100)])
+    config = pooled_course(str(tmp_path / "{seat}.csv"), 4, privacy="secagg", server_trains=False)
+    (tmp_path / "course.toml").write_text(course_text(config))
+    options = ["--course", str(tmp_path / "course.toml"), "--listen", ":0", *places(tmp_path / "0")]
+    hub = TrainerNode(*host_command(options))
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        group.create_task(hub.run())
+        await until(lambda: hub.node.seat is not None)
+        for seat in "123":
+            own = ["--seat", seat, "--data.source", str(tmp_path / f"{seat}.csv"), *places(tmp_path / seat)]
+            group.create_task(TrainerNode(*host_command(["--peers", hub.node.addresses[0], *own])).run())
+    setup = prepare(config)
+    outcome = await asyncio.to_thread(simulate, setup)
+    simulated = await Judge(setup, Inline(), outcome.params, {}).verdict()
+    for seat in range(4):
+        verdict = orjson.loads((tmp_path / f"{seat}/runs/run/report.json").read_bytes())["verdict"]
+        assert verdict["scope"] == simulated["scope"] and verdict["quality"]["rows"] == 60
+        assert verdict["quality"]["metrics"] == pytest.approx(simulated["quality"]["metrics"], abs=0.02)
+        own = [pytest.approx(site, abs=0.02) for site in simulated["comparison"]["sites"] if site["seat"] == seat]
+        assert verdict["comparison"]["sites"] == own and len(own) == (seat > 0)

@@ -35,6 +35,8 @@ CASES: dict[str, Case] = {  # course, settings, topology
     "arrays": (MIXED, {}, {"family": "star", "n": 5}),
     "elected": ("fedavg", {"coordinator": "elect"}, {"family": "star", "n": 5}),
     "secret": ("fedavg", SECRET, {"family": "star", "n": 8}),
+    "trains": ("scaffold", {"server_trains": True}, {"family": "star", "n": 3}),
+    "trains in secret": ("fedavg", {**SECRET, "server_trains": True}, {"family": "star", "n": 4}),
     "hierarchy": ("hierarchical", {}, {"family": "hierarchy", "n": 7}),
     "ring": ("dpsgd", {}, {"family": "ring", "n": 6}),
     "varying": ("dpsgd", {}, {"family": "one-peer-exponential", "n": 4}),
@@ -44,7 +46,10 @@ CASES: dict[str, Case] = {  # course, settings, topology
     "full": ("pushsum", {}, {"family": "full", "n": 4}),
 }
 SEEDS = int(os.environ.get("P2PFL_SEEDS", "200"))
-COST = {"arrays": 10, "secret": 8, "varying": 4, "torus": 4, "summed": 25, "regular": 4}  # of so many seeds one is run
+COST = {  # of so many seeds one is run
+    "arrays": 10, "secret": 8, "trains": 10, "trains in secret": 20, "varying": 4, "torus": 4, "summed": 25,
+    "regular": 4,
+}  # fmt: skip
 Found = tuple[str, int, tuple[Fault, ...]]
 REGRESSIONS: dict[str, Found] = {
     "a root that is killed after it has handed out the result": (

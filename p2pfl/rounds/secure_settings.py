@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pfl.errors import require
-from p2pfl.privacy.encoding import Encoding
+from p2pfl.privacy.encoding import MAX_BITS, Encoding
 from p2pfl.privacy.thresholds import Resilience
 
 __all__ = [
-    "ADDITIVE", "CONSISTENT", "HOOD", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec", "SecAggSpec", "absence_notes",
-    "server_notes", "stranger_notes",
+    "ADDITIVE", "CONSISTENT", "FIXED_BOUNDS", "HOOD", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec", "SecAggSpec",
+    "absence_notes", "server_notes", "stranger_notes",
 ]  # fmt: skip
 
 SECAGG = "secagg"
@@ -20,23 +20,29 @@ CONSISTENT = "secagg+consistency"
 ADDITIVE = "additive"
 THRESHOLD = "threshold"
 PRIVACY = ("plain", SECAGG, CONSISTENT, ADDITIVE, THRESHOLD)
+FIXED_BOUNDS: Mapping[str, float] = {"bits": 16, "clip": 4.0, "most_loss": 16.0, "most_examples": 1000}
+"""The bounds of sums with noise, and of those for which the user has set `bits` or `most_examples`. They were the
+defaults up to 0.2.0, and stand for automatic values in the hash of a course."""
+_UNCOUNTED_ROWS = 100_000  # with 24 bits, small sites are still rounded more finely than with FIXED_BOUNDS
 
 
 @dataclass(frozen=True, slots=True)
 class SecAggSpec:
     """The table [course.secagg] of a course file, for every `privacy` except plain."""
 
-    bits: int = 16
-    """The number of bits for an entry of an update, 8 to 24. With `privacy.mode = "ddp"`, for an entry of the sum."""
-    clip: float = 4.0
-    """Entries of an update, multiplied by its weight, are clipped to this value. With `ddp`, privacy.clip applies
-    instead.
+    bits: int = 0
+    """The number of bits for an entry of an update, 8 to 24. With `privacy.mode = "ddp"`, for an entry of the sum. 0:
+    automatic.
     """
-    most_loss: float = 16.0
-    """Losses are clipped to this value."""
-    most_examples: int = 1000
+    clip: float = 0.0
+    """Entries of an update, multiplied by its weight, are clipped to this value. With `ddp`, privacy.clip applies
+    instead. 0: automatic.
+    """
+    most_loss: float = 0.0
+    """Losses are clipped to this value. 0: automatic."""
+    most_examples: int = 0
     """Clients with more examples count as if they had this many. Sums are most exact if this is close to the real
-    maximum.
+    maximum. 0: automatic, from the rows of all sites if they have counted them.
     """
     adversaries: float = 0.05
     """The share of clients that may work together with the server."""
@@ -44,11 +50,33 @@ class SecAggSpec:
     """The share of clients that may be lost during a session."""
 
     def __post_init__(self) -> None:
-        Encoding(self.bits, self.clip, self.most_loss)
-        require(self.most_examples >= 1, f"course.secagg.most_examples is {self.most_examples}; it must be at least 1")
+        Encoding(self.bits or MAX_BITS, self.clip or 1.0, self.most_loss or 1.0)  # checks those that are set
+        most = self.most_examples
+        require(most >= 0, f"course.secagg.most_examples is {most}; it must not be negative")
         for name in ("adversaries", "dropouts"):
             value = getattr(self, name)
             require(0 <= value < 1, f"course.secagg.{name} is {value}; it must lie in [0, 1)")
+
+    def with_fixed_bounds(self) -> SecAggSpec:
+        """The table with `FIXED_BOUNDS` in place of automatic values."""
+        return self._filled(FIXED_BOUNDS)
+
+    def with_bounds(self, pooled_rows: int, *, weighted: bool) -> SecAggSpec:
+        """The table without automatic values, for sums without noise. All nodes must pass the same arguments.
+
+        `pooled_rows`: the training rows of all sites, or 0; `weighted`: whether updates count by their examples.
+
+        The weights of a sum add up to about 1 or more if they are equal or shares of the pooled rows. Otherwise they
+        may be tiny, which magnifies rounding errors, so the bounds are tighter.
+        """
+        if self.bits or self.most_examples:
+            return self.with_fixed_bounds()
+        clip, most_loss = (16.0, 1024.0) if pooled_rows or not weighted else (4.0, 64.0)
+        most_examples = pooled_rows or _UNCOUNTED_ROWS
+        return self._filled({"bits": MAX_BITS, "clip": clip, "most_loss": most_loss, "most_examples": most_examples})
+
+    def _filled(self, bounds: Mapping[str, Any]) -> SecAggSpec:
+        return replace(self, **{name: getattr(self, name) or value for name, value in bounds.items()})
 
     def resilience(self, privacy: str) -> Resilience:
         """The faults that a sum of this kind must survive."""

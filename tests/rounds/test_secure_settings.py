@@ -7,7 +7,8 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 
 
 @pytest.mark.parametrize(
-    ("setting", "value"), [("bits", 30), ("clip", 0.0), ("most_examples", 0), ("adversaries", 1.0), ("dropouts", -0.1)]
+    ("setting", "value"),
+    [("bits", 30), ("clip", -1.0), ("most_examples", -1), ("adversaries", 1.0), ("dropouts", -0.1)],
 )
 def test_mistakes_name_the_field(setting: str, value: float) -> None:
     with pytest.raises(ConfigError, match=f"course.secagg.{setting} is {value}"):

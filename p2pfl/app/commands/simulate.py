@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
@@ -55,6 +56,7 @@ from p2pfl.learn.evaluation.fairness import spread_names, spreads
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.node.events import CourseEnded, Event, UpdateMissing
 from p2pfl.rounds.client_metrics import ClientsEvaluated
+from p2pfl.rounds.secure.cuts import SumDistorted
 from p2pfl.rounds.vertical.matching import ColumnsRefused, IdsDiffer, RowsMatched
 from p2pfl.sim.availability import Availability
 from p2pfl.sim.report import Round, Unbalanced
@@ -69,7 +71,7 @@ SettingsT = TypeVar("SettingsT")
 
 _SHOWN = (UpdateMissing, IdsDiffer, ColumnsRefused)
 """Events that are printed for every seat."""
-_MAX_NAMED = 5  # failed seats to list by number
+_MAX_NAMED = 5  # failed seats to list by number, and warnings of one kind to print
 _MAX_BYTES = 1 << 28  # of the seats' own models that a run folder has
 _SHOWN_OF_FIRST = (CourseEnded, RowsMatched)
 """Events that are equal for all seats, and printed for seat 0 only."""
@@ -355,6 +357,8 @@ def _show_round(display: Display, folder: RunFolder, done: Round, classes: int) 
 
 
 def _told(display: Display, folder: RunFolder) -> Observer:
+    distortions: Counter[str] = Counter()  # by setting
+
     def told(seconds: float, seat: int, event: Event) -> None:
         if isinstance(event, Unbalanced):
             folder.log(f"{seconds:.6f} {event}")
@@ -363,7 +367,9 @@ def _told(display: Display, folder: RunFolder) -> Observer:
         folder.log(f"{seconds:.6f} seat {seat}: {event}")
         if isinstance(event, ClientsEvaluated):
             folder.clients(event.round, event.clients)
-        if isinstance(event, _SHOWN):
+        if isinstance(event, SumDistorted):
+            distortions[event.setting] += 1
+        if isinstance(event, _SHOWN) or (isinstance(event, SumDistorted) and distortions[event.setting] <= _MAX_NAMED):
             display.line(f"{seconds:.2f} s  seat {seat}: {event}")
         elif isinstance(event, _SHOWN_OF_FIRST) and seat == 0:
             display.line(str(event))

@@ -15,10 +15,11 @@ import orjson
 
 from p2pfl.app.course.catalogue import CATALOGUE, entry_of
 from p2pfl.errors import CourseError
+from p2pfl.rounds.secure_settings import FIXED_BOUNDS
 
 __all__ = [
-    "ADDED", "FORMER", "agreed_hash", "check_names", "differences", "is_local_source", "own_table", "portable",
-    "short_name",
+    "ADDED", "FORMER", "agreed_hash", "check_names", "chooses_bounds", "differences", "is_local_source", "own_table",
+    "portable", "short_name",
 ]  # fmt: skip
 
 ADDED: Mapping[str, Any] = {
@@ -56,7 +57,24 @@ def portable(course: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(kept.get("course"), Mapping) and (name := kept["course"].get("name")) in CATALOGUE:
         for owner in (*entry_of(name).bases, name):
             kept["course"] = _without(kept["course"], ADDED.get(owner, {}))
+    if _has_bounds(kept) and not chooses_bounds(kept):  # older hosts know no automatic values
+        table = _without(kept["course"]["secagg"], dict.fromkeys(FIXED_BOUNDS, 0))
+        kept["course"] = {**kept["course"], "secagg": table}
     return kept
+
+
+def _has_bounds(course: Mapping[str, Any]) -> bool:
+    """Whether a course has the table [course.secagg] of the algorithms with a server."""
+    table = course["course"].get("secagg") if isinstance(course.get("course"), Mapping) else None
+    return isinstance(table, Mapping) and "adversaries" in table
+
+
+def chooses_bounds(course: Mapping[str, Any]) -> bool:
+    """Whether automatic values in [course.secagg] make a course differ from one with `FIXED_BOUNDS`."""
+    if not _has_bounds(course) or course["course"].get("privacy", "plain") == "plain":
+        return False
+    table = course["course"]["secagg"]
+    return course.get("privacy", {}).get("mode") != "ddp" and not (table.get("bits") or table.get("most_examples"))
 
 
 def own_table(table: Mapping[str, Any], settings: Any) -> dict[str, Any]:
@@ -88,6 +106,10 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
     """
     course = portable(course)
     agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
+    if _has_bounds(agreed):  # automatic bounds count as the former defaults, so that course files keep their hashes
+        table = agreed["course"]["secagg"]
+        bounds = {name: table.get(name) or value for name, value in FIXED_BOUNDS.items()}
+        agreed["course"] = {**agreed["course"], "secagg": {**table, **bounds}}
     if "model" in agreed:
         agreed["model"] = {name: value for name, value in agreed["model"].items() if name != "start"}
     if "train" in agreed:

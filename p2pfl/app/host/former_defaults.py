@@ -9,12 +9,13 @@ from typing import Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
-from p2pfl.app.course.identity import FORMER, differences
+from p2pfl.app.course.identity import FORMER, chooses_bounds, differences
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
+from p2pfl.rounds.secure_settings import SecAggSpec
 
 __all__ = ["with_stored_defaults"]
 
@@ -45,10 +46,11 @@ def with_stored_defaults(
             continue
         before = _with_former_defaults(config, stored)
         if course_hash(before) == now:
-            if before != config:
-                changed = differences(to_mapping(before), to_mapping(config))
+            begun = _with_stored_bounds(before, stored)
+            if (shown := begun if chooses_bounds(to_mapping(config)) else before) != config:
+                changed = differences(to_mapping(shown), to_mapping(config))
                 display.line(f"{path} was begun by an earlier release, whose defaults it keeps: {changed}")
-            return before
+            return begun
     return config
 
 
@@ -61,6 +63,13 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
         config = replace(config, data=replace(config.data, dates=stored.data.dates))
     usual = ALGORITHMS[name].settings()
     return replace(config, course=_restored(config.course, stored.course, usual, FORMER.get(name, {})))
+
+
+def _with_stored_bounds(config: Config[Any], stored: Config[Any]) -> Config[Any]:
+    """The course with the bounds of the stored one's secure sums. The hash does not show which are automatic."""
+    if not isinstance(getattr(stored.course, "secagg", None), SecAggSpec):
+        return config
+    return replace(config, course=replace(config.course, secagg=stored.course.secagg))
 
 
 def _restored(given: Any, stored: Any, usual: Any, former: Mapping[str, Any]) -> Any:

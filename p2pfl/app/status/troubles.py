@@ -14,6 +14,7 @@ from p2pfl.app.terminal.words import clock, counted, listed, short, span
 from p2pfl.node.events import Event, PeerRefused, PeerUnreached, Trouble, UpdateMissing
 from p2pfl.node.naming import with_name
 from p2pfl.rounds.durable import NotDurable
+from p2pfl.rounds.secure.cuts import SumDistorted
 
 __all__ = ["TroubleList"]
 
@@ -54,6 +55,7 @@ class TroubleList:
         self._tracker = tracker
         self._table = table
         self._recent: dict[str, tuple[float, str]] = {}  # by type: when the latest event happened, and its text
+        self._distortions: dict[str, tuple[float, SumDistorted]] = {}  # by setting; they stay, as their effect does
         self._unsaved: dict[int, float] = {}  # by seat: when its disk was last seen to fail
 
     def push(self, event: Event) -> None:
@@ -61,6 +63,8 @@ class TroubleList:
         match event:
             case NotDurable(_, reason):
                 self.disks.failed_here(reason)
+            case SumDistorted(setting=setting):
+                self._distortions[setting] = (time.time(), event)
             case PeerRefused() | UpdateMissing(cause="late" | "lost"):
                 pass  # strangers need nobody's attention, and missing members have rows of their own
             case Trouble():
@@ -130,6 +134,15 @@ class TroubleList:
             )
 
     def _warnings(self, status: NodeStatus) -> Iterator[TroubleRow]:
+        for setting, (moment, event) in self._distortions.items():
+            yield TroubleRow(
+                key=f"secagg {setting}",
+                kind="warning",
+                title="Secure aggregation changes the result",
+                note=clock(moment),
+                meaning=f"In round {event.round}, {event.cause}.",
+                advice=f"To avoid that, {event.fix}, and start a new run.",
+            )
         for kind, (moment, text) in self._recent.items():
             settled = kind == PeerUnreached.__name__ and (status.view != "none" or self._tracker.node.peers)
             if status.time - moment < _SHOWN_SECONDS and not settled:

@@ -16,7 +16,7 @@ from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.encoding import Words
+from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.privacy.protocols.secagg_masks import masking
@@ -24,6 +24,7 @@ from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
+from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
 from p2pfl.rounds.secure.session import UNSAVED, AggregationLeft, Secrecy, SessionInput, digest, signer_of, unhurried
 from p2pfl.rounds.server.client import Trainer
@@ -97,6 +98,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         self._secrecy = secrecy
         self._floors = floors or Floors()
         self._journal = journal
+        self._cuts = CutWatch()
         self._pledge: PledgedUpdate[ClientT] | None = None
         self._given: deque[str] = deque(maxlen=_MAX_REMEMBERED)  # digests of updates that were sent
         self._revealed = ""  # a hash of the last revealed session and its survivors
@@ -177,6 +179,10 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         client, weight = self.client_type(session, signer, floors), self._secrecy.weight(update.num_examples)
         given = SessionInput(difference, weight, update.loss, self._secrecy.seed(signer))
         self._pledge = PledgedUpdate(client, given, found, session.round)
+        if isinstance(encoding := session.terms.encoding, Encoding):  # with noise, clipping is intended
+            self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
+            self._cuts.entries(server.node, session.round, encoding, difference, weight)
+            self._cuts.loss(server.node, session.round, encoding, update.loss)
 
     def _floors_with(self, server: Peer, me: str) -> Floors:
         """This client's requirements in a session of this server, which is a member only if the course says so."""

@@ -22,12 +22,13 @@ from p2pfl.node.events import AggregationFailed, Event, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
-from p2pfl.privacy.encoding import Words
+from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import Train
+from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
 from p2pfl.rounds.secure.session import Secrecy, digest, signer_of, unhurried
@@ -119,6 +120,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         """
         super().__init__(seats, rules, learner, own, strategy=secrecy.strategy, certify=certify)
         self._member = own
+        self._cuts = CutWatch()
         self._secrecy = secrecy
         self._revealing = False  # whether clients have begun to reveal a sum from the current model
         self._refused = False  # whether a client has refused the model of this round
@@ -265,6 +267,8 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         """
         secrecy, clients = self._secrecy, play.of(hashes)
         mean = secrecy.decode(total, members, play.aggregator.session)
+        if isinstance(encoding := secrecy.terms.encoding, Encoding):
+            self._cuts.rounding(play.node, play.round, encoding, members, mean.weight)
         vector = torch.from_numpy(mean.vector.astype(np.float32)).add_(secrecy.reference(self._received))
         contributions = (Contribution(seat_of(peer), peer.id, hashes[peer.id].hex(), 1.0) for peer in clients)
         return Collected(

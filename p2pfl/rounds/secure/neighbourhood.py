@@ -35,6 +35,7 @@ from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.strategy import MixedModel, MixingStrategy, Stepping
+from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import Keys, Masked
 from p2pfl.rounds.secure.session import (
     UNSAVED,
@@ -118,6 +119,7 @@ class SummingMixer(Stepping):
         self._run = context.journal.run if context.journal is not None else ""
         self._numel = steps.parts.numel
         self._terms = Encoding(spec.bits, spec.clip), f"{context.learner.model.layout.digest}/{self._numel}"
+        self._cuts = CutWatch()
         self._whole = spec.colluders > 1 or spec.window > 1
         self._shown: dict[int, Tensor] = {}  # by round: the model that we contribute
         self._pledged: dict[int, _Pledge] = {}  # by the seat of the receiver: our last contribution
@@ -276,6 +278,7 @@ class SummingMixer(Stepping):
     async def _encoded(self, node: Node, pledge: _Pledge) -> Words:
         words: Words = np.empty(self._encoding.size(self._numel), dtype=pledge.party.session.terms.ring.dtype)
         seed = signer_of(node).draw(SEED_BYTES)
+        self._cuts.entries(node, pledge.round, self._encoding, pledge.shared, pledge.weight)
         await unhurried(self._encoding.encoding(words, pledge.shared.numpy(), pledge.weight, float("nan"), seed))
         return words
 

@@ -94,7 +94,10 @@ class Secrecy:
     def of(cls, context: SeatContext, strategy: Strategy) -> Secrecy:
         """Derive the parameters from the settings of a course. Raises ConfigError for settings that conflict."""
         settings, learner = context.settings, context.learner
-        spec: SecAggSpec = settings.secagg
+        examples = learner.test if learner.shard is None else learner.shard
+        pooled_rows = 0 if examples is None else examples.dataset.pooled_rows
+        spec: SecAggSpec = settings.secagg if context.privacy.plain else settings.secagg.with_fixed_bounds()
+        spec = spec.with_bounds(pooled_rows, weighted=settings.rules.by_examples)
         clients = len(context.topology.union.neighbors(0)) + settings.server_trains if context.topology.n > 1 else 0
         additive, resilience = settings.privacy == ADDITIVE, spec.resilience(settings.privacy)
         few = settings.privacy in (ADDITIVE, THRESHOLD)
@@ -190,7 +193,7 @@ def distributed(settings: Any, spec: PrivacySpec, clients: int, numel: int, mult
 
     Raises ConfigError where the sum does not fit.
     """
-    rules, secagg = settings.rules, settings.secagg
+    rules, secagg = settings.rules, settings.secagg.with_fixed_bounds()
     least = min(rules.enough(clients), rules.asked(clients))
     return Distributed(numel, least, spec.clip, multiplier, secagg.bits, secagg.dropouts, secagg.adversaries)
 

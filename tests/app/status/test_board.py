@@ -49,6 +49,12 @@ def test_every_node_of_every_algorithm_reports(name: str, tmp_path: Path) -> Non
         assert kinds and not [kind for kind in kinds if kind.startswith("message")], "name it in live/sent.py"
 
 
+def test_a_site_whose_weight_is_cut_shows_it(tmp_path: Path) -> None:
+    secure = {"name": "fedavg", "rounds": 2, "privacy": "secagg", "server_trains": True, "secagg": {"most_examples": 5}}
+    for board in watched(course("fedavg", {"course": secure, "topology": {"n": 3}}), tmp_path):
+        assert "secagg most_examples" in [row.key for row in board.seen[-1].troubles]
+
+
 def test_weights_are_those_of_the_mean(tmp_path: Path) -> None:
     setup = course("fedavg", {"partition": {"scheme": "dirichlet"}}, rounds=2)
     members = watched(setup, tmp_path / "star")[0].seen[-1].members

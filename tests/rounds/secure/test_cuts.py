@@ -1,0 +1,112 @@
+"""Secure aggregation gives the result of a plain course, or says that it does not."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import course_hash, from_mapping, to_mapping
+from p2pfl.app.course.identity import portable
+from p2pfl.app.host.former_defaults import with_stored_defaults
+from p2pfl.app.simulation.run import Outcome, simulate
+from p2pfl.app.terminal.console import Display
+from p2pfl.rounds.secure.cuts import SumDistorted
+from p2pfl.rounds.secure_settings import FIXED_BOUNDS, PRIVACY, HoodSpec
+from tests.app.host.test_former_defaults import begun_with, course
+from tests.rounds.secure.test_neighbourhood import summed
+
+Told = list[tuple[int, SumDistorted]]
+
+
+def played(sizes: tuple[int, ...], *, counted: bool = True, scale: float = 1, **settings: Any) -> tuple[Outcome, Told]:
+    """A regression whose slope is negative at the two smaller sites."""
+    inputs = [np.random.default_rng(size).normal(size=(size, 1)).astype("f") for size in sizes]
+    targets = [x[:, 0] * slope * scale for x, slope in zip(inputs, (-1, -1, 1), strict=True)]
+    tables = {
+        "course": {"name": "fedavg", "rounds": 2, "server_trains": True, **settings},
+        "topology": {"n": 3},
+        "data": {"task": "regression", "standardise": False},
+        "partition": {"scheme": "own"},
+        "model": {"name": "logistic"},
+        "train": {"steps": 10},
+    }
+    data = {seat: (x, y, x[:9], y[:9]) for seat, (x, y) in enumerate(zip(inputs, targets, strict=True))}
+    setup = prepare(from_mapping(tables), data=data)
+    if counted:
+        shards = {
+            seat: replace(shard, dataset=replace(shard.dataset, pooled_rows=sum(sizes)))
+            for seat, shard in setup.shards.items()
+        }
+        setup = replace(setup, shards=shards)
+    events: list[tuple[int, Any]] = []
+    outcome = simulate(setup, told=lambda _, seat, event: events.append((seat, event)))
+    return outcome, [(seat, event) for seat, event in events if isinstance(event, SumDistorted)]
+
+
+@pytest.mark.parametrize(
+    ("privacy", "counted", "weights"),
+    [*((each, True, "examples") for each in PRIVACY[1:]), ("secagg", False, "examples"), ("secagg", False, "equal")],
+)
+def test_sites_of_very_different_sizes_get_the_plain_model(privacy: str, counted: bool, weights: str) -> None:
+    plain, _ = played((300, 3000, 30_000), weights=weights)
+    secure, told = played((300, 3000, 30_000), counted=counted, privacy=privacy, weights=weights)
+    torch.testing.assert_close(secure.params, plain.params, atol=1e-5, rtol=0)
+    assert not told
+    if weights == "examples":
+        loss = plain.rounds[-1].metrics["train_loss"]
+        assert secure.rounds[-1].metrics["train_loss"] == pytest.approx(loss, abs=1e-3)
+
+
+def test_the_pooled_rows_raise_the_bound_of_the_weights() -> None:
+    sizes = (300, 30_000, 200_000)
+    torch.testing.assert_close(played(sizes, privacy="secagg")[0].params, played(sizes)[0].params, atol=1e-5, rtol=0)
+    _, told = played(sizes, counted=False, privacy="secagg")
+    assert [(seat, event.setting) for seat, event in told] == [(2, "most_examples")]
+
+
+@pytest.mark.parametrize("privacy", ["secagg", "additive"])
+@pytest.mark.parametrize(
+    ("given", "scale", "warned"),
+    [
+        ({"most_examples": 1000}, 1, {(1, "most_examples"), (2, "most_examples")}),
+        ({"clip": 0.3, "most_loss": 1e4}, 3, {(2, "clip")}),
+        ({"most_loss": 0.001}, 1, {(0, "most_loss"), (1, "most_loss"), (2, "most_loss")}),
+        ({"bits": 8, "most_examples": 30_000}, 1, {(0, "bits")}),
+    ],
+)
+def test_the_site_that_is_cut_warns(privacy: str, given: Any, scale: float, warned: set[tuple[int, str]]) -> None:
+    _, told = played((300, 3000, 30_000), scale=scale, privacy=privacy, secagg=given)
+    assert {(seat, event.setting) for seat, event in told} == warned
+    assert all(f"course.secagg.{event.setting}" in str(event) for _, event in told)
+
+
+def test_a_lasting_cut_is_reported_ever_more_rarely() -> None:
+    _, told = played((30, 40, 60), privacy="additive", rounds=11, secagg={"most_examples": 50})
+    assert [(event.round, event.times) for _, event in told] == [(1, 1), (10, 10)]
+
+
+def test_a_peer_warns_once_for_all_its_neighbours() -> None:
+    told = summed(spec=HoodSpec(clip=0.001)).play().told(SumDistorted, 0)
+    assert [(event.round, event.setting) for event in told] == [(1, "clip")]
+
+
+def test_a_run_of_an_earlier_release_keeps_its_hash_and_its_bounds(tmp_path: Path) -> None:
+    now, then = course("fedavg", privacy="secagg"), course("fedavg", privacy="secagg", secagg=FIXED_BOUNDS)
+    assert now != then and course_hash(now) == course_hash(then)
+    quiet = Display(as_json=False, total=0, quiet=True)
+    assert with_stored_defaults(begun_with(tmp_path, then), "me", now, quiet) == then
+
+
+def test_older_hosts_get_automatic_bounds_only_where_they_matter() -> None:
+    def sent(**settings: Any) -> Any:
+        return portable(to_mapping(course("fedavg", **settings)))["course"]["secagg"]
+
+    assert not sent().keys() & FIXED_BOUNDS.keys()
+    assert sent(privacy="secagg", secagg={"bits": 20}).keys() & FIXED_BOUNDS.keys() == {"bits"}
+    assert sent(privacy="secagg")["bits"] == 0  # which they refuse, instead of rounding in another way

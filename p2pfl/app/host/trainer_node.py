@@ -115,7 +115,7 @@ class TrainerNode:
                     pool = MetricsPool(node, enrolled.setup, enrolled.kept.journal, self._options.rows)
                     played = await play(node, enrolled.kept, self._display, playing, classes)
                     judge = self._judge(enrolled, played, roles)
-                    pooled = judge and await pool.pooled(judge)
+                    pooled = await pool.pooled(judge) if judge else None
                 verdict = await judge.verdict(pooled) if judge else {}  # no other node waits for this
             finally:
                 await self._compute.close()

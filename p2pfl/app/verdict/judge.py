@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -80,7 +81,7 @@ class Judge:
     @property
     def distinct_rows(self) -> int:
         """The number of different held-out rows on this host."""
-        return sum(len(rows.indices.unique()) for _, rows in self._measured)
+        return sum(len(np.unique(rows.indices.numpy())) for _, rows in self._measured)
 
     async def verdict(self, pooled: Pooled | None = None) -> dict[str, Any]:
         """The entry `verdict` of report.json. `pooled`: what a host has learned from the others."""
@@ -227,7 +228,7 @@ class Judge:
             own = self._held_out(site)
             if rows := own or (None if self._has_own_files or self._is_personal else self.setup.dataset.test):
                 ours, theirs = (predictions_of(p, model, rows) for p in (self.own.get(site.seat, self.params), alone))
-                metric = "accuracy" if by == "auc" and len(rows.labels.unique()) < 2 else by
+                metric = "accuracy" if by == "auc" and len(np.unique(ours.targets)) < 2 else by
                 values = ours.value(metric), theirs.value(metric), lead_of(ours, theirs, metric)
                 gains.append(SiteGain(site.seat, metric, *values, len(rows), own is not None))
         if len(models) == len(self._sites):
@@ -288,6 +289,6 @@ def _of_last_round(metrics: Mapping[str, float], dataset: Dataset) -> Quality | 
     elif (y := dataset.test.labels).is_floating_point():
         by, guessing, chance = "rmse", float(dataset.in_label_units(y).var(0, correction=0).mean().sqrt()), 0.0
     else:
-        by, guessing = "accuracy", int(y.unique(return_counts=True)[1].max()) / y.numel()
+        by, guessing = "accuracy", int(np.unique(y.numpy(), return_counts=True)[1].max()) / y.numel()
         chance = 2 * math.sqrt(guessing * (1 - guessing) / rows)
     return Quality(rows, by, {by: metrics[by]}, {by: guessing}, chance) if by in metrics else None

@@ -81,11 +81,15 @@ TABLE = (
         {"course.privacy": _SECRET},
         {
             "course.sampler": only("uniform"),
-            "course.evaluate": _NOT_BY_CLIENTS,
             "course.diagnose": UNSET,
             "attack.name": _NUMBERS,
         },
         "the server learns only sums, and nothing of a single client",
+    ),
+    Requirement(
+        {"course.privacy": _SECRET},
+        {"course.evaluate": _NOT_BY_CLIENTS},
+        "each client would show its own metrics, whereas metrics.pooled adds them up in secret at the end",
     ),
     Requirement({"course.privacy": _SECRET}, {"compress": UNSET}, "sums need whole vectors"),
     Requirement({"course.privacy": _SECRET}, {"algorithm.rounds": SET}, "sums are made in rounds, and it has none"),

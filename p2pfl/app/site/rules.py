@@ -113,7 +113,7 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     if not terms.sums:
         shown = "updates" if site.trains else "means and deviations"
         mode = HOOD if terms.family == "gossip" else "secagg+consistency"
-        fix = f'ask the hub for course.privacy = "{mode}" with at least three sites in each sum'
+        fix = f'ask the hub for course.privacy = "{mode}" with at least three sites besides it in each sum'
         for rule in policy.sum_rules:
             yield Breach(
                 rule,

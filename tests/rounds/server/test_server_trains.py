@@ -68,6 +68,18 @@ def test_a_checkpoint_keeps_the_state_of_the_servers_client(name: str) -> None:
     assert torch.equal(simulate(setup, start=Checkpoint(RunTotals(every=1))).params, simulate(setup).params)
 
 
+def test_a_compressed_update_of_the_server_counts() -> None:
+    coded = simulate(prepared({"compress": {"up": {"values": "uniform", "bits": 8}}}))
+    assert coded.rounds[0].participants == 3
+    torch.testing.assert_close(coded.params, simulate(prepared()).params, atol=1e-3, rtol=0)
+
+
+@pytest.mark.parametrize("sampler", ["uniform", "power-of-choice", "oort", "responsiveness", "grouped"])
+def test_the_server_is_drawn_like_a_client(sampler: str) -> None:
+    outcome = simulate(prepared({"topology": {"n": 4}}, sampler=sampler, fraction=0.5, groups=2, rounds=4))
+    assert [each.participants for each in outcome.rounds] == [2] * 4
+
+
 def test_the_status_shows_a_server_and_three_nodes_that_train() -> None:
     facts = facts_of(prepared(), 0, ())
     assert (facts.view, facts.learners) == ("server", 3)

@@ -112,20 +112,28 @@ class Judge:
         learners = (setup.learner(seat, self.compute) for seat in seats if seat not in setup.config.attack.seats)
         return [each.at(setup.config.course.rounds - 1) for each in learners if each.shard]
 
-    def _held_out(self, site: Learner) -> Shard | None:
-        """The rows that this site alone holds out, if there are any."""
+    def _tests(self, site: Learner) -> Shard | None:
         assert site.shard is not None, "a site trains"
-        return site.own_test or (site.shard.dataset.test if self._has_own_files else None) or site.validation or None
+        return site.own_test or (site.shard.dataset.test if self._has_own_files else None) or None
+
+    @cached_property
+    def _has_one_file(self) -> bool:
+        """Whether the simulated sites, which would have files of their own, all have the same test rows."""
+        first, *others = map(self._tests, self._sites) if self._has_own_files and self._sites else (None,)
+        return bool(first and others and all(rows and _is_same(rows, first) for rows in others))
+
+    def _held_out(self, site: Learner) -> Shard | None:
+        """The rows that only this site holds out, if there are any."""
+        return (None if self._has_one_file else self._tests(site)) or site.validation or None
 
     @cached_property
     def _measured(self) -> list[tuple[Tensor, Shard]]:
         """The held-out rows on this host, each part with the model that is used for it."""
-        sites = self._sites if self._is_personal or self._has_own_files else []
-        parts = ((self.own.get(site.seat, self.params), self._held_out(site)) for site in sites)
-        found, common = [(params, rows) for params, rows in parts if rows], self.setup.dataset.test
-        if self._is_personal or not all(_is_same(rows, found[0][1]) for _, rows in found[1:]):
-            return found
-        return found[:1] or [(self.params, common)] * bool(common)  # seats may all have read the same file
+        apart = self._is_personal or (self._has_own_files and not self._has_one_file)
+        sites = self._sites if apart else []
+        found = [(self.own.get(site.seat, self.params), rows) for site in sites if (rows := self._held_out(site))]
+        common = self.setup.dataset.test
+        return found if found or self._is_personal or not common else [(self.params, common)]
 
     @property
     def _trained(self) -> list[Shard]:
@@ -226,7 +234,7 @@ class Judge:
         model, gains = self.setup.model, []
         for site, alone in zip(self._sites, models, strict=False):
             own = self._held_out(site)
-            if rows := own or (None if self._has_own_files or self._is_personal else self.setup.dataset.test):
+            if rows := own or (None if self._is_personal or len(self._measured) > 1 else self._measured[0][1]):
                 ours, theirs = (predictions_of(p, model, rows) for p in (self.own.get(site.seat, self.params), alone))
                 metric = "accuracy" if by == "auc" and len(np.unique(ours.targets)) < 2 else by
                 values = ours.value(metric), theirs.value(metric), lead_of(ours, theirs, metric)

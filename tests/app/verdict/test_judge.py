@@ -119,6 +119,12 @@ def test_held_out_rows_that_another_site_trains_on_are_found():
     assert verdict["repeated_share"] == pytest.approx(2 / 3 * 0.8, abs=0.1) and len(warnings(verdict)) == 1
 
 
+def test_test_rows_that_all_seats_have_count_once():
+    verdict, _, _ = judged(dict.fromkeys(range(3), sites(noisy)[0]), metrics={"pooled": True})
+    assert verdict["quality"]["rows"] == 80
+    assert [site["own_rows"] for site in verdict["comparison"]["sites"]] == [False] * 3
+
+
 def test_errors_are_in_the_units_of_the_label():
     setup = prepare(config(data={"task": "regression"}), data=sites(lambda x, seat, rng: x[:, 0]))
 

@@ -19,6 +19,7 @@ _OUTCOMES = {1: "gains", -1: "does better alone", 0: "shows no clear difference"
 _MAX_LISTED = 4  # sites with a line each
 _MANY_REPEATS = 0.02  # of the held-out rows; real tables have a few equal rows by chance
 _LOW_RECALL = 0.1
+_FAR = 0.25  # below the accuracy of guessing; a loss that favours a rare class costs less on purpose
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +97,11 @@ class Verdict:
             yield (
                 f"{WARNING}the model {'hardly ever' if recall else 'never'} finds the rare class "
                 f"{_rare(quality, classes)}; use the probabilities of p2pfl predict with a lower threshold"
+            )
+        elif quality is not None and quality.metrics.get("accuracy", 1) < quality.guessing.get("accuracy", 0) - _FAR:
+            yield (
+                f"{WARNING}the model ranks the rows better than guessing, but its classes are far worse; use the "
+                "probabilities of p2pfl predict with a threshold of your own, or lower train.lr"
             )
         if self.repeated_share is not None and self.repeated_share >= _MANY_REPEATS:
             yield (

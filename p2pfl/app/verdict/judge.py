@@ -196,6 +196,8 @@ class Judge:
             return f"pooled over {parts} sites{', each with its own model' * self._is_personal}"
         if self.seat is not None:
             return "of this site only" if self._has_own_files or self._is_personal else ""
+        if parts and self.own and entry_of(self.setup.config.course.name).kind == "gossip" and not self._is_personal:
+            return "with the mean of all nodes' models"
         return "of one site only" if self._has_own_files and not parts else ""
 
     # -- the comparison ------------------------------------------------------------------------------------------------

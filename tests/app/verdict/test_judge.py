@@ -22,6 +22,7 @@ from p2pfl.app.status.stored import stored_status
 from p2pfl.app.verdict import findings
 from p2pfl.app.verdict.judge import Judge
 from p2pfl.compute.inline import Inline
+from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.loop import run_virtual
 
@@ -109,6 +110,11 @@ def test_a_rare_class_that_is_never_predicted_gets_a_warning():
     verdict, _, _ = judged(sites(lambda x, seat, rng: (rng.random(len(x)) < 0.15 * (x[:, 0] > 0.3)).astype(int)))
     assert verdict["quality"]["metrics"]["rare_recall"] == 0 and not verdict["cause"]
     assert ["rare class '1'" in line for line in warnings(verdict)] == [True]
+
+
+def test_a_good_ranking_does_not_hide_useless_classes():
+    quality = Quality(500, "auc", {"auc": 0.8, "accuracy": 0.05}, {"auc": 0.5, "accuracy": 0.95})
+    assert len(warnings(findings.Verdict(quality=quality).figures(("no", "yes")))) == 1
 
 
 def test_held_out_rows_that_another_site_trains_on_are_found():

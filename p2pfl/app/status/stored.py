@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint, who_can_read
 from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
 from p2pfl.app.status.status import BudgetStatus, MachineStatus, NodeStatus, Phrase, PrivacyStatus
@@ -47,7 +48,7 @@ def status_of(result: Result) -> NodeStatus:
     status.run, status.round, status.troubles, status.command = result.name, done, [], ""
     status.verdict = result.verdict
     _add_curve(status, result)
-    status.sentence = [Phrase(_sentence(status))]
+    status.sentence = [Phrase(_sentence(status, figures))]
     status.detail = _cost(status, figures) if figures else reason or _unfinished(status)
     return status
 
@@ -131,13 +132,16 @@ def _add_curve(status: NodeStatus, result: Result) -> None:
     status.curve_note = "" if status.curve else "This folder has no measured value"
 
 
-def _sentence(status: NodeStatus) -> str:
+def _sentence(status: NodeStatus, figures: Mapping[str, Any]) -> str:
     start = "Not finished" if status.ends is None else f"Finished at {clock(status.ends)}"
     if not status.round:
         return start
     rounds = counted(status.round, "round")
     if status.rounds and status.round < status.rounds:
         rounds = f"{status.round:,} of {status.rounds:,} rounds"
+    by, value = verdict_value(figures)
+    if by == "auc":  # with a rare class, the curve's accuracy looks good for any model
+        return f"{start}: AUC {value:.3f} after {rounds}"
     if not status.curve:
         return f"{start} after {rounds}"
     name = "" if status.metric.endswith("accuracy") else f"{status.metric.replace('_', ' ')} "

@@ -176,7 +176,8 @@ def test_terminal_report_and_page_tell_the_same(tmp_path: Path, monkeypatch, cap
     assert main(["report", "runs/fedavg", "--html", "a.html"]) == 0
     reported, page = capsys.readouterr().out, Path("a.html").read_text()
     assert len(lines) > 3 and all(line in simulated and line in reported for line in lines)
-    assert stored_status(Path("runs/fedavg")).verdict == lines
+    status = stored_status(Path("runs/fedavg"))
+    assert status.verdict == lines and lines[0].partition(" (")[0] in status.sentence[0].text
     assert page.count("</li>") == len(lines) and "&lt;b&gt;" in page and "<b>" not in page
     compared = comparison_of(read_all([Path("runs/local"), Path("runs/fedavg")]), Goal())
     assert "local" not in compared.sentence and "partition.consistent" in compared.detail

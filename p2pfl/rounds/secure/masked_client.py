@@ -117,7 +117,8 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
 
     async def answer(self, request: Request[ReplyT], own: Peer) -> ReplyT:
         """Answer the server of this very node, which trains too. `own` stands for this node."""
-        (handler,) = (getattr(self, name) for name, kind in handled_by(type(self)) if kind is type(request))
+        role: type = type(self)
+        (handler,) = (getattr(self, name) for name, kind in handled_by(role) if kind is type(request))
         reply: ReplyT = await handler(request, own)
         return reply
 

@@ -232,8 +232,9 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 
         By default it waits for all remaining clients, since each lost one burdens the others.
         """
-        node, others = play.node, {peer: each for peer, each in requests.items() if peer is not play.own}
-        first = partial(self._ask_own, play, play.own, requests[play.own], take) if play.own in requests else None
+        node, own = play.node, play.own
+        others = {peer: each for peer, each in requests.items() if peer is not own}
+        first = None if own is None or own not in requests else partial(self._ask_own, play, own, requests[own], take)
         asking = Replies(node, others, self.patience(node))
         await self._gather(asking, node, play.round, take, enough or len(requests), first)
 

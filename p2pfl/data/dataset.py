@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass, field, replace
 
 import numpy as np
 import numpy.typing as npt
@@ -45,6 +45,8 @@ class Dataset:
     on_disk: bool = False  # whether x is in a temporary file, and may be larger than memory
     pooled_rows: int = 0  # the training rows of all sites together, if each has its own and they know the sum; else 0
     label_scale: tuple[float, float] | None = None  # (mean, divisor), if y is (label - mean) / divisor
+    gaps: Mapping[int, npt.NDArray[np.bool]] = field(default_factory=dict)  # by feature: the rows that were filled
+    fills: tuple[float, ...] = ()  # by feature: the number in them before scaling, if all hosts use the same
 
     def with_inputs(self, change: Callable[[Tensor], Tensor]) -> Dataset:
         """The same examples with x changed. `change` must treat each row by itself."""
@@ -53,6 +55,12 @@ class Dataset:
     def scaled(self, scaling: Scaling | None) -> Dataset:
         """The same examples with scaled features; this data set itself if `scaling` is None."""
         return self if scaling is None else replace(self.with_inputs(scaling.apply), scaling=scaling)
+
+    def with_label_scale(self, scale: tuple[float, float] | None) -> Dataset:
+        """The same examples with labels scaled by a mean and a divisor; this data set itself if `scale` is None."""
+        if scale is None:
+            return self
+        return replace(self, y=((self.y.double() - scale[0]) / scale[1]).to(self.y.dtype), label_scale=scale)
 
     def in_label_units(self, values: Tensor) -> Tensor:
         """Convert targets, or a model's predictions of them, to the units in which the label was read."""

@@ -1,20 +1,22 @@
-"""Makes data from several sources compatible: the same columns in one order, and the same number for each class."""
+"""Makes data from several sources compatible: the same features, classes, scale, and values for missing cells."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 import torch
+from torch import Tensor
 
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.schema import DataKind, is_withheld
+from p2pfl.data.names import columns_of, lacking, listed, matches, places_of
+from p2pfl.data.schema import DataKind
 from p2pfl.data.withheld import matched
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["Likeness", "kind_of", "with_labels"]
 
-_SHOWN = 8  # names in an error
+_SHOWN = 8  # classes in a setting
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,33 +26,64 @@ class Likeness:
     kind: DataKind
     whose: str
     """The node whose data define it, for error messages."""
+    outline: bool = False
+    """Whether the sites have yet to prepare their data together. Then only the columns are known, if anything."""
 
     @classmethod
     def of(cls, dataset: Dataset, whose: str) -> Likeness:
         """The likeness that other data must have."""
         return cls(kind_of(dataset), whose)
 
-    def fit(self, dataset: Dataset, whose: str) -> Dataset:
-        """The same examples, with columns and classes matched by name, and with the same scaling of features.
+    def check(self, dataset: Dataset, whose: str) -> None:
+        """Raise ConfigError with a line for each difference that keeps these data out."""
+        if found := list(self._differences(dataset, whose)):
+            raise ConfigError("\n".join(found))
 
-        Raises ConfigError, with both lists, for other columns and for unknown classes.
+    def fit(self, dataset: Dataset, whose: str) -> Dataset:
+        """The same examples with the features, classes and scale of this kind. Raises ConfigError; see `check`.
+
+        A category that the kind does not have counts as "other": all features of its column are 0.
         """
         kind, notes = matched(self.kind, dataset)
-        return replace(self, kind=kind)._fit(replace(dataset, notes=(*dataset.notes, *notes)), whose)
+        replace(self, kind=kind).check(dataset, whose)
+        dataset = replace(dataset, notes=(*dataset.notes, *notes), pooled_rows=kind.rows, fills=kind.fills)
+        if kind.features and dataset.features and (dataset.features != kind.features or (kind.fills and dataset.gaps)):
+            dataset = _with_features(dataset, kind)
+        if kind.classes:
+            dataset = with_labels(dataset, kind.classes)
+        return dataset.scaled(kind.scaling).with_label_scale(kind.label_scale)
 
-    def _fit(self, dataset: Dataset, whose: str) -> Dataset:
-        features, classes, shape = self.kind.features, self.kind.classes, self.kind.shape
-        if features and dataset.features and dataset.features != features:
-            dataset = self._with_columns(dataset, whose)
-        if classes and dataset.classes and dataset.classes != classes:
-            unlike = f"{whose} has the classes {_listed(dataset.classes)}, but {self.whose} has {_listed(classes)}"
-            mend = f"write them alike, or give all hosts the same data.labels, such as {_setting(classes, dataset)}"
-            require(set(dataset.classes) <= set(classes), f"{unlike}; {mend}")
-            dataset = with_labels(dataset, classes)
-        if len(shape) == 1 or self.kind.scaling is not None:  # images may have any size that the model accepts
-            width = f"{whose} has examples of shape {dataset.input_shape}, but {self.whose} has {shape}"
-            require(dataset.input_shape == shape, f"{width}; give all hosts the same features")
-        return dataset.scaled(self.kind.scaling)
+    def _differences(self, dataset: Dataset, whose: str) -> Iterator[str]:
+        kind = self.kind
+        if kind.features and dataset.features:
+            yield from self._other_columns(dataset, whose)
+        elif kind.shape and (len(kind.shape) == 1 or kind.scaling is not None or self.outline):
+            images = len(kind.shape) == len(dataset.input_shape) == 3  # may have any size that the model accepts
+            if dataset.input_shape[: 1 if images else None] != kind.shape[: 1 if images else None]:
+                shapes = f"{whose} has examples of shape {dataset.input_shape}, but {self.whose} has {kind.shape}"
+                yield f"{shapes}; give all hosts the same features"
+        places = places_of(dataset.classes, kind.classes)
+        if kind.classes and not self.outline and -1 in places:
+            odd = [name for name, place in zip(dataset.classes, places, strict=True) if place < 0]
+            setting = str([*kind.classes, *odd][:_SHOWN]).replace("'", '"')
+            yield (
+                f"{whose} has the classes {listed(odd)}, but {self.whose} has only {listed(kind.classes)}; write them "
+                f"alike, or give all hosts the same data.labels, such as {setting}"
+            )
+
+    def _other_columns(self, dataset: Dataset, whose: str) -> Iterator[str]:
+        own, theirs = _columns(dataset), columns_of(self.kind.features, _columns(dataset))
+        found = matches(theirs, own)
+        if missing := [name for name in theirs if name not in found]:
+            unused = [column.name for column in dataset.columns if column.kind == "dropped"]
+            yield lacking(whose, missing, [*unused, *(name for name in own if name not in found.values())])
+        for name, mine in found.items():
+            if (values := own[mine]) is not None and not theirs[name]:
+                mend = "write numbers there, or list such texts in data.missing_values"
+                yield f"{whose} has texts in column {name!r}, such as {listed(values[:3])}, but {self.whose} has numbers; {mend}"
+            elif values is None and theirs[name]:
+                mend = "write them alike, or list the column in data.categories"
+                yield f"{whose} has numbers in column {name!r}, but {self.whose} has {listed(theirs[name])}; {mend}"
 
     def blank(self) -> Dataset:
         """Two examples of zeros, to build the model of a host without data.
@@ -74,22 +107,44 @@ class Likeness:
             features=kind.features,
             sizes=kind.sizes,
             scaling=kind.scaling,
+            fills=kind.fills,
+            label_scale=kind.label_scale,
+            pooled_rows=kind.rows,
         )
 
-    def _with_columns(self, dataset: Dataset, whose: str) -> Dataset:
-        places = {name: place for place, name in enumerate(dataset.features)}
-        absent = {name for name in self.kind.features if is_withheld(name) and name not in places}  # always 0 here
-        odd = sorted(places.keys() ^ (set(self.kind.features) - absent))
-        if odd or len(places) < len(dataset.features):
-            name = odd[0] if odd else next(name for name in dataset.features if dataset.features.count(name) > 1)
-            one, other = (whose, self.whose) if name in places else (self.whose, whose)
-            lists = f"{whose} has {_listed(dataset.features)}; {self.whose} has {_listed(self.kind.features)}"
-            mend = "leave the column out with data.drop, or list the same values in data.categories on all hosts"
-            raise ConfigError(f"the column {name!r} is in the data of {one}, but not of {other}: {lists}; {mend}")
-        order = torch.tensor([places.get(name, 0) for name in self.kind.features])
-        zeros = torch.tensor([name in absent for name in self.kind.features])
-        ordered = dataset.with_inputs(lambda x: x.index_select(1, order).masked_fill_(zeros, 0))
-        return replace(ordered, features=self.kind.features)
+
+def _columns(dataset: Dataset) -> dict[str, tuple[str, ...] | None]:
+    """The columns behind the features, each with its categories, or None if it has numbers."""
+    if not dataset.columns:
+        return {name: tuple(values) or None for name, values in columns_of(dataset.features).items()}
+    used = (column for column in dataset.columns if column.kind in ("number", "categories"))
+    return {column.name: None if column.kind == "number" else column.values for column in used}
+
+
+def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
+    """The examples with the features of `kind`, and with its values in missing cells."""
+    own, theirs = _columns(dataset), columns_of(kind.features, _columns(dataset))
+    sources, targets = ({name: place for place, name in enumerate(each.features)} for each in (dataset, kind))
+    moves, notes = {}, []
+    for name, mine in matches(theirs, own).items():
+        if (values := own[mine]) is None:
+            moves[sources[mine]] = targets[name]
+            continue
+        places = dict(zip(values, places_of(values, theirs[name]), strict=True))
+        known = ((value, theirs[name][place]) for value, place in places.items() if place >= 0)
+        moves |= {sources[f"{mine}={value}"]: targets[f"{name}={theirs}"] for value, theirs in known}
+        if other := [value for value, place in places.items() if place < 0]:
+            notes.append(f"column {name!r} has {listed(other)}, which counts as other")
+    order, places_ = torch.tensor(list(moves), dtype=torch.int64), torch.tensor(list(moves.values()), dtype=torch.int64)
+
+    def moved(x: Tensor) -> Tensor:
+        return x.new_zeros(len(x), len(kind.features)).index_add_(1, places_, x.index_select(1, order))
+
+    gaps = {moves[place]: rows for place, rows in dataset.gaps.items() if place in moves}
+    dataset = replace(dataset.with_inputs(moved), features=kind.features, gaps=gaps, notes=(*dataset.notes, *notes))
+    for place, rows in gaps.items() if kind.fills else ():
+        dataset.x[torch.from_numpy(rows), place] = kind.fills[place]
+    return dataset
 
 
 def kind_of(dataset: Dataset) -> DataKind:
@@ -105,6 +160,9 @@ def kind_of(dataset: Dataset) -> DataKind:
         dataset.sizes,
         level,
         dataset.scaling,
+        dataset.fills,
+        dataset.label_scale,
+        dataset.pooled_rows,
     )
 
 
@@ -112,18 +170,8 @@ def with_labels(dataset: Dataset, labels: tuple[str, ...]) -> Dataset:
     """The same examples, with classes numbered by their places in `labels`. Raises ConfigError for other classes."""
     if dataset.classes == labels or not dataset.classes:
         return dataset
-    odd = next((name for name in dataset.classes if name not in labels), None)
-    sentence = f"data.labels is {_listed(labels)}, but {dataset.name} has the class {odd!r}"
-    require(odd is None, f"{sentence}; add it there, or correct the data")
-    numbers = torch.tensor([labels.index(name) for name in dataset.classes])
-    return replace(dataset, y=numbers[dataset.y], classes=labels)
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-    return ", ".join(names[:_SHOWN]) + more
-
-
-def _setting(classes: Sequence[str], dataset: Dataset) -> str:
-    names = dict.fromkeys((*classes, *dataset.classes))
-    return str([*names][:_SHOWN]).replace("'", '"')
+    places = places_of(dataset.classes, labels)
+    odd = [name for name, place in zip(dataset.classes, places, strict=True) if place < 0]
+    sentence = f"data.labels is {listed(labels)}, but {dataset.name} has the class {listed(odd)}"
+    require(not odd, f"{sentence}; add it there, or correct the data")
+    return replace(dataset, y=torch.tensor(places)[dataset.y], classes=labels)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -28,10 +28,7 @@ _CONSTANT = 1e-6  # largest deviation of a constant, as a share of its mean: flo
 
 @dataclass(frozen=True, slots=True)
 class Scaling:
-    """A mean to subtract from each feature, and a divisor.
-
-    The numbers are rounded: a divisor has two digits, and a mean is given to a tenth of its divisor.
-    """
+    """A mean to subtract from each feature, and a divisor."""
 
     means: tuple[float, ...]
     divisors: tuple[float, ...]
@@ -41,7 +38,8 @@ class Scaling:
         """The scaling that these examples need; None if they are no table of numbers, or if no feature is far from 1.
 
         `features`: their names, if they have some; "town=Bern" is always 0 or 1. Features that are 0 or 1 stay as they
-        are. `rows`: the rows of x that count; by default all.
+        are. `rows`: the rows of x that count; by default all. A divisor has two digits, and a mean is given to a tenth
+        of its divisor.
         """
         if x.dim() != 2 or not x.is_floating_point() or not x.numel():
             return None
@@ -63,8 +61,14 @@ class Scaling:
         return cls(tuple(mean for mean, _ in pairs), tuple(divisor for _, divisor in pairs))
 
     def apply(self, x: Tensor) -> Tensor:
-        """The same examples, scaled."""
-        return (x - x.new_tensor(self.means)).div_(x.new_tensor(self.divisors))
+        """The same examples, scaled. Images have one mean and one divisor for each channel."""
+        shape = (-1, 1, 1) if x.dim() == 4 else x.shape[1:]
+        return (x - x.new_tensor(self.means).reshape(shape)).div_(x.new_tensor(self.divisors).reshape(shape))
+
+    def without(self, places: Collection[int]) -> Scaling:
+        """The same scaling, but features at these places stay as they are."""
+        pairs = enumerate(zip(self.means, self.divisors, strict=True))
+        return Scaling(*zip(*((0.0, 1.0) if place in places else pair for place, pair in pairs), strict=True))
 
     def of(self, places: Sequence[int], width: int) -> Scaling:
         """The scaling of the features at these places among `width` features. Pixels share that of their channel."""

@@ -52,6 +52,17 @@ class DataKind:
     """For ratings: their mean, which a model begins with."""
     scaling: Scaling | None = None
     """The scaling of features, if all hosts must use the same."""
+    fills: tuple[float, ...] = ()
+    """For each feature, the number that replaces a missing cell, if all hosts use the same."""
+    label_scale: tuple[float, float] | None = None
+    """The mean and the divisor of a numeric label, if the model is trained on scaled labels."""
+    rows: int = 0
+    """The training rows of all sites, if they have prepared their data together."""
+
+    @property
+    def width(self) -> int:
+        """The number of values that have a scale of their own: features, or the channels of images."""
+        return self.shape[0] if len(self.shape) == 3 else math.prod(self.shape)
 
     def check(self) -> None:
         """Raise ConfigError if the description is invalid, or would need a model above the size limits."""
@@ -66,6 +77,10 @@ class DataKind:
         require(len(set(self.classes)) == len(self.classes), "two classes have the same name")
         require(math.isfinite(self.level), "the mean of ratings is not a finite number")
         if (scaling := self.scaling) is not None:
-            alike = (len(scaling.means),) == (len(scaling.divisors),) == self.shape
+            alike = len(scaling.means) == len(scaling.divisors) == self.width
             sound = all(map(math.isfinite, (*scaling.means, *scaling.divisors))) and min(scaling.divisors) > 0
             require(alike and sound, "the means and divisors of features do not fit the examples")
+        filled = len(self.fills) in (0, len(self.features)) and all(map(math.isfinite, self.fills))
+        require(filled and self.rows >= 0, "the values for missing cells do not fit the examples")
+        mean, divisor = self.label_scale or (0.0, 1.0)
+        require(math.isfinite(mean) and 0 < divisor < math.inf, "the mean and the divisor of the label are invalid")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
@@ -40,7 +40,7 @@ from p2pfl.errors import ConfigError, MissingPackage, pip_install, require, unkn
 if TYPE_CHECKING:
     from p2pfl.data.tables.ratings import Ratings
 
-__all__ = ["SOURCES", "load_dataset"]
+__all__ = ["SOURCES", "load_dataset", "standardised"]
 
 _FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 _FORMATS = (is_planetoid, is_idx, is_cifar, is_leaf)
@@ -85,7 +85,7 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
         raise ConfigError(
             f"data.source {spec.source!r} leaves {dataset!r}; give more examples, or change data.test_share"
         )
-    return _standardise(dataset) if spec.standardise is True else dataset
+    return standardised(dataset) if spec.standardise is True else dataset
 
 
 def _digits(spec: DataSpec) -> Dataset:
@@ -326,14 +326,14 @@ def _without_small_groups(dataset: Dataset, fewest: int) -> Dataset:
     return replace(dataset, train_indices=dataset.train_indices[large[of_train]], test_indices=kept_test)
 
 
-def _standardise(dataset: Dataset) -> Dataset:
-    """Standardise tables by column, and images by channel."""
+def standardised(dataset: Dataset, raw: Collection[int] = ()) -> Dataset:
+    """Standardise tables by column, and images by channel. `raw`: places of features that stay as they are."""
     if not dataset.x.is_floating_point():
         raise ConfigError(f"data.standardise is set, but {dataset.name} holds codes, not measurements; leave it out")
     mean, deviation = _moments(dataset)
     divisor = torch.where(deviation > 0, deviation, 1.0)
-    applied = Scaling(tuple(mean.flatten().tolist()), tuple(divisor.flatten().tolist()))
-    return replace(dataset.with_inputs(lambda x: (x - mean) / divisor), standardised=applied)
+    applied = Scaling(tuple(mean.flatten().tolist()), tuple(divisor.flatten().tolist())).without(raw)
+    return replace(dataset.with_inputs(applied.apply), standardised=applied)
 
 
 def _moments(dataset: Dataset) -> tuple[Tensor, Tensor]:

@@ -5,18 +5,24 @@ They are plain values, and this module does not import torch.
 
 from __future__ import annotations
 
+import math
 import re
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Literal
 
 from p2pfl.errors import require
 
-__all__ = ["TABLES", "DataSpec", "Option", "PartitionSpec", "choose", "is_import_path", "is_leaf_file", "is_table"]
+__all__ = [
+    "TABLES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec", "choose", "is_import_path",
+    "is_leaf_file", "is_table",
+]  # fmt: skip
 
 TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json")
 """Endings of files with a row for each example. Each file may be gzipped and end in .gz."""
+_OF_A_FILE = ("missing", "missing_values", "decimal", "dates")
 _ALSO = (".tab", ".dat", ".xls", ".ndjson")
 _LEAF = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*"(users|num_samples|user_data|hierarchies)"')
 
@@ -94,11 +100,11 @@ class DataSpec:
     instructions with answers, in columns such as `messages`, or `prompt` and `answer`. Without data.tokenizer, a .txt
     file is plain text, and each byte is a token."""
     labels: tuple[str, ...] = ()
-    """CSV: the classes in order. Needed if hosts hold different files; by default the values found, sorted."""
+    """CSV: the classes in order; by default the values found, sorted."""
     categories: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """CSV: the values of a column in order, as in {sex = ["f", "m"]}, to encode it one-hot, or to number users and
-    items. Needed if hosts hold different files. By default, every column that is not numeric is encoded by the values
-    found, sorted."""
+    items. Other values count as "other". By default, every column that is not numeric is encoded by the values found,
+    sorted."""
     missing: str = "refuse"
     """CSV: the treatment of empty cells: `refuse` them, `drop` the row, or `fill` them (numbers by the column's mean,
     categories by all zeros)."""
@@ -112,7 +118,7 @@ class DataSpec:
     a little above one."""
     standardise: bool | Literal["auto"] = "auto"
     """Shift and scale every feature by its mean and standard deviation. `auto`: only tables with a feature far from 1,
-    by the same numbers on all hosts; `true`: always, by the training part of this host; `false`: never."""
+    and labels far from 1; `true`: always; `false`: never."""
     negatives: int = 0
     """Ratings: above 0, only the user's choice counts, not its rating. This many items that the user did not choose are
     added for each that it chose, as zeros among ones. The test is to find every user's last choice among 99 others."""
@@ -129,6 +135,15 @@ class DataSpec:
     dates: str = ""
     """Tables: `day-first`, `month-first` or `year-first`. Needed only if the file does not show whether 01/02/2024 is
     in February or in January. `categories` reads dates like other texts, as releases before 0.3.0 did."""
+    prepare: str = "together"
+    """`together`: sites with files of their own pool their means, deviations and categories before round 1, a numeric
+    label is scaled too, and a simulation divides a single file among them. `alone`: as releases before 0.3.0 did, whose
+    nodes can join only then."""
+    ranges: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """Tables: public ranges of numeric columns, as in {age = [0, 100]}. They scale features and label, and fill missing
+    cells, in place of figures from the data. A course with noise has no other common scale."""
+    files: tuple[str, ...] = ()
+    """In a simulation with partition.scheme = "own": the file of each seat that trains, in place of data.source."""
 
     def __post_init__(self) -> None:
         require(bool(self.source), "data.source is empty; name a data set or a path")
@@ -139,6 +154,10 @@ class DataSpec:
         choose("data.missing", self.missing, ("refuse", "drop", "fill"))
         choose("data.decimal", self.decimal, ("", ".", ","))
         choose("data.dates", self.dates, ("", "day-first", "month-first", "year-first", "categories"))
+        choose("data.prepare", self.prepare, ("together", "alone"))
+        for name, (low, high) in self.ranges.items():
+            sentence = f"data.ranges.{name} is [{low}, {high}]; give two finite numbers, the smaller one first"
+            require(0 < high - low < math.inf, sentence)
         require(self.negatives >= 0, f"data.negatives is {self.negatives}; it must not be negative")
         require(self.hops >= 0, f"data.hops is {self.hops}; it must not be negative")
         require(self.window >= 1, f"data.window is {self.window}; it must be at least 1")
@@ -158,6 +177,39 @@ class DataSpec:
     def is_plain_text(self) -> bool:
         """Whether the source is a text whose bytes are tokens."""
         return self.task == "language" and not self.tokenizer and self.source.lower().endswith(".txt")
+
+
+@dataclass(frozen=True, slots=True)
+class OwnExport:
+    """How the table of one site differs from that of the course. Only its user says this, and it stays at the site."""
+
+    names: dict[str, str] = field(default_factory=dict)
+    """The site's own name for a column of the course."""
+    drop: tuple[str, ...] = ()
+    """Columns that are never read, by their own names."""
+    missing: str = ""
+    missing_values: tuple[str, ...] = ()
+    decimal: str = ""
+    dates: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SiteSpec(DataSpec):
+    """The table [data] as one site reads its own file. No course can set the further fields."""
+
+    own: OwnExport = field(default_factory=OwnExport)
+    features: tuple[str, ...] = ()
+    """The features of the course, if they are known. Other columns are left out."""
+    categorical: Mapping[str, bool] = field(default_factory=dict)
+    """For each column behind these features, whether it has categories. The reader fills this in."""
+
+    @classmethod
+    def of(cls, spec: DataSpec, own: OwnExport | None = None, features: Sequence[str] = ()) -> SiteSpec:
+        """The settings of a course, with those of the site in their place. Raises ConfigError for invalid ones."""
+        site = cls(**{each.name: getattr(spec, each.name) for each in fields(spec)})
+        own = own or site.own
+        given = {name: value for name in _OF_A_FILE if (value := getattr(own, name))}
+        return replace(site, own=own, features=tuple(features) or site.features, **given)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,10 +10,11 @@ from dataclasses import replace
 from itertools import groupby
 
 from p2pfl.data.dataset import Dataset
+from p2pfl.data.names import in_order
 from p2pfl.data.schema import DataKind, is_withheld, placeholder
 from p2pfl.data.specs import DataSpec
 
-__all__ = ["Values", "matched", "unlisted_values", "withhold"]
+__all__ = ["Values", "guesses", "matched", "unlisted_values", "withhold"]
 
 Values = Mapping[str | None, Sequence[str]]
 """Values by the name of their column. None stands for the classes."""
@@ -56,29 +57,29 @@ def matched(kind: DataKind, dataset: Dataset) -> tuple[DataKind, list[str]]:
 
     A value takes the placeholder that has its place in the sorted order, if that leaves no choice.
     """
-    classes, notes = _guesses(kind.classes, dataset.classes), []
+    classes, notes = guesses(kind.classes, dataset.classes), []
     features: dict[str, str] = {}
     if classes:
         notes.append(_note("the classes", classes, "data.labels"))
     for column in (each for each in dataset.columns if each.kind == "categories"):
         start = f"{column.name}="
         theirs = [name.removeprefix(start) for name in kind.features if name.startswith(start)]
-        if guesses := _guesses(theirs, column.values):
-            features |= {start + unknown: start + value for unknown, value in guesses.items()}
-            notes.append(_note(f"column {column.name!r}", guesses, "data.categories"))
+        if found := guesses(theirs, column.values):
+            features |= {start + unknown: start + value for unknown, value in found.items()}
+            notes.append(_note(f"column {column.name!r}", found, "data.categories"))
     return _renamed(kind, features, classes), notes
 
 
-def _guesses(theirs: Sequence[str], own: Sequence[str]) -> dict[str, str]:
+def guesses(theirs: Sequence[str], own: Sequence[str]) -> dict[str, str]:
     """Own values by the placeholders that they take.
 
-    >>> _guesses(["a", placeholder(1), "m", placeholder(2)], ["a", "z"])
+    >>> guesses(["a", placeholder(1), "m", placeholder(2)], ["a", "z"])
     {'(withheld 2)': 'z'}
     """
     named = {value for value in theirs if not is_withheld(value)}
     if len(named) == len(theirs) or named.issuperset(own):
         return {}
-    free = dict(_gaps(_in_order({*named, *own}), named))
+    free = dict(_gaps(in_order({*named, *own}), named))
     gaps = ((unknown, free.get(before, [])) for before, unknown in _gaps(theirs, named))
     return {
         a: b for unknown, values in gaps if len(unknown) == len(values) for a, b in zip(unknown, values, strict=True)
@@ -95,14 +96,6 @@ def _gaps(values: Sequence[str], named: set[str]) -> Iterator[tuple[str | None, 
             yield before, list(run)
 
 
-def _in_order(values: set[str]) -> list[str]:
-    """Sort as the readers do: as numbers if all are numbers."""
-    try:
-        return sorted(sorted(values), key=float)
-    except ValueError:
-        return sorted(values)
-
-
 def _renamed(kind: DataKind, features: Mapping[str, str], classes: Mapping[str, str]) -> DataKind:
     return replace(
         kind,
@@ -111,8 +104,8 @@ def _renamed(kind: DataKind, features: Mapping[str, str], classes: Mapping[str, 
     )
 
 
-def _note(where: str, guesses: Mapping[str, str], setting: str) -> str:
-    values = ", ".join(map(repr, [*guesses.values()][:8]))
+def _note(where: str, found: Mapping[str, str], setting: str) -> str:
+    values = ", ".join(map(repr, [*found.values()][:8]))
     return (
         f"another site withholds rare values of {where}, and this host assumes by their order that they are {values}; "
         f"to be sure, list all values in {setting}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from p2pfl.data.names import name_key
 from p2pfl.errors import require
 from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.spec import DELTA
@@ -89,13 +90,9 @@ class Policy:
         return [rule for rule, is_set in given.items() if is_set]
 
     def allows_column(self, name: str) -> bool:
-        """Whether a column may be used. Letter case and surrounding spaces do not matter."""
-        return not self.columns or _folded(name) in map(_folded, self.columns)
+        """Whether a column may be used. Letter case and spaces do not matter."""
+        return not self.columns or name_key(name) in map(name_key, self.columns)
 
     def lists_value(self, column: str, value: str) -> bool:
         """Whether the site's user has allowed this value of a category or class to leave."""
-        return not {_folded(f"{column}={value}"), _folded(f"{column}=*")}.isdisjoint(map(_folded, self.values))
-
-
-def _folded(name: str) -> str:
-    return name.strip().casefold()
+        return not {name_key(f"{column}={value}"), name_key(f"{column}=*")}.isdisjoint(map(name_key, self.values))

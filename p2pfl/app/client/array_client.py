@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 
 from p2pfl.app.course.identity import differences
-from p2pfl.app.host.joining import take_seat
-from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text
+from p2pfl.app.host.joining import offer_data, take_seat
+from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text, vouched
 from p2pfl.app.host.play import play, print_saved_report, report
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join
 from p2pfl.app.host.resume import OpenRun, begin, begun, concluded, resume_run
@@ -139,6 +139,10 @@ class ArrayClient:
             with readable():
                 self._vetting.check_change(Terms(tables), course)
                 self._vetting.check(Terms(tables), self._facts(course, options.seat))
+        if course.draft:  # the hub must not wait for figures of data that p2pfl never sees
+            await take_seat(node, course.registrar, course.run, Join(course.hash, node.name, options.seat))
+            with self._vetting.sent.written_to(options.runs):
+                course = await vouched(node, await offer_data(node, course, None), course.registrar)
         if not course.layout:
             raise ConfigError(
                 f"clients of this {tables['course']['name']} course need torch, because they do more than train the "
@@ -188,15 +192,20 @@ class ArrayClient:
 
 
 def _scaling_notes(course: CourseText, standardise: object) -> list[str]:
-    """A note on how the training function must scale its data, which it reads itself; empty if no scaling is needed."""
-    if standardise != "auto":  # the hub has decided against common scaling
-        return []
-    scaling = None if course.data is None else course.data.scaling
-    figures = "its report.json has them" if scaling is None else str(scaling.by_name(course.columns))
-    return [
-        "this course standardises large features, so your function must do the same: subtract the mean of each feature "
-        f"and divide by its deviation ({figures}); or set data.standardise to false on the hub"
-    ]
+    """Notes on how the training function must scale its data, which it reads itself; none if no scaling is needed."""
+    kind, mend, notes = course.kind, "or set data.standardise to false on the hub", []
+    if kind.scaling is not None or (standardise == "auto" and kind.label_scale is None):
+        figures = "its report.json has them" if kind.scaling is None else str(kind.scaling.by_name(course.columns))
+        notes.append(
+            "this course standardises large features, so your function must do the same: subtract the mean of each "
+            f"feature and divide by its deviation ({figures}); {mend}"
+        )
+    if kind.label_scale is not None:
+        mean, divisor = kind.label_scale
+        notes.append(
+            f"this course scales its label, so your function must train on (label - {mean}) / {divisor}; {mend}"
+        )
+    return notes
 
 
 def _gist(tables: Mapping[str, Any]) -> str:

@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError
 __all__ = ["join_command", "join_preset"]
 
 _HELP = HelpPage(
-    "data.source data.label name policy dry-run code fresh verbose json",
+    "data.source data.label column data.drop data.missing name policy dry-run code fresh verbose json",
     "p2pfl join [INVITATION]",
     "Train with others, on your own data. The data stay on this host. The same command resumes after an interruption."
     "\n\nINVITATION is the text that begins with p2pfl1, a file with it, or - for standard input; by default the one "

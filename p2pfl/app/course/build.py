@@ -12,7 +12,8 @@ from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, TopologySpec, check_config
 from p2pfl.app.course.own_data import load_examples
-from p2pfl.app.course.seat_data import SeatData, dealt, hides_figures, of_files
+from p2pfl.app.course.preparation import hides_figures
+from p2pfl.app.course.seat_data import AlreadyRead, SeatData, dealt, of_files
 from p2pfl.attacks.adversary import Adversary
 from p2pfl.attacks.poison import check_poison
 from p2pfl.compute.inline import Inline
@@ -268,13 +269,19 @@ def data_notes(setup: Setup) -> list[str]:
     """Notes about how the examples were read and divided, one line each."""
     dataset, config = setup.dataset, setup.config
     scaled = bool(config.data.standardise is True or setup.parts or dataset.scaling)
-    hidden = config.data.standardise == "auto" and hides_figures(config)
+    hidden = config.data.standardise is not False and hides_figures(config) and not dataset.pooled_rows
     why_not = "as the course hides what others could learn, hosts share no means of features" if hidden else ""
     read = reading_notes(dataset.columns, dataset.notes, standardised=scaled, why_not=why_not)
-    if dataset.scaling is not None:
+    scales = " and ".join(what for what, by in (("features", dataset.scaling), ("labels", dataset.label_scale)) if by)
+    if scales:
+        pooled = (
+            f"the pooled figures of {dataset.pooled_rows} rows" if dataset.pooled_rows else "one mean and deviation"
+        )
+        by = "data.ranges" if config.data.ranges else f"{pooled} for all hosts"
+        read.append(f"{scales} are standardised by {by}; data.standardise = false leaves them as they are")
+    if dataset.standardised is not None and config.partition.scheme == "own" and not setup.parts:
         read.append(
-            "features are standardised, since some are far from 1, by one mean and deviation for all hosts; "
-            "data.standardise = false leaves them as they are"
+            "each site standardises by its own figures, so the model predicts differently at each; see data.ranges"
         )
     return [*summary(dataset.columns), *read, *crossing_notes(dataset, config.partition)]
 
@@ -314,7 +321,7 @@ def prepare(
     Raises UserError if the configuration cannot work.
     """
     check_config(config)
-    if data is not None:
+    if data is not None and not isinstance(data, AlreadyRead):
         config = replace(config, data=replace(config.data, source="in memory"))
     course = ALGORITHMS[config.course.name]
     topology = build_topology(config.topology, course)

@@ -17,7 +17,7 @@ import msgspec
 import tyro
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
-from p2pfl.app.course.identity import agreed_hash, is_local_source, own_table
+from p2pfl.app.course.identity import agreed_hash, as_released, is_local_source, own_table
 from p2pfl.app.course.references import (
     advice_for_programs,
     references,
@@ -167,7 +167,8 @@ def _read(path: Path) -> dict[str, Any]:
     try:
         content = path.read_bytes()
         if path.suffix == ".json":
-            return _with_former_dates(path, msgspec.json.decode(content, type=dict[str, Any]))
+            tables = _with_former_dates(path, msgspec.json.decode(content, type=dict[str, Any]))
+            return as_released(tables) if path.name == "course.json" else tables
         return tomllib.loads(decode_text(content))
     except FileNotFoundError:
         raise ConfigError(

@@ -18,12 +18,12 @@ from p2pfl.errors import CourseError
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
 
 __all__ = [
-    "ADDED", "FORMER", "agreed_hash", "check_names", "chooses_bounds", "differences", "is_local_source", "own_table",
-    "portable", "short_name",
+    "ADDED", "FORMER", "agreed_hash", "as_released", "check_names", "chooses_bounds", "differences", "is_local_source",
+    "own_table", "portable", "short_name",
 ]  # fmt: skip
 
 ADDED: Mapping[str, Any] = {
-    "data": {"dates": ""},
+    "data": {"dates": "", "files": (), "prepare": "alone", "ranges": {}},
     "FedAvgSettings": {"server_trains": False},
     "gossip-diloco": {"fragments": 1, "gain": 1.0, "history": 32, "retain": 0.5},
     "metrics": {"pooled": False},
@@ -47,6 +47,7 @@ FORMER: Mapping[str, Mapping[str, Any]] = {
     "scaffold": {"weights": "equal"},
 }
 """Former defaults of the table [course] that have changed since 0.1.0, by algorithm."""
+_SETTLED = ((False, "auto"), ("alone", "together"))  # what the hub makes of a default that its data do not need
 _CHECKPOINTS = "checkpoint_seconds"
 _NAME = re.compile(r"[a-z0-9-]{1,64}", re.ASCII)
 
@@ -75,6 +76,10 @@ def chooses_bounds(course: Mapping[str, Any]) -> bool:
         return False
     table = course["course"]["secagg"]
     return course.get("privacy", {}).get("mode") != "ddp" and not (table.get("bits") or table.get("most_examples"))
+def as_released(course: dict[str, Any]) -> dict[str, Any]:
+    """A stored or received course. If it lacks `data.prepare`, its run prepares the data as earlier releases did."""
+    data = course.get("data")
+    return {**course, "data": {"prepare": "alone", **data}} if isinstance(data, dict) else course
 
 
 def own_table(table: Mapping[str, Any], settings: Any) -> dict[str, Any]:
@@ -101,8 +106,8 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
     """The hash of a course, given as nested tables: 32 hex digits that must be equal on all nodes.
 
     The hash leaves out tables that only matter in simulation, the paths of local files, the spelling of their
-    dates, and the time between checkpoints. It treats "auto" in `data.standardise` like `false`, because the hub
-    decides this.
+    dates, and the time between checkpoints. It treats "auto" in `data.standardise` like `false`, and leaves out
+    `data.prepare`, because the hub decides both.
     """
     course = portable(course)
     agreed = {name: table for name, table in course.items() if name not in ("network", "devices", "availability")}
@@ -121,7 +126,8 @@ def agreed_hash(course: Mapping[str, Any]) -> str:
             if (train := {name: value for name, value in table["train"].items() if name != _CHECKPOINTS})
         }
     agreed["data"] = {**agreed["data"], "standardise": agreed["data"].get("standardise") is True}
-    agreed["data"].pop("dates", None)
+    for name in ("dates", "files", "prepare"):
+        agreed["data"].pop(name, None)
     if is_local_source(agreed["data"]["source"]):
         agreed["data"]["source"] = "local files"
     encoded = msgspec.json.encode(agreed, order="sorted")
@@ -164,5 +170,5 @@ def _differences(given: Mapping[str, Any], usual: Mapping[str, Any], where: str)
         value, other = given[name], usual[name]
         if value and other and isinstance(value, Mapping) and isinstance(other, Mapping):
             yield from _differences(value, other, f"{where}{name}.")
-        elif value != other and (value, other) != (False, "auto"):  # the hub has replaced "auto" by `false`
+        elif value != other and (value, other) not in _SETTLED:
             yield f"{where}{name}={orjson.dumps(value).decode()}"  # a peer wrote it: no control characters

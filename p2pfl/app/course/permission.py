@@ -40,7 +40,7 @@ def host_part(
         raise ConfigError(
             "data.source of the course belongs to another host; name this host's own data with --data PATH"
         )
-    data = replace(course.data, source=source or course.data.source)
+    data = replace(course.data, source=source or course.data.source, files=())
     model = replace(course.model, start=start)
     return replace(course, data=data, model=model, availability=replace(course.availability, trace=""))
 

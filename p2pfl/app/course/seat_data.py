@@ -10,17 +10,17 @@ from typing import Any
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.own_data import OwnDataError, load_examples, load_of_seat, names_function, own_places, takes_seat
+from p2pfl.app.course.preparation import hides_figures, pools, scaled_alone, simulated, standardised_alone
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.graphs.linked import propagated, settle
 from p2pfl.data.likeness import Likeness, kind_of
 from p2pfl.data.partition import partition, partition_test
-from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataKind
 from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import DataSpec
+from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["SeatData", "dealt", "hides_figures", "of_files", "settled", "told_kind", "why_without_data"]
+__all__ = ["AlreadyRead", "SeatData", "dealt", "of_files", "settled", "told_kind", "why_without_data"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,13 @@ class SeatData:
     dataset: Dataset
     shards: Mapping[int, Shard] = field(default_factory=dict)
     tests: Mapping[int, Shard] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class AlreadyRead:
+    """The data of a host as they were read for an outline. They stand in for its file."""
+
+    dataset: Dataset
 
 
 class _BySeat(Mapping[int, Shard]):
@@ -57,9 +64,10 @@ class _BySeat(Mapping[int, Shard]):
 
 def dealt(config: Config[Any], seats: Sequence[int], like: Likeness | None, data: Any = None) -> SeatData:
     """Partition one data set, which every host has, among the seats. `data`: the examples, if they are in memory."""
-    dataset = load_examples(config.data, config.seed, data)
+    reading = _reading(config, None if like is None else like.kind)
+    dataset = standardised_alone(config, load_examples(reading, config.seed, data))
     places = own_places(config.partition, dataset, len(seats), config.seed)
-    dataset = _scaled(config, dataset if like is None else like.fit(dataset, "this host"))
+    dataset = scaled_alone(config, dataset if like is None else like.fit(dataset, "this host"))
     dataset, spec = settle(dataset, config.data.hops, config.partition, len(seats), config.seed, places)
     shards = partition(dataset, spec, len(seats), config.seed, places)
     tests = partition_test(dataset, spec, shards, config.seed) if spec.consistent else []
@@ -71,38 +79,96 @@ def of_files(
 ) -> SeatData:
     """Read the seats' own files. The whole training part of a file is the shard of its seat.
 
-    A host reads its own file only, and `like` describes the data of the hub. A simulation reads all files,
-    starting with seat 0 if it has one, because hosts also adapt to the data of the hub. `data`: the examples by
-    seat, if they are in memory.
+    A host reads its own file only, and `like` describes the data of the course. If that is an outline, data that the
+    sites prepare together stay as they are read. A simulation reads all files, starting with seat 0 if it has one, and
+    prepares them as hosts do. `data`: the examples by seat, if they are in memory.
     """
+    if seat is None and _is_divided(config, data):
+        return _divided(config, holders)
+    datasets = _read(config, holders, seat, like, data)
+    first = next(iter(datasets.values()))
+    together = pools(config, len(holders), first)
+    if together and like is not None and like.outline:
+        like.check(first, "this host")
+    else:
+        if together and seat is None and like is None:
+            for at, dataset in datasets.items():
+                Likeness(kind_of(first), f"seat {next(iter(datasets))}", outline=True).check(dataset, f"seat {at}")
+            like = simulated(config, first, [datasets[at] for at in holders])
+        del first  # each data set is freed when its fitted copy replaces it
+        _fit_all(config, datasets, None if like is None or like.outline else like, alone=seat is not None)
+    shards = {at: dataset.train for at, dataset in datasets.items() if at in holders}
+    tests = {at: datasets[at].test for at in shards} if config.partition.consistent else {}
+    return SeatData(next(iter(datasets.values())), shards, tests)
+
+
+def _read(
+    config: Config[Any], holders: Sequence[int], seat: int | None, like: Likeness | None, data: Any
+) -> dict[int, Dataset]:
+    """The data of one seat or of all, not scaled. The columns of the first guide the reading of the others."""
+    files, kind = config.data.files if seat is None else (), None if like is None else like.kind
+    several = f"data.files has {len(files)} files, but {len(holders)} seats train"
+    require(len(files) in (0, len(holders)), f"{several}; change topology.n, or name one file for each")
+    sources, datasets = dict(zip(holders, files, strict=False)), {}
 
     def read(at: int) -> Dataset | None:
-        nonlocal like
-        whose = "this host" if seat is not None else f"seat {at}"
-        dataset = load_of_seat(config.data, config.seed, at, data)
-        if dataset is None:
-            where = "data" if data is not None else f"the function {config.data.source!r}"
-            require(at not in holders, f"{where} has no examples for seat {at}, which trains; give it some")
-            return None
-        if like is None:
-            dataset = _scaled(config, dataset)
-            like = Likeness.of(dataset, whose)
-        else:
-            dataset = like.fit(dataset, whose)
-        return propagated(dataset, config.data.hops)
+        nonlocal kind
+        spec = replace(_reading(config, kind), source=sources.get(at, config.data.source))
+        dataset = data.dataset if isinstance(data, AlreadyRead) else load_of_seat(spec, config.seed, at, data)
+        where = "data" if data is not None else f"the function {config.data.source!r}"
+        require(
+            dataset is not None or at not in holders,
+            f"{where} has no examples for seat {at}, which trains; give it some",
+        )
+        if dataset is not None:
+            datasets[at], kind = dataset, kind if kind is not None and kind.shape else kind_of(dataset)
+        return dataset
 
-    first = None
     if seat is not None and seat not in holders:
-        first = _of_server(read, seat)
         none = f"data.source {config.data.source!r} returns None for seat {seat}"
-        require(first is not None, f"{none}; start this node with --without-data")
+        require(_of_server(read, seat) is not None, f"{none}; start this node with --without-data")
     elif seat is None and 0 not in holders and _has_own(config.data, 0, data):
-        first = _of_server(read, 0)
-    found = ((at, read(at)) for at in holders if seat in (None, at))
-    datasets = {at: dataset for at, dataset in found if dataset is not None}
-    shards = {at: dataset.train for at, dataset in datasets.items()}
-    tests = {at: dataset.test for at, dataset in datasets.items()} if config.partition.consistent else {}
-    return SeatData(first or next(iter(datasets.values())), shards, tests)
+        _of_server(read, 0)
+    for at in holders:
+        if seat in (None, at):
+            read(at)
+    return datasets
+
+
+def _reading(config: Config[Any], kind: DataKind | None) -> DataSpec:
+    """The table [data] for reading examples that are not scaled yet, and must fit a kind if one is given."""
+    spec = replace(config.data, standardise=False)
+    return spec if kind is None else SiteSpec.of(spec, features=kind.features)
+
+
+def _fit_all(config: Config[Any], datasets: dict[int, Dataset], like: Likeness | None, *, alone: bool) -> None:
+    """Fit each data set to `like`, or else to the first. `alone`: there is only that of this host."""
+    for at, dataset in datasets.items():
+        whose = "this host" if alone else f"seat {at}"
+        found = dataset if like is not None and like.kind.rows else standardised_alone(config, dataset)
+        found = scaled_alone(config, found) if like is None else like.fit(found, whose)
+        like = like or Likeness.of(found, whose)
+        datasets[at] = propagated(found, config.data.hops)
+
+
+def _is_divided(config: Config[Any], data: Any) -> bool:
+    """Whether a simulation has a single file for sites that will each have their own."""
+    spec = config.data
+    single = "{seat}" not in spec.source and spec.source not in SOURCES and not names_function(spec.source)
+    return single and data is None and not spec.files and spec.prepare == "together"
+
+
+def _divided(config: Config[Any], holders: Sequence[int]) -> SeatData:
+    """Divide a single file among the seats at random."""
+    datasets = _read(config, holders[:1], None, None, None)
+    (dataset,) = datasets.values()
+    like = simulated(config, dataset, [dataset]) if pools(config, len(holders), dataset) else None
+    _fit_all(config, datasets, like, alone=True)
+    (dataset,) = datasets.values()
+    spec = replace(config.partition, scheme="iid")
+    shards = partition(dataset, spec, len(holders), config.seed)
+    tests = partition_test(dataset, spec, shards, config.seed) if spec.consistent else []
+    return SeatData(dataset, _BySeat(holders, shards), _BySeat(holders[: len(tests)], tests))
 
 
 def _of_server(read: Callable[[int], Dataset | None], seat: int) -> Dataset | None:
@@ -140,35 +206,24 @@ def why_without_data(config: Config[Any], holders: Sequence[int], seat: int, *, 
 def told_kind(config: Config[Any], dataset: Dataset) -> DataKind:
     """The description of the data that other hosts receive.
 
-    It leaves out the means of features where one data set is partitioned, because every host has the whole set, and
-    the mean of ratings where the course hides such statistics.
+    It leaves out the mean of ratings where the course hides such statistics. Where one data set is partitioned, every
+    host with data can scale them by itself, so hosts of `data.prepare = "alone"` get no figures.
     """
     kind = replace(kind_of(dataset), level=0.0) if hides_figures(config) else kind_of(dataset)
-    return kind if config.partition.scheme == "own" else replace(kind, scaling=None)
+    told = config.partition.scheme == "own" or config.data.prepare == "together"
+    return kind if told else replace(kind, scaling=None)
 
 
 def settled(config: Config[Any], dataset: Dataset, *, blank: bool) -> Config[Any]:
-    """The course as the hub passes it on. `data.standardise` stays "auto" only if other hosts have to scale.
+    """The course as the hub passes it on, without what its data do not need, so that older nodes can join.
 
-    A host without data (`blank`) cannot decide this where one data set is partitioned, and leaves "auto".
+    `data.standardise` stays "auto" only if other hosts have to scale. A host without data (`blank`) cannot decide this
+    where one data set is partitioned.
     """
-    unknown = blank and config.partition.scheme != "own"
-    if config.data.standardise != "auto" or dataset.scaling is not None or unknown:
-        return config
-    return replace(config, data=replace(config.data, standardise=False))
-
-
-def hides_figures(config: Config[Any]) -> bool:
-    """Whether hosts must keep the means of their features secret, because the course's privacy setting hides them."""
-    shared = getattr(config.course, "privacy", "plain") != "plain"
-    return not config.privacy.plain or (shared and config.partition.scheme == "own")
-
-
-def _scaled(config: Config[Any], dataset: Dataset) -> Dataset:
-    """Standardise the features if `data.standardise` is "auto" and they need it."""
-    if config.data.standardise != "auto" or dataset.scaling is not None or hides_figures(config):
-        return dataset
-    return dataset.scaled(Scaling.needed(dataset.x, dataset.features, dataset.train_indices))
+    data, unknown = config.data, blank and config.partition.scheme != "own"
+    if data.standardise == "auto" and not (dataset.scaling or dataset.label_scale or unknown):
+        data = replace(data, standardise=False)
+    return replace(config, data=data if dataset.pooled_rows or dataset.label_scale else replace(data, prepare="alone"))
 
 
 def _is_there(spec: DataSpec, seat: int) -> bool:

@@ -11,11 +11,12 @@ import orjson
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import Config, course_hash, from_mapping, to_mapping
-from p2pfl.app.course.identity import check_names, is_local_source, portable
+from p2pfl.app.course.identity import as_released, check_names, is_local_source, portable
 from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.schema import DataKind
+from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.params import frozen_hash, model_hash
 
@@ -27,9 +28,10 @@ def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
     source = config.data.source
     if is_local_source(source):  # others need not know the files of this host
         source = "./data.txt" if config.data.is_plain_text else "./data"
+    prepare = "alone" if source in SOURCES else config.data.prepare  # built-in data need none, so older nodes can join
     public = replace(
         config,
-        data=replace(config.data, source=source),
+        data=replace(config.data, source=source, files=(), prepare=prepare),
         model=replace(config.model, start="given" if config.model.start else ""),
         availability=replace(config.availability, trace=""),
     )
@@ -43,10 +45,7 @@ def text_of(setup: Setup, hub: str, run: str, kind: DataKind) -> CourseText:
     course = replace(draft_of(setup.config, hub, run), layout=setup.plain_layout, frozen=unsent, draft=False)
     if setup.parts:
         return course
-    rest = replace(kind, features=(), classes=())
-    return replace(
-        course, shape=setup.model.layout.digest, columns=list(kind.features), classes=list(kind.classes), data=rest
-    )
+    return replace(course.describing(kind), shape=setup.model.layout.digest)
 
 
 def check_model(setup: Setup, course: CourseText) -> None:
@@ -92,7 +91,7 @@ def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:
         raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
     refuse_algorithm("the peer's course", tables, code)  # reading the tables imports it
     try:
-        config = from_mapping(tables)
+        config = from_mapping(as_released(tables))
     except ConfigError as error:
         raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
     if course_hash(config) != course.hash:
@@ -101,6 +100,6 @@ def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:
     return config
 
 
-def likeness_of(course: CourseText) -> Likeness | None:
-    """The data that a peer's course needs; None for a draft."""
-    return None if course.draft else Likeness(course.kind, "the hub")
+def likeness_of(course: CourseText) -> Likeness:
+    """The data that a peer's course needs. A draft has at most an outline."""
+    return Likeness(course.kind, "the hub", outline=course.draft)

@@ -6,11 +6,12 @@ keeps its seat.
 
 from __future__ import annotations
 
+from p2pfl.errors import CourseError
 import asyncio
 import secrets
 import shlex
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -19,13 +20,15 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, from_mapping, stored_course, to_mapping
 from p2pfl.app.course.identity import differences
 from p2pfl.app.course.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
+from p2pfl.app.course.preparation import may_pool
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.seat_data import told_kind
 from p2pfl.app.host.course_text import check_model, draft_of, likeness_of, read_course, text_of
-from p2pfl.app.host.inquiry import DescribeData, Inquiry
-from p2pfl.app.host.joining import OwnSeat, ask_registrar, fetch_course, take_seat
+from p2pfl.app.host.inquiry import DescribeData, Inquiry, Offer
+from p2pfl.app.host.joining import OwnSeat, ask_registrar, fetch_course, offer_data, take_seat
 from p2pfl.app.host.offers import course_to_play, store_course, stored_text, vouched
 from p2pfl.app.host.options import LocalData, NodeOptions
+from p2pfl.app.host.pooling import Pooling
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
 from p2pfl.app.host.resume import OpenRun, StoredRun, begin, begun, concluded, left_behind, resume_run
 from p2pfl.app.host.service.network_access import by_ip_address, directions, offer
@@ -36,10 +39,11 @@ from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.status.budget import budget_warning
 from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.words import counted
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import is_table
+from p2pfl.data.specs import OwnExport, is_table
 from p2pfl.errors import ConfigError, PolicyError, RunReplaced, require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
@@ -51,6 +55,7 @@ __all__ = ["Enrolled", "Enrolment", "refuse_foreign_code"]
 OpenT = TypeVar("OpenT")
 
 _ALONE_SECONDS = 15.0  # for nodes that are restarted at the same time as this one
+_UNKNOWN = Likeness(DataKind(), "this host", outline=True)  # for the host whose data give the outline
 _NO_FILE = "./no-data"  # the source of a node without data; the hash of the course treats it like any local file
 
 
@@ -61,6 +66,8 @@ class Enrolled:
     setup: Setup
     courier: CourseServer
     kept: OpenRun
+    export: OwnExport = field(default_factory=OwnExport)
+    """How this host's table differs from that of the course."""
 
     def close(self) -> None:
         """Close the run folder and the privacy ledgers."""
@@ -119,49 +126,80 @@ class Enrolment:
         facts = self.site.before_reading(config, own.seat)
         self.vetting.check(terms_of(config), replace(facts, columns=()) if blank else facts)
         if not blank:
-            setup = await self._prepared(config, own.seat, like, describes=before is None)
+            setup = await self._prepared(config, own.seat, like or _UNKNOWN, describes=like is None)
         elif like is not None:
             setup = await self.site.read(config, own.seat, like, blank=True)
         signer, run = self.node.transport.signer, secrets.token_hex(8) if before is None else before.mark.run
         if before is None and signer is not None:
             grant = Grant.signed(signer, next_number(), run=run, seat=own.seat, holder=self.node.id)
             own = OwnSeat(own.seat, grant)
-        if setup is None:
-            return await self._found_without_data(config, run, own, before)
+        if setup is None or (like is None and self.site.is_raw(setup)):
+            return await self._found_with_others(config, setup, run, own, before)
         course = await self._told(setup, run, own, before)
         enrolled = await self._opened(setup, course, own, before)
         self._receive(config, course, own, enrolled.kept.journal)
         return enrolled
 
-    async def _found_without_data(
-        self, config: Config[Any], run: str, own: OwnSeat, before: StoredRun | None
+    async def _found_with_others(
+        self, config: Config[Any], raw: Setup | None, run: str, own: OwnSeat, before: StoredRun | None
     ) -> Enrolled:
-        """Be the hub and give seats before there is a model. The model needs a client's description of data."""
-        kept = await self._folder(config, run, own, before)
-        registrar = self.node.id if own.grant is None else own.grant.registrar
-        draft = draft_of(config, registrar, run).signed(self.node.transport.signer)
-        described: asyncio.Future[tuple[Setup, CourseText]] = asyncio.get_running_loop().create_future()
+        """Be the hub and give seats before there is a model, because others must tell of their data first.
 
-        async def adopt(kind: DataKind) -> CourseText:
-            setup = await self.site.read(config, own.seat, Likeness(kind, "the first client"), blank=True)
-            course = await self._told(setup, run, own)
-            await Agreement(course.kind, setup.config.data.standardise).keep(kept.journal)
-            described.set_result((setup, course))
+        `raw`: this host's data before the joint preparation; None if it has none, and a client gives the outline.
+        """
+        kept = await self._folder(config, run, own, before)
+        signer, holders = self.node.transport.signer, holders_of(config)
+        draft = draft_of(config, self.node.id if own.grant is None else own.grant.registrar, run)
+        outline = None if raw is None else self.site.description(raw, own.seat)
+        enrolled: Enrolled | None = None
+
+        async def finish(kind: DataKind, whose: str) -> CourseText:
+            nonlocal enrolled
+            setup = await self.site.read(config, own.seat, Likeness(kind, whose), blank=raw is None, raw=raw)
+            course = (await asyncio.to_thread(text_of, setup, draft.registrar, run, kind)).signed(signer)
+            enrolled = await self._enrolled(await self._bounded(setup, own.seat, run), course, kept, received=True)
             return course
 
+        async def adopt(kind: DataKind, pools: bool) -> CourseText:
+            pools = pools and may_pool(config, len(holders))
+            return draft.describing(kind).signed(signer) if pools else await finish(kind, "the first client")
+
         try:
-            await Agreement(DataKind(), config.data.standardise).keep(kept.journal)
+            await Agreement(DataKind(), config.data.standardise, config.data.prepare).keep(kept.journal)
             office = self._receive(config, draft, own, kept.journal)
-            first = holders_of(config)[0]
-            self.node.add(Inquiry(draft, lambda peer_id: office.holds(peer_id, first), adopt))
+            told = (draft if outline is None else draft.describing(outline)).signed(signer)
+            self.node.add(inquiry := Inquiry(told, holders, office.seat_of, adopt))
             # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
             await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
-            with self.node.waiting(f"the client in seat {first}, which describes its data"):
-                setup, course = await described
-            return Enrolled(await self._bounded(setup, own.seat, run), CourseServer(course), kept)
+            with self.node.waiting(f"the client in seat {holders[0]}, which describes its data"):
+                await inquiry.until(lambda: inquiry.course.data is not None or not inquiry.course.draft)
+            if enrolled is not None:
+                return enrolled
+            self.node.add(courier := CourseServer(inquiry.course))
+            await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
+            kind = await self._pooled(config, inquiry, raw, own.seat, kept.journal)
+            courier.course = await finish(kind, "the course")
+            await inquiry.complete(courier.course)
+            assert enrolled is not None, "`finish` has made it"
+            return replace(enrolled, courier=courier)
         except BaseException:
             kept.folder.close()
             raise
+
+    async def _pooled(
+        self, config: Config[Any], inquiry: Inquiry, raw: Setup | None, seat: int, journal: Journal
+    ) -> DataKind:
+        """Wait for the sites that begin the course, and prepare the data with them."""
+        pooling, offers = Pooling(self.node, config, self.options, inquiry.course), inquiry.offers
+        if raw is not None and seat in inquiry.holders:
+            await pooling.contribute(raw.dataset, journal)
+            offers[seat] = Offer(self.node.id, inquiry.course.kind)
+        awaited = pooling.awaited(len(inquiry.holders))
+        with self.node.waiting("sites") as reword:
+            while (here := len(offers)) < awaited:
+                reword(f"{counted(awaited - here, 'more site')}, to prepare the data together")
+                await inquiry.until(lambda here=here: len(offers) > here)  # type: ignore[misc]  # binds the number
+        return await pooling.agree(dict(offers), None if raw is None else raw.dataset)
 
     def _receive(self, config: Config[Any], course: CourseText, own: OwnSeat, journal: Journal) -> Registrar:
         """Give seats to others, if this node began the run, and print the command with which others join."""
@@ -244,18 +282,21 @@ class Enrolment:
         terms, seat = terms_of(config), self.options.seat if before is None else before.mark.seat
         self.vetting.check_change(terms, course)
         self.vetting.check(terms, self.site.before_reading(config, seat, course.columns))
-        source, counts = config.data.source, bool(terms.sums) or self.options.min_rows is not None
+        source, counts = config.data.source, bool(terms.sums) or self.options.min_rows is not None or course.draft
         alike = config.partition.scheme == "own" and is_table(Path(source)) and "{seat}" not in source
         if before is None and counts and alike and not self.options.without_data:  # a table is quick to read twice
             any_seat = holders_of(config)[0]
-            facts = self.site.facts(await self.site.read(config, any_seat, likeness_of(course)), any_seat)
+            setup = await self.site.read(config, any_seat, likeness_of(course))
+            facts = self.site.facts(setup, any_seat, describes=course.draft and course.data is not None)
             self.vetting.check(terms, replace(facts, seat=seat))
 
     async def _fitted(self, course: CourseText, seat: int, setup: Setup | None = None) -> Setup:
-        """Prepare the hub's complete course, unless there is a `setup` already. Raises UserError if it does not fit."""
+        """Prepare the hub's complete course, unless `setup` is ready for it. Raises UserError if it does not fit."""
         config = self.own_part(course)
         if setup is None and self.site.is_absent(config, seat):
             setup = await self.site.read(config, seat, likeness_of(course), blank=True)
+        elif setup is not None and self.site.is_raw(setup):
+            setup = await self.site.read(config, seat, likeness_of(course), raw=setup)
         setup = setup or await self._prepared(config, seat, likeness_of(course))
         for name in await different_sources(self.node, course.registrar, config):
             sentence = f"{name} differs from that of the hub, so results may differ; use the same file on all"
@@ -267,27 +308,29 @@ class Enrolment:
     async def _join_draft(
         self, draft: CourseText, config: Config[Any], own: OwnSeat, before: StoredRun | None
     ) -> Enrolled:
-        """Join a course whose hub has no data. The first seat that trains describes its own.
+        """Join a course that is not complete. If it has no outline, the first seat that trains describes its data.
 
         Raises RunReplaced if the hub has another course by then.
         """
-        setup = None
-        if own.seat == holders_of(config)[0] and not self.site.is_absent(config, own.seat):
-            setup = await self._prepared(config, own.seat, None, describes=True)
+        setup, holders = None, holders_of(config)
+        trains = own.seat in holders and not self.site.is_absent(config, own.seat)
+        if trains and own.seat == holders[0] and draft.data is None:
+            setup = await self._prepared(config, own.seat, _UNKNOWN, describes=True)
             ours = self.site.description(setup, own.seat)
             signs = bool(draft.signature) or self.node.transport.signer is None
             older = "this site withholds rare values, but the hub's p2pfl is too old to pass that on; upgrade the hub"
             require(signs or not any(map(is_withheld, (*ours.features, *ours.classes))), older)
-        kept = await self._folder(config, draft.run, own, before)
+        kept, course = await self._folder(config, draft.run, own, before), draft
         try:
-            if setup is None:
-                course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
-            else:
-                course = await ask_registrar(self.node, draft.registrar, DescribeData(ours))
+            if setup is not None:
+                course = await ask_registrar(self.node, draft.registrar, DescribeData(ours, self.site.is_raw(setup)))
                 setup = setup if course.kind == ours else None  # before a restart it may have described other data
-            if course.run == draft.run:
-                course = await vouched(self.node, course, draft.registrar)
-            if course.draft or (course.run, course.hash) != (draft.run, draft.hash):
+            elif draft.data is None:
+                course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
+            course = await self._of_run(course, draft)
+            if course.draft and course.data is not None:
+                setup, course = await self._pool(config, course, own.seat if trains else None, setup, kept.journal)
+            if course.draft:
                 raise RunReplaced("the hub has begun another run")
             setup = await self._bounded(await self._fitted(course, own.seat, setup), own.seat, course.run)
             return await self._enrolled(setup, course, kept, received=True)
@@ -296,6 +339,27 @@ class Enrolment:
                 kept.folder.end()  # the hub gives the seat to another node
             kept.folder.close()
             raise
+
+    async def _pool(
+        self, config: Config[Any], draft: CourseText, seat: int | None, raw: Setup | None, journal: Journal
+    ) -> tuple[Setup | None, CourseText]:
+        """Take part in the joint preparation. `seat`: None if this node does not train, and only waits."""
+        kind = None
+        if seat is not None:
+            raw = raw or await self._prepared(config, seat, likeness_of(draft), describes=True)
+            if not self.site.is_raw(raw):
+                raise CourseError("the hub asks for pooled figures, but its course does not pool such data")
+            await Pooling(self.node, config, self.options, draft).contribute(raw.dataset, journal)
+            kind = self.site.description(raw, seat)
+        return raw, await self._of_run(await offer_data(self.node, draft, kind), draft)
+
+    async def _of_run(self, course: CourseText, draft: CourseText) -> CourseText:
+        """The course, if the hub vouches for it as a later state of its draft. Raises RunReplaced."""
+        if course.run == draft.run:
+            course = await vouched(self.node, course, draft.registrar)
+        if (course.run, course.hash) != (draft.run, draft.hash):
+            raise RunReplaced("the hub has begun another run")
+        return course
 
     @property
     def _own_hash(self) -> str | None:
@@ -340,7 +404,9 @@ class Enrolment:
         if (self.options.without_data or self.options.dry_run) and not source and agreed.data.source not in SOURCES:
             source = _NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
-        return replace(config, data=replace(config.data, standardise=agreed.data.standardise))
+        return replace(
+            config, data=replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
+        )
 
     def _show(self, config: Config[Any], course: CourseText) -> None:
         named = replace(
@@ -379,12 +445,13 @@ class Enrolment:
         return await self._enrolled(setup, course, kept, received=received)
 
     async def _enrolled(self, setup: Setup, course: CourseText, kept: OpenRun, *, received: bool) -> Enrolled:
-        """Store the hosts' agreement about their data. `received`: the course is the hub's, and is stored too."""
-        enrolled, kind = Enrolled(setup, CourseServer(course), kept), course.kind
+        """Store the hosts' agreement about their data. `received`: others have shaped the course, so it is stored."""
+        export = await asyncio.to_thread(self.site.export, setup.config, kept.mark.seat)
+        enrolled, kind = Enrolled(setup, CourseServer(course), kept, export), course.kind
         if not setup.parts:  # with this host's own values in place of withheld ones
             kind = replace(kind, features=setup.dataset.features, classes=setup.dataset.classes)
         try:
-            await Agreement(kind, setup.config.data.standardise).keep(kept.journal)
+            await Agreement(kind, setup.config.data.standardise, setup.config.data.prepare).keep(kept.journal)
             if received:
                 await store_course(kept.journal, course)
         except BaseException:
@@ -450,9 +517,13 @@ def _as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any
         return config, None
     agreement = Agreement.of(before.journal)
     if agreement is None:  # begun by an older p2pfl, which standardised only if data.standardise was true
-        return replace(config, data=replace(config.data, standardise=config.data.standardise is True)), None
+        return replace(
+            config, data=replace(config.data, standardise=config.data.standardise is True, prepare="alone")
+        ), None
     like = Likeness(agreement.kind, "the hub") if agreement.kind.shape else None
-    return replace(config, data=replace(config.data, standardise=agreement.standardise)), like
+    return replace(
+        config, data=replace(config.data, standardise=agreement.standardise, prepare=agreement.prepare)
+    ), like
 
 
 def _kept_seats(config: Config[Any]) -> tuple[Member, ...]:

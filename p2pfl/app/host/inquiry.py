@@ -1,13 +1,15 @@
-"""Lets the hub of a course start without data: a client describes its data to it.
+"""Completes a course whose data the hub cannot describe alone.
 
-This is the client in the first seat that trains. Nothing here needs torch.
+A hub without data gets a description from the client in the first seat that trains. Sites that prepare their data
+together each offer theirs. Nothing here needs torch.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.data.schema import DataKind
@@ -16,7 +18,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["DescribeData", "FetchDraft", "Inquiry"]
+__all__ = ["DescribeData", "FetchDraft", "Inquiry", "Offer", "OfferData"]
 
 
 class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):
@@ -26,41 +28,87 @@ class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):
 
 
 class DescribeData(Request[CourseText], reveals=Reveals.DESCRIPTION):
-    """My data are of this kind. Answer with the complete course."""
+    """My data are of this kind. Answer with the complete course, or with an outlined draft if `pools`."""
 
     kind: DataKind
+    pools: bool = False
+    """Whether sites prepare such data together."""
+
+
+class OfferData(Request[CourseText], reveals=Reveals.DESCRIPTION):
+    """My data are of this kind, and I add to the sum that prepares them. Answer with the complete course."""
+
+    kind: DataKind | None
+    """None: I have no data, or code of my own reads them."""
+
+
+class Offer(NamedTuple):
+    """The offer of one site."""
+
+    peer: str
+    kind: DataKind | None
 
 
 @dataclass(eq=False)
 class Inquiry:
-    """Sends the draft of a course to clients, and completes the course when a client describes its data.
+    """Sends the draft of a course to clients, and collects what they tell of their data.
 
     Only one seat may describe its data. So the same files give the same model, whichever client connects first.
     """
 
-    draft: CourseText
-    describes: Callable[[str], bool]
-    """Tells whether the peer with this id has the seat that describes its data."""
-    adopt: Callable[[DataKind], Awaitable[CourseText]]
-    """Makes the course for data of this kind. Raises ConfigError if there is no model for them."""
-    _whole: CourseText | None = None
-    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    course: CourseText
+    """The course as far as it is known."""
+    holders: Sequence[int]
+    """The seats that train."""
+    seat_of: Callable[[str], int | None]
+    adopt: Callable[[DataKind, bool], Awaitable[CourseText]]
+    """Makes the course, or the outlined draft, for data of this kind. Raises ConfigError if they have no model."""
+    offers: dict[int, Offer] = field(default_factory=dict)
+    _turn: asyncio.Condition = field(default_factory=asyncio.Condition)
 
     @FetchDraft.handler
     async def fetch(self, request: FetchDraft, peer: Peer) -> CourseText:
-        return (self._whole or self.draft).for_peer(placeholders=request.placeholders)
+        return self.course.for_peer(placeholders=request.placeholders)
 
     @DescribeData.handler
     async def describe(self, request: DescribeData, peer: Peer) -> CourseText:
         async with self._turn:
-            if self._whole is None:
-                if not self.describes(peer.id):
+            if self.course.draft and self.course.data is None:
+                if self.seat_of(peer.id) != self.holders[0]:
                     raise CourseError("only the node in the first seat that trains describes its data")
                 try:
                     request.kind.check()
-                    self._whole = await self.adopt(request.kind)
+                    self.course = await self.adopt(request.kind, request.pools)
                 except ConfigError as error:
                     raise CourseError(
                         f"the course cannot begin with the data that this client described: {error}"
                     ) from error
-            return self._whole
+                self._turn.notify_all()
+            return self.course
+
+    @OfferData.handler
+    async def offer(self, request: OfferData, peer: Peer) -> CourseText:
+        if (seat := self.seat_of(peer.id)) is None:
+            raise CourseError("only a node with a seat offers its data")
+        try:
+            if request.kind is not None:
+                request.kind.check()
+        except ConfigError as error:
+            raise CourseError(f"the data that this client described cannot be used: {error}") from error
+        async with self._turn:
+            if seat in self.holders:
+                self.offers[seat] = Offer(peer.id, request.kind)
+            self._turn.notify_all()
+            await self._turn.wait_for(lambda: not self.course.draft)
+            return self.course
+
+    async def until(self, holds: Callable[[], bool]) -> None:
+        """Wait until a condition on the course or the offers holds."""
+        async with self._turn:
+            await self._turn.wait_for(holds)
+
+    async def complete(self, course: CourseText) -> None:
+        """Send the complete course to all that wait for it."""
+        async with self._turn:
+            self.course = course
+            self._turn.notify_all()

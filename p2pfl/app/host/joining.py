@@ -11,9 +11,10 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from p2pfl.app.host.inquiry import FetchDraft
+from p2pfl.app.host.inquiry import FetchDraft, OfferData
 from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
-from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RemoteUnready
+from p2pfl.data.schema import DataKind
+from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RemoteUnready, RunReplaced
 from p2pfl.node.naming import called
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -21,7 +22,7 @@ from p2pfl.node.records import Grant
 from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["OwnSeat", "ask_registrar", "fetch_course", "fetch_from_hub", "take_seat"]
+__all__ = ["OwnSeat", "ask_registrar", "fetch_course", "fetch_from_hub", "offer_data", "take_seat"]
 
 AnswerT = TypeVar("AnswerT", bound=Message)
 
@@ -38,7 +39,8 @@ async def fetch_course(
 ) -> CourseText:
     """Ask the linked peers for the course until one sends it. `say` prints a line if a peer does not.
 
-    `drafts`: also accept the draft of a course whose hub waits for a description of data.
+    `drafts`: also accept the draft of a course whose hub waits for a description of data. A draft that has the outline
+    of the data is always accepted.
 
     Only peers at the addresses `named` may choose the course, by default those at all addresses that the node was
     given. Any peer may send the course of the run that this host has `begun`, given by its name and the hash of its
@@ -104,6 +106,23 @@ async def ask_registrar(node: Node, registrar: str, request: Request[AnswerT]) -
 async def fetch_from_hub(node: Node, registrar: str, *, drafts: bool = False) -> CourseText:
     """Ask the node that began the run for the course, or for its draft; see `ask_registrar`."""
     return await _answer_of(node, registrar, partial(_asked, drafts=drafts))
+
+
+async def offer_data(node: Node, draft: CourseText, kind: DataKind | None) -> CourseText:
+    """Offer data for the joint preparation, and wait for the hub's complete course. `kind`: see OfferData.
+
+    Raises RunReplaced if the hub has begun another run, and RemoteError if it refuses.
+    """
+    with node.waiting("the other sites, to prepare the data together"):
+        try:
+            course = await ask_registrar(node, draft.registrar, OfferData(kind))
+        except RemoteError:  # a restarted hub may be past this step
+            course = await fetch_from_hub(node, draft.registrar, drafts=True)
+            if course.draft and course.run == draft.run:
+                raise
+    if course.draft or (course.run, course.hash) != (draft.run, draft.hash):
+        raise RunReplaced("the hub has begun another run")
+    return course
 
 
 async def _answer_of(node: Node, registrar: str, ask: Callable[[Peer], Awaitable[AnswerT]]) -> AnswerT:

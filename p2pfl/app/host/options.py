@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, TypeVar
@@ -15,6 +15,7 @@ from p2pfl.app.course.options import last_value, parse, parse_course
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.terminal.help import HelpPage
+from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
 from p2pfl.privacy.ledger import Limit
@@ -34,6 +35,9 @@ class NodeOptions(SiteOptions):
     compute: ComputeOptions = field(default_factory=ComputeOptions)
     without_data: bool = False
     """Start this node without training data. A client describes its data to it, and the clients evaluate the model."""
+    column: tuple[str, ...] = field(default=(), kw_only=True)
+    """THEIRS=MINE: the name that this host's table has for a column of the course. Letter case and spaces never
+    matter."""
     gone: tuple[str, ...] = ()
     """Nodes that will not return, for example because their key is lost. Give the first characters of their peer ids.
     On the hub, this frees their seats for others. After the first round, course.min_clients then
@@ -66,6 +70,9 @@ class NodeOptions(SiteOptions):
         often = f"--checkpoint-seconds is {self.checkpoint_seconds}; it must not be negative"
         require(self.checkpoint_seconds is None or self.checkpoint_seconds >= 0, often)
         require(all(self.gone), "--gone has an empty id; give the first ten characters of a peer id, as logs show them")
+        for pair in self.column:
+            sentence = f"--column has {pair!r}; write the course's name and yours, as in --column age=years"
+            require(all(pair.partition("=")), sentence)
         _ = self.ledgers  # checks the name of the data
 
     @property
@@ -96,6 +103,24 @@ class LocalData:
     """The column to predict, if this host's own table has another name for it than the course."""
     start: Annotated[str, tyro.conf.Suppress] = ""
     """See LocalModel."""
+    drop: tuple[str, ...] = ()
+    """Columns of this host's table to leave out. Those that the course does not use are left out anyway."""
+    missing: str = ""
+    """`refuse`, `drop` or `fill`: the treatment of empty cells at this host, if not that of the course."""
+    missing_values: tuple[str, ...] = ()
+    """The texts that mean a missing value in this host's table, if not those of the course."""
+    decimal: str = ""
+    """The decimal mark of this host's table, if the table does not show it."""
+    dates: str = ""
+    """`day-first`, `month-first` or `year-first`, if this host's table does not show it."""
+
+    def __post_init__(self) -> None:
+        SiteSpec.of(DataSpec(), self.export())  # checks the values
+
+    def export(self, columns: Sequence[str] = ()) -> OwnExport:
+        """How this host's table differs from that of the course. `columns`: the values of --column."""
+        names = {theirs: mine for theirs, _, mine in (pair.partition("=") for pair in columns)}
+        return OwnExport(names, self.drop, self.missing, self.missing_values, self.decimal, self.dates)
 
 
 @dataclass(frozen=True, slots=True)

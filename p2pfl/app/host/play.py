@@ -52,7 +52,7 @@ async def play(node: Node, kept: OpenRun, display: Display, roles: Iterable[obje
             "WARNING: an older p2pfl began this run, so its seats are not signed; start a safer run with --fresh"
         )
     playing = tuple(roles)
-    node.add(*playing)
+    node.add(*(role for role in playing if role not in node.roles))  # a hub may be sending its course already
     node.dispatch.expecting = False
     await node.members.announce(seat=kept.mark.seat, run=kept.mark.run, grant=kept.mark.grant)
     remembering = asyncio.create_task(remember(node, kept.mark, kept.folder))

@@ -51,19 +51,28 @@ class CourseText(Message, reveals=Reveals.COURSE):
     classes: list[str] = field(default_factory=list)
     """The names of the classes, in the order of their numbers."""
     data: DataKind | None = None
-    """The rest of the description of the data, for hosts without data. None in a draft, from an older p2pfl, and where
+    """The rest of the description of the data, for hosts without data. None in a first draft, from an older p2pfl, and where
     every host has columns of its own."""
     draft: bool = False
-    """Whether the course is incomplete: the hub has no data, and waits for a client to describe its own."""
+    """Whether the course is incomplete: the hub has no data, and waits for a client to describe its own. Or, if `data`
+    is given, the sites are preparing their data together."""
     signature: str = ""
     """The hub's signature of all other fields, so that any node can pass the course on. Empty from an older
     p2pfl, and where ids prove nothing."""
 
     def for_peer(self, *, placeholders: bool) -> CourseText:
-        """This course. Raises CourseError if it has placeholders, and the peer is too old for them."""
+        """This course. Raises CourseError if it has placeholders or common figures, and the peer is too old."""
+        if not placeholders and self.data is not None and (self.draft or self.data.rows or self.data.label_scale):
+            mend = "upgrade the asking host, or start the hub with --data.prepare alone"
+            raise CourseError(f"the sites prepare their data together, which needs a newer p2pfl; {mend}")
         if not placeholders and any(map(is_withheld, (*self.columns, *self.classes))):
             raise CourseError("the course withholds rare values, which needs a newer p2pfl; upgrade the asking host")
         return self
+
+    def describing(self, kind: DataKind) -> CourseText:
+        """The same course with this description of the data."""
+        rest = replace(kind, features=(), classes=())
+        return replace(self, columns=list(kind.features), classes=list(kind.classes), data=rest)
 
     def signed(self, signer: Signer | None) -> CourseText:
         """The same course, signed if `signer` belongs to its hub."""
@@ -139,11 +148,11 @@ class CourseServer:
     """Sends the course to nodes that ask for it."""
 
     def __init__(self, course: CourseText) -> None:
-        self._course = course
+        self.course = course
 
     @FetchCourse.handler
     async def fetch(self, request: FetchCourse, peer: Peer) -> CourseText:
-        return self._course.for_peer(placeholders=request.placeholders)
+        return self.course.for_peer(placeholders=request.placeholders)
 
 
 @dataclass
@@ -214,6 +223,10 @@ class Registrar:
     def holds(self, peer_id: str, seat: int) -> bool:
         """Whether this peer has this seat."""
         return self._holders.get(seat) == peer_id
+
+    def seat_of(self, peer_id: str) -> int | None:
+        """The seat that this peer was given, if any."""
+        return next((seat for seat, holder in self._holders.items() if holder == peer_id), None)
 
     def given_up(self, seat: int) -> bool:
         """Whether nobody has this seat, after the operator has declared nodes as gone."""

@@ -15,7 +15,8 @@ import numpy as np
 from p2pfl.app.course.build import Setup, build_topology, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, to_mapping
-from p2pfl.app.course.seat_data import settled, told_kind, why_without_data
+from p2pfl.app.course.preparation import pools
+from p2pfl.app.course.seat_data import AlreadyRead, settled, told_kind, why_without_data
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.site.rules import SiteFacts, columns_of
 from p2pfl.app.site.terms import Terms
@@ -23,9 +24,10 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import counted
 from p2pfl.compute.inline import Inline
 from p2pfl.data.likeness import Likeness
+from p2pfl.data.names import matches
 from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import DataSpec, is_table
+from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, is_table
 from p2pfl.data.withheld import Values, unlisted_values, withhold
 
 __all__ = ["SiteData", "holders_of", "terms_of"]
@@ -59,19 +61,32 @@ class SiteData:
         self.display.line(f"{why}: this node starts without data; the model is tested {tested}")
         return True
 
-    async def read(self, config: Config[Any], seat: int, like: Likeness | None, *, blank: bool = False) -> Setup:
-        """Prepare the course for this seat, and settle what the course file leaves to the hub."""
+    async def read(
+        self, config: Config[Any], seat: int, like: Likeness | None, *, blank: bool = False, raw: Setup | None = None
+    ) -> Setup:
+        """Prepare the course for this seat, and settle what the course file leaves to the hub.
+
+        `raw`: the course as it was prepared for an outline. Its data are not read again.
+        """
 
         def prepared() -> Setup:
-            spec = self._own(config)
-            barred = () if blank else self._barred(spec, seat)
-            if like is not None and spec.drop and not spec.names and (path := _table_of(spec, seat)):
-                there = _column_names(path, [spec.label])  # a site may have removed what the hub drops
-                spec = replace(spec, drop=tuple(name for name in spec.drop if name in there))
-            return prepare(replace(config, data=replace(spec, drop=(*spec.drop, *barred))), seat, like, blank=blank)
+            spec = SiteSpec.of(self._own(config), self.export(config, None if blank else seat))
+            data = None if raw is None else AlreadyRead(raw.dataset)
+            return prepare(replace(config, data=spec), seat, like, blank=blank, data=data)
 
         setup = await asyncio.to_thread(prepared)
+        if like is not None and like.outline and pools(config, len(holders_of(config)), setup.dataset):
+            return replace(setup, config=config)
         return replace(setup, config=settled(config, setup.dataset, blank=blank))
+
+    def is_raw(self, setup: Setup) -> bool:
+        """Whether the data of a course still wait for the joint preparation."""
+        return not setup.dataset.pooled_rows and pools(setup.config, len(holders_of(setup.config)), setup.dataset)
+
+    def export(self, config: Config[Any], seat: int | None) -> OwnExport:
+        """How this host's table differs from that of the course. With a seat, it lacks what the policy bars."""
+        own = self.data.export(self.options.column)
+        return own if seat is None else replace(own, drop=(*own.drop, *self._barred(self._own(config), seat)))
 
     def before_reading(self, config: Config[Any], seat: int | None, features: Sequence[str] = ()) -> SiteFacts:
         """The facts that need no data. `seat`: None if the hub chooses it; `features`: those that the hub has named."""
@@ -101,6 +116,8 @@ class SiteData:
         """The description of this host's own data that may leave it. Prints which columns have withheld values."""
         withheld = self._withheld(setup, seat)
         for column, values in withheld.items():
+            if column is not None and self.is_raw(setup):  # a later note tells which values count as other
+                continue
             where, setting = (f"column {column!r}", "categories") if column else ("the classes", "labels")
             self.display.line(
                 f"note: {counted(len(values), 'value')} of {where} must not leave this site (see min_rows), so others "
@@ -118,7 +135,9 @@ class SiteData:
             return {}
         least = math.inf if self._hides_values(setup, seat) else policy.rows
         return unlisted_values(
-            setup.dataset, spec, lambda column, value, rows: rows >= least or policy.lists_value(column, value)
+            setup.dataset,
+            spec,
+            lambda column, value, rows: rows >= least or policy.lists_value(self._mine(column), value),
         )
 
     def _describing(self, setup: Setup, seat: int, facts: SiteFacts) -> SiteFacts:
@@ -129,14 +148,16 @@ class SiteData:
         values = (*(f"{label}={name}" for name in kind.classes), *(name for name in kind.features if "=" in name))
         named, hidden = tuple(filterfalse(is_withheld, values)), tuple(filter(is_withheld, values))
         facts = replace(facts, describes=True, values=named, withheld=hidden)
-        if kind.scaling is not None:
+        if self.is_raw(setup) or ((kind.scaling or kind.label_scale) and not config.data.ranges):
             facts = replace(facts, scaling_rows=len(dataset.train_indices))
         if self._hides_values(setup, seat) and config.partition.scheme == "own":
             unlisted = {column or label: rest for column, rest in withheld.items()}
             facts = replace(facts, unlisted=unlisted, label=label)
         if (path := _table_of(config.data, seat)) and not (self.own_course or self.options.columns):
-            names = {name.casefold() for name in (*config.data.names, *_column_names(path))}
-            facts = replace(facts, doubtful_names=any(each.name.casefold() not in names for each in dataset.columns))
+            read = [self._mine(each.name) for each in dataset.columns]
+            facts = replace(
+                facts, doubtful_names=len(matches(read, {*config.data.names, *_column_names(path)})) < len(read)
+            )
         return facts
 
     def _own(self, config: Config[Any]) -> DataSpec:
@@ -145,15 +166,21 @@ class SiteData:
 
     def _used(self, spec: DataSpec, features: Sequence[str], *, labelled: bool) -> tuple[str, ...]:
         label = spec.label if labelled and spec.task != "language" else ""
-        return (*columns_of(features, self.options), *filter(None, (label, spec.group, spec.text)))
+        return tuple(
+            map(self._mine, (*columns_of(features, self.options), *filter(None, (label, spec.group, spec.text))))
+        )
+
+    def _mine(self, column: str) -> str:
+        """This host's own name for a column of the course. The policy knows only that."""
+        return self.data.export(self.options.column).names.get(column, column)
 
     def _barred(self, spec: DataSpec, seat: int) -> tuple[str, ...]:
         """The columns of this host's table that the course would read, but the policy does not allow."""
         if not self.options.columns or (path := _table_of(spec, seat)) is None:
             return ()
-        named = (spec.label, spec.group, spec.text)  # `before_reading` covers them
-        there = spec.names or _column_names(path, [name for name in (*named, *spec.drop) if name])
-        return tuple(name for name in there if not (name in (*named, *spec.drop) or self.options.allows_column(name)))
+        named = [self._mine(name) for name in (spec.label, spec.group, spec.text) if name]  # see `before_reading`
+        there = spec.names or _column_names(path, named)
+        return tuple(name for name in there if not (name in named or self.options.allows_column(name)))
 
 
 def _table_of(spec: DataSpec, seat: int) -> Path | None:

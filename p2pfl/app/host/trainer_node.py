@@ -105,7 +105,7 @@ class TrainerNode:
                     enrolled = await self._enrolment(config).enrol()
                     held.callback(enrolled.close)
                     held.enter_context(tracked(enrolled.kept.folder.path, self._options.track, self._display.line))
-                    enrolled.kept.folder.inputs(inputs_of(enrolled.setup))
+                    enrolled.kept.folder.inputs(inputs_of(enrolled.setup, enrolled.export))
                     if enrolled.setup.model.layout.numel >= HUGE:
                         await asyncio.to_thread(enrolled.setup.model.move_to_disk, enrolled.kept.folder.path)
                     roles = await offload(enrolled.setup.model.layout.numel, self._roles, enrolled)  # reads their state

@@ -24,6 +24,7 @@ from p2pfl.data.graphs.edges import read_edges
 from p2pfl.data.graphs.linked import propagated
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.limits import SizeLimit, within_memory
+from p2pfl.data.names import places_of
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import is_table
 from p2pfl.data.tables.cells import read_grid
@@ -148,24 +149,27 @@ def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tupl
         return _tested(trained, trained.prepared(found.x)[rows], _labels(found, trained)[rows]), found.notes
     dataset = _loaded(source, trained)
     x = dataset.x if kind.codes else trained.prepared(dataset.x)
-    return replace(dataset, x=x, test_indices=torch.cat([dataset.train_indices, dataset.test_indices])), ()
+    dataset = replace(dataset, x=x, test_indices=torch.cat([dataset.train_indices, dataset.test_indices]))
+    return dataset.with_label_scale(kind.label_scale), ()
 
 
 def _loaded(source: str, trained: TrainedModel) -> Dataset:
     """A data set with the classes of the model, not scaled."""
     own = replace(trained.config.data, source=source, subsample=1.0, min_group=1, standardise=False, labels=())
     dataset, kind = load_examples(own, trained.config.seed), trained.kind
-    strange = [name for name in dataset.classes if kind.classes and name not in kind.classes]
+    places = places_of(dataset.classes, kind.classes)
+    strange = [name for name, place in zip(dataset.classes, places, strict=True) if kind.classes and place < 0]
     sentence = f"{source} has the class {strange[:1]}, but the model knows {', '.join(kind.classes[:8])}"
     require(not strange, f"{sentence}; correct the data")
-    unscaled = Likeness(replace(kind, scaling=None), str(trained.folder))
+    unscaled = Likeness(replace(kind, scaling=None, label_scale=None), str(trained.folder))
     return propagated(unscaled.fit(dataset, source), own.hops)
 
 
 def _tested(trained: TrainedModel, x: Tensor, y: Tensor) -> Dataset:
     kind, rows = trained.kind, torch.arange(len(x))
     require(len(x) > 0, "the data have no row that the model can be applied to")
-    return Dataset("new data", x, y, kind.classes, rows[:0], rows, features=kind.features, sizes=kind.sizes)
+    dataset = Dataset("new data", x, y, kind.classes, rows[:0], rows, features=kind.features, sizes=kind.sizes)
+    return dataset.with_label_scale(kind.label_scale)
 
 
 def _labels(found: NewRows, trained: TrainedModel) -> Tensor:

@@ -12,15 +12,14 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.runs.model_inputs import ModelInputs
-from p2pfl.data.arrays.arrays import class_name
-from p2pfl.data.specs import DataSpec
+from p2pfl.data.names import columns_of, listed
+from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, read_grid
 from p2pfl.data.tables.features import Column, column_names, read_columns
+from p2pfl.data.tables.matching import renamed
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["NewRows", "numbers_of", "read_rows"]
-
-_SHOWN = 8  # names in an error
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -41,23 +40,28 @@ def read_rows(path: Path, spec: DataSpec, inputs: ModelInputs, *, labelled: bool
     `spec`: the table [data] of the course; `labelled`: read the column to predict, too. Raises ConfigError for a column
     that is missing, and with line and column for a cell that the model cannot take.
     """
-    names = _names(path, spec, inputs.kind.features)
+    features, spec = inputs.kind.features, SiteSpec.of(spec, inputs.own)
+    names = _names(path, spec, features)
     label = (spec.label or "label",) if labelled else ()
-    grid = read_grid(path, (*_guessed(inputs.kind.features), *label), names)
-    if label and grid.nameless and label[0] not in grid.columns:
-        label = (list(grid.columns)[-1],)
-    needed = _needed(inputs.kind.features, grid.columns)
-    unknown = [name for name in grid.columns if name not in (*needed, *label, spec.label, spec.group, *spec.drop)]
+    whole_grid = read_grid(path, [inputs.own.names.get(name, name) for name in (*columns_of(features), *label)], names)
+    if label and whole_grid.nameless and label[0] not in whole_grid.columns:
+        label = (list(whole_grid.columns)[-1],)
+    needed = columns_of(features, [*whole_grid.columns, *inputs.own.names])
+    known = (*needed, *label, spec.label, spec.group, *spec.drop)
+    grid = renamed(whole_grid, known, inputs.own.names)
+    unknown = [name for name in grid.columns if name not in (*known, *inputs.own.drop)]
     _check_columns(path, [*needed, *label], grid, unknown)
     require(len(grid.lines) > 0, f"{path} has no rows below its header; it needs at least one")
-    columns = _read(path, spec, grid, needed, label, names)
+    columns = _read(path, spec, grid, needed, label)
     whole = np.ones(len(grid.lines), np.bool_)
-    encoded = [_encoded(columns[name], values, spec.missing, inputs.means, whole) for name, values in needed.items()]
+    notes = [f"the model does not use {listed(unknown)} of {path}"] if unknown else []
+    encoded = [
+        _encoded(columns[name], values, spec.missing, inputs.means, whole, notes) for name, values in needed.items()
+    ]
     places = {name: place for place, name in enumerate(_features(needed))}
-    x = np.concatenate(encoded, 1)[:, [places[feature] for feature in inputs.kind.features]]
-    notes = [f"the model does not use {_listed(unknown)} of {path}"] if unknown else []
+    x = np.concatenate(encoded, 1)[:, [places[feature] for feature in features]]
     notes += [f"{len(whole) - whole.sum()} rows have empty cells, and get no prediction"] if not whole.all() else []
-    cells = {name: column.to_list() for name, column in grid.columns.items()}
+    cells = {name: column.to_list() for name, column in whole_grid.columns.items()}
     found = columns[label[0]] if label else None
     return NewRows(torch.from_numpy(x), cells, whole, found, tuple(notes))
 
@@ -66,29 +70,11 @@ def _names(path: Path, spec: DataSpec, features: Sequence[str]) -> Sequence[str]
     """The names of the columns, for a file without a header. The label may be missing."""
     if not spec.names:
         return ()
-    wanted, others = _guessed(features), [name for name in spec.names if name != spec.label]
+    wanted, others = columns_of(features), [name for name in spec.names if name != spec.label]
     there = column_names(path, wanted)
     if wanted.keys() <= set(there):  # the file of the run has no header, but this one has
         return ()
     return others if len(there) == len(others) else spec.names
-
-
-def _guessed(features: Sequence[str]) -> dict[str, None]:
-    """The columns that features come from, if no column of numbers has an = in its name."""
-    return dict.fromkeys(feature.partition("=")[0] for feature in features)
-
-
-def _needed(features: Sequence[str], there: Mapping[str, object]) -> dict[str, list[str]]:
-    """The columns that the features come from, each with its categories; a column of numbers has none."""
-    found: dict[str, list[str]] = {}
-    for feature in features:
-        if feature in there:
-            found[feature] = []
-            continue
-        cuts = [place for place, character in enumerate(feature) if character == "="]
-        cut = next((cut for cut in cuts if feature[:cut] in there), cuts[0] if cuts else len(feature))
-        found.setdefault(feature[:cut], []).extend([feature[cut + 1 :]] if cuts else [])
-    return found
 
 
 def _features(needed: Mapping[str, Sequence[str]]) -> list[str]:
@@ -97,43 +83,53 @@ def _features(needed: Mapping[str, Sequence[str]]) -> list[str]:
 
 def _check_columns(path: Path, needed: Sequence[str], grid: Grid, unknown: Sequence[str]) -> None:
     missing = [name for name in needed if name not in grid.columns]
-    also = f", and has {_listed(unknown)}, which the model does not know" if unknown else ""
-    require(not missing, f"{path} lacks {_listed(missing)}{also}; name the columns as in the data of the run")
+    also = f", and has {listed(unknown)}, which the model does not know" if unknown else ""
+    require(not missing, f"{path} lacks {listed(missing)}{also}; name the columns as in the data of the run")
 
 
 def _read(
-    path: Path, spec: DataSpec, grid: Grid, needed: Mapping[str, list[str]], label: Sequence[str], names: Sequence[str]
+    path: Path, spec: SiteSpec, grid: Grid, needed: Mapping[str, list[str]], label: Sequence[str]
 ) -> dict[str, Column]:
     """Read the cells of these columns as the cells of the training data were read."""
     first = next(iter((*label, *needed)))
     categories = {name: tuple(values) for name, values in needed.items() if values}
     own = replace(
         spec,
+        own=OwnExport(),
         label=first,
         labels=spec.labels if label else categories.pop(first, ()),
         group="",
         text="",
         tokenizer="",
         task="classification",
-        names=tuple(names),
         drop=tuple(name for name in grid.columns if name not in (*needed, *label)),
         categories=categories,
         missing="refuse",
     )
-    return read_columns(path, own)
+    return read_columns(path, own, grid=replace(grid, nameless=False))
 
 
 def _encoded(
-    column: Column, values: Sequence[str], missing: str, means: Mapping[str, float], whole: npt.NDArray[np.bool_]
+    column: Column,
+    values: Sequence[str],
+    missing: str,
+    means: Mapping[str, float],
+    whole: npt.NDArray[np.bool_],
+    notes: list[str],
 ) -> npt.NDArray[np.float32]:
-    """The features of a column, of shape (rows, features). Marks rows that the course would leave out in `whole`."""
+    """The features of a column, of shape (rows, features). Marks rows that the course would leave out in `whole`.
+
+    Adds a note if values count as other.
+    """
     gaps = column.cells.is_null().to_numpy()
     fills = missing == "fill" and (bool(values) or column.name in means)
     if gaps.any() and missing != "drop" and not fills:
         raise column.error(int(gaps.argmax()), "is empty", "fill the cell, or remove the line")
     whole &= ~gaps | fills
     if values:
-        return _one_hot(column, values)
+        codes = column.codes(values)
+        notes += column.other_notes(codes)
+        return np.equal.outer(codes, np.arange(len(values))).astype(np.float32)
     numbers = np.full(len(gaps), np.nan) if gaps.all() else numbers_of(column)
     filled = np.where(np.isnan(numbers), means.get(column.name, 0.0), numbers)
     return filled.astype(np.float32)[:, None]
@@ -150,20 +146,3 @@ def numbers_of(column: Column) -> npt.NDArray[np.float64]:
         row = int(column.cells.is_not_null().arg_max() or 0)
         raise column.error(row, f"is {column.cells[row]!r}, which is not a number", mend)
     return found
-
-
-def _one_hot(column: Column, values: Sequence[str]) -> npt.NDArray[np.float32]:
-    known = {class_name(value) for value in values}
-    strange = [cell for cell in column.cells.unique().drop_nulls().to_list() if class_name(cell) not in known]
-    if strange:
-        row = int(column.cells.is_in(strange).arg_true()[0])
-        mend = f"correct the cell, or remove the line; the model knows {_listed(values)}"
-        raise column.error(row, f"is {column.cells[row]!r}, which was not in the data of the run", mend)
-    codes = column.codes(values, column.name)
-    found: npt.NDArray[np.float32] = (codes[:, None] == np.arange(len(values))).astype(np.float32)
-    return found
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-    return ", ".join(map(repr, names[:_SHOWN])) + more

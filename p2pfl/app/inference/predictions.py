@@ -39,7 +39,7 @@ def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
                     "apply it in Python, with p2pfl.load_run"
                 )
             found.append(outputs)
-    return torch.cat(found)
+    return trained.in_label_units(torch.cat(found))
 
 
 def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, list[object]]:

@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
@@ -20,9 +19,9 @@ from p2pfl.app.course.build import Setup, build_topology, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, stored_course
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
+from p2pfl.app.course.preparation import hides_figures
 from p2pfl.app.course.references import advice_for_programs
 from p2pfl.app.course.run_files import MODEL, SEATS
-from p2pfl.app.course.seat_data import hides_figures
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.model_inputs import INPUTS, WHOLE, ModelInputs, read_inputs
 from p2pfl.app.runs.run_folder import RunMark, read_mark
@@ -30,6 +29,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.likeness import Likeness, kind_of
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataKind
+from p2pfl.data.specs import OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
@@ -60,16 +60,22 @@ class TrainedModel:
         """Scale examples as those that the model was trained on."""
         return scaled(scaled(x, self.kind.scaling), self.inputs.standardised)
 
+    def in_label_units(self, outputs: Tensor) -> Tensor:
+        """Convert outputs of the model to the units in which the label was read."""
+        return _in_units(self.kind.label_scale, outputs)
 
-def inputs_of(setup: Setup) -> dict[str, ModelInputs]:
+
+def inputs_of(setup: Setup, own: OwnExport | None = None) -> dict[str, ModelInputs]:
     """What a run folder stores about the data of its model; see `read_inputs`."""
     if setup.parts:
         return {str(seat): _inputs(setup.config, setup.shards[seat].dataset) for seat in setup.parts}
-    return {WHOLE: _inputs(setup.config, setup.dataset)}
+    return {WHOLE: replace(_inputs(setup.config, setup.dataset), own=own or OwnExport())}
 
 
 def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> ModelInputs:
     """`whole`: with the statistics that the course hides."""
+    if dataset.fills or dataset.pooled_rows:  # all sites have these figures
+        return ModelInputs(kind_of(dataset), means=dict(zip(dataset.features, dataset.fills, strict=True)))
     fills = config.data.missing == "fill"
     hidden = hides_figures(config) and (dataset.standardised is not None or fills) and not whole
     if hidden:
@@ -97,7 +103,7 @@ def open_run(folder: Path, code: Collection[str] = (), seat: int | None = None) 
     vertical = ALGORITHMS[config.course.name].part is not None
     require(not vertical, f"{folder} has a model whose parts belong to several parties; use p2pfl predict")
     inputs = inputs_in(folder, config)[WHOLE]
-    unscaled = config.data.standardise is True and inputs.standardised is None
+    unscaled = config.data.standardise is True and inputs.standardised is None and inputs.kind.scaling is None
     sentence = f"{folder} is of a node without data, and data.standardise is true, so each node has a scale of its own"
     require(not unscaled, f"{sentence}; use the run folder of a client")
     model = build_model(config.model, Likeness(inputs.kind, str(folder)).blank(), config.seed)
@@ -198,7 +204,9 @@ def prepared_again(folder: Path, config: Config[Any]) -> Setup:
     mark = read_mark(folder)
     if mark is None:
         return prepare(config)
-    return prepare(config, mark.seat, _agreed(folder, mark))
+    stored = read_inputs(folder).get(WHOLE)
+    own = config if stored is None else replace(config, data=SiteSpec.of(config.data, stored.own))
+    return replace(prepare(own, mark.seat, _agreed(folder, mark)), config=config)
 
 
 def _agreed(folder: Path, mark: RunMark) -> Likeness | None:
@@ -207,18 +215,19 @@ def _agreed(folder: Path, mark: RunMark) -> Likeness | None:
 
 
 def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:
-    """Scale examples. Images have one mean and one divisor for each channel."""
-    if scaling is None:
-        return x
-    shape = (-1, 1, 1) if x.dim() == 4 else x.shape[1:]
-    means, divisors = (torch.tensor(figures).reshape(shape) for figures in (scaling.means, scaling.divisors))
-    return (x - means) / divisors
+    """Scale examples, if there is a scaling."""
+    return x if scaling is None else scaling.apply(x)
+
+
+def _in_units(scale: tuple[float, float] | None, outputs: Tensor) -> Tensor:
+    return outputs if scale is None else outputs * scale[1] + scale[0]
 
 
 def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = None) -> nn.Module:
     """The trained model of a run folder, as a torch module in evaluation mode.
 
-    If the run has standardised its features, the module does the same with its inputs. `code`: names in a course from
+    If the run has standardised its features, the module does the same with its inputs. Predicted numbers have the
+    units of the label. `code`: names in a course from
     elsewhere that may be imported, such as "./my_model.py:Net"; `seat`: load the model of this node of a simulation,
     for algorithms that give each a model of its own. Raises ConfigError.
 
@@ -232,8 +241,14 @@ def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = 
         tensor.data = view
     for scaling in filter(None, (found.kind.scaling, found.inputs.standardised)):
         module.register_forward_pre_hook(partial(_scale_first, scaling))
+    if (scale := found.kind.label_scale) is not None:
+        module.register_forward_hook(partial(_scale_back, scale))
     return module.eval()
 
 
 def _scale_first(scaling: Scaling, module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
     return scaled(inputs[0], scaling), *inputs[1:]
+
+
+def _scale_back(scale: tuple[float, float], module: nn.Module, inputs: tuple[Tensor, ...], outputs: Tensor) -> Tensor:
+    return _in_units(scale, outputs)

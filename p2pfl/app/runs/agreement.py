@@ -20,10 +20,11 @@ _KEPT = "agreement"
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """The description of all hosts' data, and the value of `data.standardise` that the hub has chosen."""
+    """The description of all hosts' data, and the values of `data.standardise` and `data.prepare` of the hub."""
 
     kind: DataKind
     standardise: bool | Literal["auto"]
+    prepare: str = "alone"
 
     @classmethod
     def of(cls, journal: Journal) -> Self | None:

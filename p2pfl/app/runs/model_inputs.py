@@ -12,6 +12,7 @@ import msgspec
 
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataKind
+from p2pfl.data.specs import OwnExport
 from p2pfl.errors import ConfigError
 
 __all__ = ["INPUTS", "WHOLE", "ModelInputs", "read_inputs"]
@@ -32,6 +33,8 @@ class ModelInputs:
     """With `data.missing = "fill"`, the number that replaces an empty cell of each column."""
     hidden: bool = False
     """Whether statistics of the data are left out, because the course hides them."""
+    own: OwnExport = field(default_factory=OwnExport)
+    """How the table of this site differs from that of the course."""
 
 
 def read_inputs(folder: Path) -> dict[str, ModelInputs]:

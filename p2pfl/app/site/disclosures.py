@@ -19,7 +19,7 @@ class Disclosure:
 
     what: str
     sender: Literal["node", "trainer", "server", "first", "hub"]
-    """`first`: the hub, or the first client of a hub without data."""
+    """`first`: the hub, the first client of a hub without data, and all sites that prepare their data together."""
     to: str
     """`{receiver}` stands for the nodes that get its update."""
     kinds: tuple[Reveals, ...]
@@ -63,8 +63,21 @@ def _values(terms: Terms) -> str:
 
 
 def _means(terms: Terms) -> str:
-    own = terms.partition.scheme == "own" and terms.data.standardise == "auto"
-    return "rounded" if own and terms.noise.plain and not terms.sums else ""
+    """Of one site alone: where sites do not pool them, or all have the same data set."""
+    own, data = terms.partition.scheme == "own", terms.data
+    if own:
+        alone = data.standardise == "auto" and not terms.pools and not data.ranges
+        return "rounded" if alone and terms.noise.plain and not terms.sums else ""
+    told = terms.setting("prepare", "alone", "data") == "together" and data.standardise is not False
+    return "yes" if told and terms.noise.plain and _of_rows(terms) else ""
+
+
+def _pooled_masked(terms: Terms) -> str:
+    return "yes" if terms.pools else ""
+
+
+def _pooled_plain(terms: Terms) -> str:
+    return "if fewer than three sites" if terms.pools and not terms.sums else ""
 
 
 def _metrics(terms: Terms) -> str:
@@ -126,6 +139,15 @@ DISCLOSURES = (
     ),
     Disclosure("Values of categories and classes", "first", "every node", (), _values),
     Disclosure("The mean and the deviation of each column, or the mean rating", "first", "every node", (), _means),
+    Disclosure(
+        "For each column, the number of cells and the sums of values and squares, masked so that only the total of all "
+        "sites can be read; every node gets the pooled means and deviations, and the number of all rows",
+        "first",
+        "the hub",
+        (Reveals.MASKED_SUMS, Reveals.POOLED),
+        _pooled_masked,
+    ),
+    Disclosure("The same sums without masks", "first", "the hub", (Reveals.PLAIN_SUMS,), _pooled_plain),
     Disclosure(
         "Counts and sums over its rows, masked so that only the total of all sites can be read",
         "trainer",

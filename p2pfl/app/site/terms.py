@@ -65,6 +65,13 @@ class Terms:
         """Whether the server has rows too, and trains on them."""
         return self.setting("server_trains", False)
 
+    @property
+    def pools(self) -> bool:
+        """Whether the sites may prepare their data together, by one sum."""
+        together = self.setting("prepare", "alone", "data") == "together" and not self.data.ranges
+        trains = self.family not in ("vertical", "tables")
+        return together and trains and self.partition.scheme == "own" and self.noise.plain
+
     @cached_property
     def noise(self) -> PrivacySpec:
         """The table [privacy]."""

@@ -7,6 +7,7 @@ read differently is read by the csv module, which gives the line of a mistake.
 
 from __future__ import annotations
 
+from p2pfl.data.names import matches, name_key
 import codecs
 import csv
 import gzip
@@ -315,7 +316,7 @@ def _header_of(rows: Sequence[tuple[int, list[str]]], wanted: Collection[str]) -
     """The place of the first row that has all wanted names, unless it is an example that has them by chance."""
     for place, (_, row) in enumerate(rows[:_HIGHEST_TITLE]):
         cells = [_name(cell) for cell in row]
-        if {name.casefold() for name in wanted} <= {cell.casefold() for cell in cells}:
+        if set(map(name_key, wanted)) <= set(map(name_key, cells)):
             by_number = all(name.isdecimal() for name in wanted)
             return None if by_number and _is_data(cells) else place
     return None
@@ -350,10 +351,9 @@ def _name(cell: str) -> str:
 
 
 def _as_wanted(header: Sequence[str], wanted: Collection[str]) -> list[str]:
-    """The column names, spelt like the wanted ones if they differ only in capitals."""
-    missing = {name.casefold(): name for name in wanted if name not in header}
-    once = Counter(name.casefold() for name in header)
-    return [missing.get(folded, name) if once[folded := name.casefold()] == 1 else name for name in header]
+    """The column names, spelt like the wanted ones if they differ only in capitals and spaces."""
+    spelt = {own: name for name, own in matches(wanted, header).items()}
+    return [spelt.get(name, name) for name in header]
 
 
 def _is_data(cells: Sequence[str]) -> bool:

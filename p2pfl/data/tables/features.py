@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -16,14 +17,16 @@ from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.saved import Arrays
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.limits import require_features
-from p2pfl.data.specs import DataSpec
+from p2pfl.data.names import in_order, listed, places_of
+from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.cells import Grid, read_grid, read_names
 from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
+from p2pfl.data.tables.matching import fitted
 from p2pfl.data.tables.numerals import Figures, figures_of, plain_figures, settle_decimals, unsure_point
 from p2pfl.data.tables.warnings import category_notes, number_notes
 from p2pfl.errors import ConfigError
 
-__all__ = ["Column", "Table", "column_names", "read_columns", "read_csv", "read_texts", "repeated"]
+__all__ = ["Column", "Table", "column_names", "is_of_names", "read_columns", "read_csv", "read_texts", "repeated"]
 
 _MISSING = ("?", "na", "n/a", "nan", "null", "none")
 _MENDS = "fill the cell, or set data.missing to drop or fill"
@@ -60,6 +63,7 @@ class Table:
     columns: tuple[ColumnRead, ...] = ()
     notes: tuple[str, ...] = ()  # guesses of the reader, for the user to check
     lines: npt.NDArray[np.int64] | None = None  # (rows,) the line of each row
+    gaps: Mapping[int, npt.NDArray[np.bool]] = field(default_factory=dict)  # by feature: the rows that were filled
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -119,13 +123,15 @@ class Column:
             raise self.error(row, f"is {self.cells[row]!r}, which is not a date like the others", mend)
         return values
 
-    def codes(self, names: Sequence[str], setting: str) -> npt.NDArray[np.int64]:
-        """The place of each cell in `names`; -1 if it is missing."""
-        places = {class_name(name): place for place, name in enumerate(names)}
-        known = {cell: places.get(class_name(cell)) for cell in self.cells.unique().drop_nulls().to_list()}
-        if None in known.values():
-            strange = [cell for cell, place in known.items() if place is None]
-            row = int(self.cells.is_in(strange).arg_true()[0])
+    def codes(self, names: Sequence[str], setting: str = "") -> npt.NDArray[np.int64]:
+        """The place of each cell in `names`, whatever its letter case; -1 if it is missing.
+
+        Another value raises ConfigError if the `setting` that lists the names is given, and otherwise gets -1, too.
+        """
+        cells = self.cells.unique().drop_nulls().to_list()
+        known = dict(zip(cells, places_of(map(class_name, cells), list(map(class_name, names))), strict=True))
+        if setting and -1 in known.values():
+            row = int(self.cells.is_in([cell for cell, place in known.items() if place < 0]).arg_true()[0])
             problem = f"is {self.cells[row]!r}, which {setting} does not list"
             raise self.error(row, problem, "add it there, or correct the cell")
         found = self.cells.replace_strict(list(known), list(known.values()), default=-1, return_dtype=pl.Int64)
@@ -133,11 +139,12 @@ class Column:
 
     def seen(self) -> tuple[str, ...]:
         """The values that occur, sorted as numbers if all are numbers, otherwise as text."""
-        values = sorted({class_name(cell) for cell in self.cells.unique().drop_nulls().to_list()})
-        try:
-            return tuple(sorted(values, key=float))
-        except ValueError:
-            return tuple(values)
+        return tuple(in_order({class_name(cell) for cell in self.cells.unique().drop_nulls().to_list()}))
+
+    def other_notes(self, codes: npt.NDArray[np.int64]) -> tuple[str, ...]:
+        """A note on the values that `codes` has found no place for."""
+        other = self.cells.filter(pl.Series(codes < 0)).drop_nulls().unique(maintain_order=True).to_list()
+        return (f"column {self.name!r} has {listed(other)}, which counts as other",) if other else ()
 
 
 def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
@@ -146,7 +153,7 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     `grid`: the cells, if they are in memory already; `path` is then their name.
 
     Raises ConfigError with line and column for a row of the wrong length, an empty cell that `spec.missing` rejects, a
-    number that is not finite, a value that `spec.labels` or `spec.categories` does not list, and a missing column.
+    number that is not finite, a class that `spec.labels` does not list, and a missing column.
     """
     grid, spec = _open(path, spec, grid)
     columns = _columns(path, grid, spec)
@@ -182,7 +189,9 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
             notes += (f"label {label.name!r} is {classes[0]!r} in all rows, so there is nothing to learn",)
     notes += tuple(note for column in told.values() for note in alike_notes(column))
     features = tuple(feature for each in encoded for feature in each.features)
-    return Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines)
+    starts = accumulate((len(each.features) for each in encoded), initial=0)
+    gaps = {start: each.gaps for start, each in zip(starts, encoded, strict=False) if each.gaps is not None}
+    return Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps)
 
 
 def _point_note(columns: Mapping[str, Column]) -> tuple[str, ...]:
@@ -227,20 +236,32 @@ def read_texts(path: Path, spec: DataSpec, grid: Grid | None = None) -> Arrays:
     return Arrays(members, classes)
 
 
-def read_columns(path: Path, spec: DataSpec, header: Sequence[str] = ()) -> dict[str, Column]:
+def read_columns(path: Path, spec: DataSpec, header: Sequence[str] = (), grid: Grid | None = None) -> dict[str, Column]:
     """The columns of a table by name, except those of `spec.drop`.
 
-    `header`: the names, for a file without a header. Raises ConfigError for a row of the wrong length, for a missing
-    column that `spec` names, and if no row is left.
+    `header`: the names, for a file without a header; `grid`: see `read_csv`. Raises ConfigError for a row of the wrong
+    length, for a missing column that `spec` names, and if no row is left.
     """
-    return _columns(path, *_open(path, replace(spec, names=tuple(header) or spec.names)))
+    return _columns(path, *_open(path, replace(spec, names=tuple(header) or spec.names), grid))
 
 
 def _open(path: Path, spec: DataSpec, grid: Grid | None = None) -> tuple[Grid, DataSpec]:
     """Read a table, and complete `spec`: in a file without names, the label may be the last column."""
     spec = replace(spec, label=str(spec.label))  # programs may pass a column's number as an int
-    wanted = dict.fromkeys(name for _, name in _wanted(spec))
-    grid = read_grid(path, wanted, spec.names) if grid is None else grid
+    if grid is None:
+        grid = read_grid(path, _in_header(spec), spec.names)
+    return fitted(path, *_with_last_label(path, grid, spec))
+
+
+def _in_header(spec: DataSpec) -> Collection[str]:
+    """The names by which the header is found. A site's own table need not have all that the course names."""
+    if not isinstance(spec, SiteSpec):
+        return dict.fromkeys(name for _, name in _wanted(spec))
+    sure = (name for setting, name in _wanted(spec) if setting not in ("data.drop", "data.categories"))
+    return dict.fromkeys(spec.own.names.get(name, name) for name in sure)
+
+
+def _with_last_label(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
     usual = spec.label == DataSpec().label and spec.task != "language"
     if not grid.nameless or spec.names or not usual or not grid.columns:
         return grid, spec
@@ -290,14 +311,15 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
             f"{path}: column {name!r} has {raw.dtype} in its cells; put a number or a text in each, or list it in "
             "data.drop"
         )
-    listed = spec.labels if name and name == spec.label else spec.categories.get(name, ())
+    known = spec.labels if name and name == spec.label else spec.categories.get(name, ())
     is_text = bool(name) and name == spec.text
     stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
-    free = not is_text and not listed and name not in spec.categories
+    named = name in spec.categories or _is_categorical(name, spec) is True
+    free = not is_text and not known and not named
     if free and not _has_digit(spec.missing_values) and (plain := plain_figures(raw)) is not None:
         return Column(path, name, plain.cells, grid.lines, plain.with_stored(stored), raw)
-    cells = _cells(raw, spec, listed)
-    if is_text or listed:
+    cells = _cells(raw, spec, known)
+    if is_text or known:
         return Column(path, name, cells, grid.lines, None, raw)
     if (figures := _figures(cells, spec)) is not None:
         figures = figures.with_stored(stored)
@@ -306,17 +328,22 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
         return Column(path, name, dates.cells, grid.lines, None, raw, dates)
     if figures is not None and figures.cells.null_count() > cells.null_count():
         cells = cells.set(figures.cells.is_null(), None)
-    return Column(path, name, cells, grid.lines, None if name in spec.categories else figures, raw)
+    return Column(path, name, cells, grid.lines, None if named else figures, raw)
+
+
+def _is_categorical(name: str, spec: DataSpec) -> bool | None:
+    """Whether the course has categories in a column, and not numbers; None if only this table can tell."""
+    return spec.categorical.get(name) if isinstance(spec, SiteSpec) else None
 
 
 def _figures(cells: pl.Series, spec: DataSpec) -> Figures | None:
     return figures_of(cells, gaps=not spec.missing_values)
 
 
-def _cells(raw: pl.Series, spec: DataSpec, listed: Collection[str]) -> pl.Series:
+def _cells(raw: pl.Series, spec: DataSpec, known: Collection[str]) -> pl.Series:
     """The text of cells without surrounding blanks; None for texts that mean a missing value and are not listed."""
     words = [class_name(word.strip()) for word in spec.missing_values or _MISSING]
-    values = {name.lower() for name in listed}
+    values = {name.lower() for name in known}
     missing = "|".join(
         pl.escape_regex(word) + r"(?:[.,]0+)?" * _has_digit([word]) for word in words if word.lower() not in values
     )
@@ -347,7 +374,7 @@ def _label(column: Column, spec: DataSpec) -> tuple[npt.NDArray[np.int64] | npt.
         if (row := _fraction(column)) is not None:
             mend = "set data.task to regression, or list the classes in data.labels"
             raise column.error(row, f"is {column.cells[row]}, which does not look like a class", mend)
-        if _is_of_names(len(classes), len(column.cells)):
+        if is_of_names(len(classes), len(column.cells)):
             raise ConfigError(
                 f"{column.path}: label {column.name!r} has {len(classes)} classes in {len(column.cells)} rows; set "
                 "data.task to regression if it is a quantity, or data.label to another column"
@@ -369,7 +396,7 @@ def _fraction(column: Column) -> int | None:
     return int((column.cells == values.filter(numbers % 1 != 0)[0]).arg_true()[0])
 
 
-def _is_of_names(values: int, rows: int) -> bool:
+def is_of_names(values: int, rows: int) -> bool:
     """Whether a column has nearly as many values as rows, like names, ids and dates."""
     return values >= _FEW and 2 * values > rows
 
@@ -382,6 +409,7 @@ class _Encoded:
     values: npt.NDArray[Any]  # a number for each row; for categories, the index of the feature that is one
     told: ColumnRead
     notes: tuple[str, ...] = ()
+    gaps: npt.NDArray[np.bool] | None = None  # the rows of a column of numbers that are filled
 
 
 def _side_by_side(encoded: Sequence[_Encoded], rows: int) -> npt.NDArray[np.float32]:
@@ -399,26 +427,38 @@ def _side_by_side(encoded: Sequence[_Encoded], rows: int) -> npt.NDArray[np.floa
     return x
 
 
+def _one_hot(column: Column, spec: DataSpec) -> _Encoded:
+    name, gaps, agreed = column.name, column.cells.null_count(), _is_categorical(column.name, spec)
+    names, known = spec.categories.get(name) or column.seen(), len(column.cells) - gaps
+    if agreed is False:  # the course has numbers here, which is reported with all other differences
+        return _Encoded((), np.full(len(column.cells), -1), ColumnRead(name, "categories", names, gaps))
+    free = name not in spec.categories
+    if (free and not agreed and is_of_names(len(names), known)) or len(names) * known > _LARGEST:
+        raise ConfigError(
+            f"{column.path}: column {name!r} has {len(names)} values in {known} rows, as names and ids do; "
+            "list it in data.drop, set data.group to it if each value has several rows, or list the values in "
+            "data.categories if each should become a feature"
+        )
+    if free and _is_total(column.cells):
+        mend = "remove the line, or list the values of the column in data.categories"
+        raise column.error(len(column.cells) - 1, f"is {column.cells[-1]!r}, which looks like a total", mend)
+    codes = column.codes(names)
+    notes = tuple(category_notes(name, names)) if free else column.other_notes(codes)
+    rows = tuple(np.bincount(codes + 1, minlength=len(names) + 1)[1:].tolist())
+    told = ColumnRead(name, "categories", names, gaps, rows=rows)
+    return _Encoded(tuple(f"{name}={each}" for each in names), codes, told, notes)
+
+
 def _encode(column: Column, spec: DataSpec) -> _Encoded:
     name, gaps = column.name, column.cells.null_count()
+    if gaps == len(column.cells) and _is_categorical(name, spec) is False:  # other sites have the values for it
+        empty = np.zeros(gaps, np.float32)
+        return _Encoded(
+            (name,), empty, ColumnRead(name, "number", (), gaps), (f"column {name!r} is empty",), empty == 0
+        )
     values = column.numbers()
     if values is None:
-        names = spec.categories.get(name) or column.seen()
-        known = len(column.cells) - gaps
-        if (name not in spec.categories and _is_of_names(len(names), known)) or len(names) * known > _LARGEST:
-            raise ConfigError(
-                f"{column.path}: column {name!r} has {len(names)} values in {known} rows, as names, ids and dates do; "
-                "list it in data.drop, set data.group to it if each value has several rows, or list the values in "
-                "data.categories if each should become a feature"
-            )
-        codes = column.codes(names, f"data.categories.{name}")
-        notes = () if name in spec.categories else tuple(category_notes(name, names))
-        if name not in spec.categories and _is_total(column.cells):
-            mend = "remove the line, or list the values of the column in data.categories"
-            raise column.error(len(column.cells) - 1, f"is {column.cells[-1]!r}, which looks like a total", mend)
-        features = tuple(f"{name}={each}" for each in names)
-        rows = tuple(np.bincount(codes + 1, minlength=len(names) + 1)[1:].tolist())
-        return _Encoded(features, codes, ColumnRead(name, "categories", names, gaps, rows=rows), notes)
+        return _one_hot(column, spec)
     missing = np.isnan(values) if gaps else np.zeros(0, np.bool_)
     if gaps and missing.all():
         raise ConfigError(f"{column.path}: column {name!r} is completely empty; list it in data.drop")
@@ -428,12 +468,14 @@ def _encode(column: Column, spec: DataSpec) -> _Encoded:
     values = np.where(missing, there.mean(), values) if gaps else values
     if column.dates is not None:
         told = replace(told, values=(as_date(there.min()), as_date(there.max())), date=True)
-        return _Encoded((name,), values.astype(np.float32), told, tuple(column.dates.notes(name)))
+        return _Encoded(
+            (name,), values.astype(np.float32), told, tuple(column.dates.notes(name)), missing if gaps else None
+        )
     assert column.figures is not None
     notes = tuple(number_notes(name, column.cells, there))
     if unit := column.figures.unit:
         notes += (f"column {name!r} is read without its unit, {unit!r}; all hosts must have the same",)
-    return _Encoded((name,), values.astype(np.float32), told, notes)
+    return _Encoded((name,), values.astype(np.float32), told, notes, missing if gaps else None)
 
 
 def _is_total(cells: pl.Series) -> bool:

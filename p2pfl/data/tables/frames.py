@@ -37,7 +37,7 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
     if train and table.lines is not None:  # rows with missing values may have been dropped
         size = int((table.lines <= train).sum())
         dataset = replace(dataset, train_indices=torch.arange(size), test_indices=torch.arange(size, len(dataset.x)))
-    return replace(dataset, columns=table.columns, notes=table.notes)
+    return replace(dataset, columns=table.columns, notes=table.notes, gaps=table.gaps)
 
 
 def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:

@@ -1,0 +1,128 @@
+"""Decides how the data of a course are scaled: by the pooled figures of all sites, by public ones, or by one data set."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from fractions import Fraction
+from typing import Any
+
+from p2pfl.app.course.config import Config
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.likeness import Likeness, kind_of
+from p2pfl.data.names import listed, matches
+from p2pfl.data.pooled import Sums, label_figures, label_scale, prepared, summand, united
+from p2pfl.data.scaling import Scaling
+from p2pfl.data.schema import DataKind
+from p2pfl.data.sources import SOURCES, standardised
+from p2pfl.data.withheld import unlisted_values, withhold
+from p2pfl.errors import require
+from p2pfl.learn.model import build_model
+from p2pfl.learn.models.builtin import MODELS
+from p2pfl.learn.models.embedded import embedded_features
+from p2pfl.privacy.policy import MIN_ROWS
+from p2pfl.privacy.protocols.exact import MIN_MASKED
+
+__all__ = ["agreed", "hides_figures", "may_pool", "pools", "scaled_alone", "simulated", "standardised_alone"]
+
+
+def hides_figures(config: Config[Any]) -> bool:
+    """Whether a host must keep the means of its own features secret, because the course's privacy hides them."""
+    shared = getattr(config.course, "privacy", "plain") != "plain"
+    return not config.privacy.plain or (shared and config.partition.scheme == "own")
+
+
+def may_pool(config: Config[Any], sites: int) -> bool:
+    """Whether so many sites prepare their data together, if the data need it. A hidden sum needs enough of them."""
+    data, own = config.data, config.partition.scheme == "own"
+    possible = config.privacy.plain and (sites >= MIN_MASKED or not hides_figures(config))
+    return own and possible and data.prepare == "together" and data.source not in SOURCES and not data.ranges
+
+
+def pools(config: Config[Any], sites: int, dataset: Dataset) -> bool:
+    """Whether so many sites prepare such data together: tables, and numbers that may need a scale."""
+    if not may_pool(config, sites) or not dataset.x.is_floating_point() or dataset.edges is not None:
+        return False
+    needs = config.data.standardise == "auto" and (dataset.x.dim() == 2 or dataset.y.is_floating_point())
+    return bool(dataset.columns) or config.data.standardise is True or needs
+
+
+def agreed(
+    config: Config[Any], outline: DataKind, sites: Sequence[DataKind], total: Sums, *, whole: bool = True
+) -> DataKind:
+    """The description that all sites use, from their own descriptions and the total of their summands.
+
+    `whole`: whether all sites let p2pfl read their data. A site with code of its own trains on labels as they are.
+    """
+    kind = united(outline, sites)
+    raw = _ids(config, Likeness(kind, "").blank())
+    kind = prepared(kind, total, config.data.standardise, raw=raw, label=whole and _scales_label(config))
+    kind.check()
+    return kind
+
+
+def simulated(config: Config[Any], first: Dataset, sites: Sequence[Dataset]) -> Likeness:
+    """What hosts with these data and the default policy would agree on. `first`: the data that outline the columns."""
+
+    def described(dataset: Dataset) -> DataKind:
+        rare = unlisted_values(dataset, config.data, lambda column, value, rows: rows >= MIN_ROWS)
+        return withhold(kind_of(dataset), {column: values for column, values in rare.items() if column is not None})
+
+    outline = described(first)
+    parts = [summand(site, outline, MIN_ROWS) for site in sites]
+    total = {
+        name: [sum(each, Fraction()) for each in zip(*(part[name] for part in parts), strict=True)] for name in parts[0]
+    }
+    return Likeness(agreed(config, outline, [described(site) for site in sites], total), "the course")
+
+
+def standardised_alone(config: Config[Any], dataset: Dataset) -> Dataset:
+    """Apply `data.standardise = true` by the figures of this data set."""
+    if config.data.standardise is not True or config.data.ranges:
+        return dataset
+    return standardised(dataset, _ids(config, dataset))
+
+
+def scaled_alone(config: Config[Any], dataset: Dataset) -> Dataset:
+    """Scale features and labels by `data.ranges`, or by the figures of this data set if they are far from 1."""
+    if dataset.scaling is not None or dataset.label_scale is not None:
+        return dataset
+    if config.data.ranges and config.data.standardise is not False:
+        return _by_ranges(config, dataset)
+    if hides_figures(config):
+        return dataset
+    if config.data.standardise == "auto":
+        needed = Scaling.needed(dataset.x, dataset.features, dataset.train_indices)
+        dataset = dataset.scaled(needed and needed.without(_ids(config, dataset)))
+    if config.data.prepare == "together" and _scales_label(config):
+        dataset = dataset.with_label_scale(label_scale(label_figures(dataset), config.data.standardise))
+    return dataset
+
+
+def _by_ranges(config: Config[Any], dataset: Dataset) -> Dataset:
+    """Map each public range to -2 to 2. Its middle fills missing cells."""
+    spec = config.data
+    label = (spec.label,) if dataset.y.is_floating_point() else ()
+    found = matches(spec.ranges, (*dataset.features, *label))
+    odd = [name for name in spec.ranges if name not in found]
+    require(not odd, f"data.ranges has {listed(odd)}, but the data have no such column of numbers; leave it out")
+    scales = {found[name]: ((low + high) / 2, (high - low) / 4) for name, (low, high) in spec.ranges.items()}
+    unranged = [dataset.features[place] for place in dataset.gaps if dataset.features[place] not in scales]
+    require(not unranged, f"data.ranges lacks {listed(unranged)}, whose missing cells its middle would fill; add it")
+    scaling = Scaling(*zip(*(scales.get(name, (0.0, 1.0)) for name in dataset.features), strict=True))
+    kind = replace(kind_of(dataset), scaling=scaling, fills=scaling.means, label_scale=scales.get(spec.label))
+    return Likeness(kind, "data.ranges").fit(dataset, dataset.name)
+
+
+def _scales_label(config: Config[Any]) -> bool:
+    """Whether the label may be scaled. Code of the user may expect its own units, so it needs standardise = true."""
+    usual = config.model.loss in ("auto", "mse") and not config.train.function
+    return usual and (config.model.name in MODELS or config.data.standardise is True)
+
+
+def _ids(config: Config[Any], dataset: Dataset) -> list[int]:
+    """The places of the features that a model of the user takes as ids."""
+    if config.model.name in MODELS or dataset.x.dim() != 2 or not dataset.x.is_floating_point():
+        return []
+    blank = Likeness.of(dataset, "").blank()
+    return embedded_features(build_model(config.model, blank, config.seed).module, dataset.x.shape[1])

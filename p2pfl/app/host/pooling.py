@@ -1,0 +1,90 @@
+"""The one sum by which hosts prepare their data together: the side of the hub, and that of each site."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.preparation import agreed, hides_figures
+from p2pfl.app.host.inquiry import Offer
+from p2pfl.app.host.registrar import CourseText
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.pooled import Sums, is_total, summand
+from p2pfl.data.schema import DataKind
+from p2pfl.errors import CourseError
+from p2pfl.journal.journal import Journal
+from p2pfl.node.node import Node
+from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
+from p2pfl.rounds.sums.adder import SumAdder
+from p2pfl.rounds.sums.contributor import Contributor, SumRules
+
+__all__ = ["Pooling"]
+
+_TOPIC = "preparation"
+
+
+@dataclass(frozen=True, slots=True)
+class Pooling:
+    """The joint preparation of one run. `draft`: its course, with the outline of the data."""
+
+    node: Node
+    config: Config[Any]
+    policy: Policy
+    draft: CourseText
+
+    async def contribute(self, dataset: Dataset, journal: Journal) -> None:
+        """Answer the hub's sum from these data. Raises ConfigError if this site has answered from others."""
+        sums = await asyncio.to_thread(summand, dataset, self.draft.kind, self.policy.rows)
+
+        async def answer(question: bytes) -> Summand:  # the outline fixes the sum, so the hub has nothing to steer
+            return Summand(reals=sums)
+
+        rules = SumRules(self.draft.registrar.__eq__, self._check)
+        contributor = Contributor(self.draft.run, _TOPIC, self.node.transport.signer, rules, answer)
+        contributor.remember_in(journal, table=_digest(sums))
+        contributor.serve(self.node)
+
+    async def _check(self, sites: tuple[str, ...], masked: bool) -> None:
+        """A course that hides updates in a sum must hide these figures as well."""
+        if not hides_figures(self.config):
+            return
+        counted = [site for site in sites if not self.policy.sum_rules or site != self.draft.registrar]
+        least = self.policy.floors.min_cohort - (self.node.id == self.draft.registrar and len(counted) < len(sites))
+        if not masked or len(counted) < least:
+            raise CourseError(f"this site adds its figures only to a masked sum of at least {least} sites")
+        if not all(site == self.node.id or self.node.transport.admits(site) for site in sites):
+            raise CourseError("the sum has a site that is not admitted here")
+
+    def awaited(self, holders: int) -> int:
+        """The number of sites that the hub waits for: those that round 1 needs, and enough for a hidden sum."""
+        least = getattr(self.config.course, "min_clients", 0) or holders
+        return min(holders, max(least, MIN_MASKED if hides_figures(self.config) else 1))
+
+    async def agree(self, offers: Mapping[int, Offer], own: Dataset | None) -> DataKind:
+        """Add the sums of the sites, and return the description for all. Raises CourseError and ConfigError.
+
+        `own`: the hub's data. They count only if no site that trains lets p2pfl read its own.
+        """
+        outline = self.draft.kind
+        sites = {offer.peer: offer.kind for _, offer in sorted(offers.items()) if offer.kind is not None}
+        if sites:
+            masked = len(sites) >= MIN_MASKED and self.node.transport.signer is not None
+            total: Sums = (await SumAdder(self.node, self.draft.run, _TOPIC, sites, masked=masked).total(b"")).reals
+        else:
+            assert own is not None, "a hub without data has the outline from a site with data"
+            total = await asyncio.to_thread(summand, own, outline, self.policy.rows)
+        if not is_total(total, outline):
+            raise CourseError("the sites have answered for other columns; install the same p2pfl on all hosts")
+        whole = len(sites) == len(offers)
+        return await asyncio.to_thread(agreed, self.config, outline, list(sites.values()), total, whole=whole)
+
+
+def _digest(sums: Sums) -> str:
+    return hashlib.sha256(msgspec.json.encode({name: list(map(str, each)) for name, each in sums.items()})).hexdigest()

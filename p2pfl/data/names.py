@@ -1,0 +1,107 @@
+"""Matches the names of columns and the values of categories that two files spell differently.
+
+Nothing here needs torch.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import unicodedata
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from difflib import get_close_matches
+
+__all__ = ["columns_of", "in_order", "lacking", "listed", "matches", "name_key", "places_of", "value_key"]
+
+_SHOWN = 8  # names in a sentence
+_WHOLE = re.compile(r"([+-]?\d+)[.,]0{0,2}")
+
+
+def name_key(name: str) -> str:
+    """What all spellings of a column's name share.
+
+    >>> name_key(" Blood pressure") == name_key("BLOOD_PRESSURE") == name_key("BloodPressure")
+    True
+    """
+    return re.sub(r"[\s_]+", "", unicodedata.normalize("NFKC", name).casefold()) or name
+
+
+def value_key(value: str) -> str:
+    """What all spellings of a category or a class share.
+
+    >>> [value_key(value) for value in ("TRUE", "New  York ", "1,0")]
+    ['true', 'new york', '1']
+    """
+    whole = _WHOLE.fullmatch(value)
+    return whole[1] if whole else " ".join(unicodedata.normalize("NFKC", value).casefold().split())
+
+
+def matches(wanted: Iterable[str], there: Collection[str]) -> dict[str, str]:
+    """For each wanted column that is there, its name there. An equal name wins; of two similar ones, none does.
+
+    >>> matches(["age", "sex", "town"], ["AGE", "Sex", "SEX", "town", "Town"])
+    {'age': 'AGE', 'town': 'town'}
+    """
+    names, present = dict.fromkeys(wanted), set(there)
+    free = [name for name in there if name not in names]
+    counts = Counter(map(name_key, free))
+    similar = {name_key(name): name for name in free if counts[name_key(name)] == 1}
+    found = ((name, name if name in present else similar.pop(name_key(name), None)) for name in names)
+    return {name: own for name, own in found if own is not None}
+
+
+def places_of(values: Iterable[str], names: Sequence[str]) -> list[int]:
+    """The place of each value among the names; -1 if it has none. An equal name wins over a similar one.
+
+    >>> places_of(["a", "B", "c"], ["A", "a", "b"])
+    [1, 2, -1]
+    """
+    exact = {name: place for place, name in enumerate(names)}
+    similar = {value_key(name): place for name, place in reversed(exact.items())}
+    return [exact[value] if value in exact else similar.get(value_key(value), -1) for value in values]
+
+
+def columns_of(features: Iterable[str], there: Iterable[str] = ()) -> dict[str, list[str]]:
+    """The columns that features come from, each with its categories. A column of numbers has none.
+
+    `there`: the names of a table's columns. They tell whether an = belongs to a name.
+
+    >>> columns_of(["age", "sex=f", "sex=m", "a=b"], ["A=B"])
+    {'age': [], 'sex': ['f', 'm'], 'a=b': []}
+    """
+    known = set(map(name_key, there))
+    found: dict[str, list[str]] = {}
+    for feature in features:
+        cuts = [place for place, character in enumerate(feature) if character == "="]
+        if not cuts or name_key(feature) in known:
+            found[feature] = []
+        else:
+            cut = next((cut for cut in cuts if name_key(feature[:cut]) in known), cuts[0])
+            found.setdefault(feature[:cut], []).append(feature[cut + 1 :])
+    return found
+
+
+def in_order(values: Iterable[str]) -> list[str]:
+    """Sort values as numbers if all are numbers, and otherwise as text."""
+    ordered = sorted(values)
+    try:
+        return sorted(ordered, key=float)
+    except ValueError:
+        return ordered
+
+
+def listed(names: Sequence[str]) -> str:
+    """Some names for a sentence, quoted so that their differences show."""
+    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
+    return ", ".join(map(repr, names[:_SHOWN])) + more
+
+
+def lacking(whose: str, missing: Sequence[str], unused: Sequence[str]) -> str:
+    """A sentence about missing columns, with the option that names them if they may be among the unused ones."""
+    sentence = f"{whose} lacks the column{'s' * (len(missing) > 1)} {', '.join(map(repr, missing[:40]))}"
+    if not unused:
+        return f"{sentence}; add them to the table, or ask the hub to list them in data.drop"
+    guesses = ((name, get_close_matches(name, unused, 1, 0.0)[0]) for name in missing[: min(_SHOWN, len(unused))])
+    pairs = " ".join(shlex.quote(f"{name}={own}") for name, own in guesses)
+    return f"{sentence}, and has {listed(unused)} instead; rename those that mean the same, as in --column {pairs}"

@@ -1,0 +1,53 @@
+"""Gives the columns of a site's own table the names that a course has for them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from p2pfl.data.names import columns_of, lacking, listed, matches
+from p2pfl.data.specs import DataSpec, SiteSpec
+from p2pfl.data.tables.cells import Grid
+from p2pfl.errors import ConfigError
+
+__all__ = ["fitted", "renamed"]
+
+
+def renamed(grid: Grid, wanted: Collection[str], names: Mapping[str, str]) -> Grid:
+    """The table with the wanted spelling of its columns. `names`: this table's own name for some of them."""
+    own = matches(names.values(), grid.columns)
+    new = {own[mine]: theirs for theirs, mine in names.items() if mine in own}
+    given = set(new.values())
+    others = [name for name in grid.columns if name not in new and name not in given]
+    new |= {mine: theirs for theirs, mine in matches((name for name in wanted if name not in given), others).items()}
+    kept = {name: new.get(name, name) for name in grid.columns if name in new or name not in given}
+    stored = {kept[name]: cells for name, cells in grid.stored.items() if name in kept}
+    return replace(grid, columns={kept[name]: grid.columns[name] for name in kept}, stored=stored)
+
+
+def fitted(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
+    """The table with the names that `spec` has, and `spec` with all columns that must be left out.
+
+    A site's table need not have the columns that the course drops, and may have more than the course uses. Raises
+    ConfigError if it lacks the label, or all features.
+    """
+    named = [name for name in (spec.label * (spec.task != "language"), spec.group, spec.text) if name]
+    if not isinstance(spec, SiteSpec):
+        return renamed(grid, [*named, *spec.drop, *spec.categories], {}), spec
+    barred = set(matches(spec.own.drop, grid.columns).values())
+    grid = replace(grid, columns={name: cells for name, cells in grid.columns.items() if name not in barred})
+    used = columns_of(spec.features, [*grid.columns, *spec.own.names])
+    grid = renamed(grid, [*named, *used, *spec.drop, *spec.categories], spec.own.names)
+    dropped = tuple(name for name in spec.drop if name in grid.columns)
+    if not used:
+        return grid, replace(spec, drop=dropped)
+    known = {*named, *used, *dropped}
+    unused = [name for name in grid.columns if name not in known]
+    if any(name not in grid.columns for name in named) or not any(name in grid.columns for name in used):
+        raise ConfigError(lacking(str(path), [name for name in (*named, *used) if name not in grid.columns], unused))
+    if unused:
+        grid = replace(grid, notes=(*grid.notes, f"the course does not use {listed(unused)}, so it stays here"))
+    categories = {name: values for name, values in spec.categories.items() if name in grid.columns}
+    kinds = {name: bool(values) for name, values in used.items()}
+    return grid, replace(spec, drop=(*dropped, *unused), categories=categories, categorical=kinds)

@@ -12,6 +12,7 @@ from p2pfl.data.scaling import LARGE
 __all__ = ["ColumnRead", "alike_notes", "reading_notes", "summary"]
 
 _KINDS = {"number": "numbers", "date": "dates", "categories": "categories", "group": "group", "dropped": "dropped"}
+_ONE = {"numbers": "number", "dates": "date", "categories": "category"}
 _NAMED = 3  # pairs of similar names that are reported
 
 
@@ -84,7 +85,8 @@ def summary(columns: Sequence[ColumnRead]) -> list[str]:
     if not columns:
         return []
     kinds = Counter("date" if column.date else column.kind for column in columns)
-    counted = [f"{kinds[kind]} {word}" for kind, word in _KINDS.items() if kind in kinds]
+    words = {kind: _ONE.get(word, word) if kinds[kind] == 1 else word for kind, word in _KINDS.items()}
+    counted = [f"{kinds[kind]} {word}" for kind, word in words.items() if kind in kinds]
     labels = [
         f"label {column.name!r} ({column.describe(4) or 'a number'})" for column in columns if column.kind == "label"
     ]

@@ -80,7 +80,8 @@ class Likeness:
         for name, mine in found.items():
             if (values := own[mine]) is not None and not theirs[name]:
                 mend = "write numbers there, or list such texts in data.missing_values"
-                yield f"{whose} has texts in column {name!r}, such as {listed(values[:3])}, but {self.whose} has numbers; {mend}"
+                texts = f"{whose} has texts in column {name!r}, such as {listed(values[:3])}"
+                yield f"{texts}, but {self.whose} has numbers; {mend}"
             elif values is None and theirs[name]:
                 mend = "write them alike, or list the column in data.categories"
                 yield f"{whose} has numbers in column {name!r}, but {self.whose} has {listed(theirs[name])}; {mend}"

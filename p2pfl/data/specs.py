@@ -107,7 +107,7 @@ class DataSpec:
     sorted."""
     missing: str = "refuse"
     """CSV: the treatment of empty cells: `refuse` them, `drop` the row, or `fill` them (numbers by the column's mean,
-    categories by all zeros)."""
+    categories by all zeros; a row without a label is dropped)."""
     missing_values: tuple[str, ...] = ()
     """Tables: the texts that mean a missing value; case does not matter. Empty cells are always missing. By default:
     `?`, `NA`, `N/A`, `NaN`, `null` and `None`, and among numbers also `-`, `n.a.`, `#DIV/0!` and similar ones."""

@@ -141,8 +141,7 @@ class ArrayClient:
                 self._vetting.check(Terms(tables), self._facts(course, options.seat))
         if course.draft:  # the hub must not wait for figures of data that p2pfl never sees
             await take_seat(node, course.registrar, course.run, Join(course.hash, node.name, options.seat))
-            with self._vetting.sent.written_to(options.runs):
-                course = await vouched(node, await offer_data(node, course, None), course.registrar)
+            course = await vouched(node, await offer_data(node, course, None), course.registrar)
         if not course.layout:
             raise ConfigError(
                 f"clients of this {tables['course']['name']} course need torch, because they do more than train the "

@@ -6,68 +6,184 @@ import argparse
 import os
 import shlex
 import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from p2pfl.app.course.build import data_notes, prepare
-from p2pfl.app.course.config import Config, course_text, from_mapping
+from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.options import parse
 from p2pfl.app.course.own_data import names_function
 from p2pfl.app.site.policy_file import POLICY, TEMPLATE
-from p2pfl.data.tables.cells import read_names
+from p2pfl.data.specs import DataSpec, is_table
+from p2pfl.data.tables.ratings import find_ratings
+from p2pfl.data.tables.survey import Decision, survey
 from p2pfl.errors import ConfigError, require
+from p2pfl.text import one_line
+from p2pfl.topology.file import toml_value
 
 __all__ = ["init_command"]
 
-_LABELS = ("label", "labels", "target", "class", "outcome", "diagnosis", "result", "y")
-"""Usual names of the column to predict."""
+_TABLES = ("course", "topology", "data", "partition", "train")
+_SITES = 3
+_TOLD = ("data.label", "data.task", "data.drop", "data.missing_values")  # guesses that the user should see at once
+_OF_SITES = (
+    Decision("course.server_trains", True, "The hub trains on its own rows, too."),
+    Decision("partition.scheme", "own", "Each site has its own file. A simulation divides a single file among them."),
+)
+_OF_TABLES = (
+    Decision("data.standardise", True, "All sites scale numbers by their pooled mean and deviation."),
+    Decision("course.rounds", 100, "Many short rounds suit sites whose rows differ."),
+    Decision("train.steps", 10, "Batches in each round, however many rows a site has."),
+    Decision("train.lr", 0.05, "The learning rate. Lower it if the loss jumps."),
+    Decision("train.clip", 5.0, "Limits each step, so that a few extreme cells cannot ruin the model."),
+)
+_TASK = Decision("data.task", "regression", "The labels are numbers, so the model predicts a number.")
+
+_Settings = dict[str, Decision]
+"""By the name of the setting, such as data.drop."""
+
+
+@dataclass(frozen=True, slots=True)
+class _DataOptions:
+    data: DataSpec = field(default_factory=DataSpec)
 
 
 def init_command(arguments: list[str]) -> int:
-    """Write a course file that fits your data, and print the next commands."""
-    parser = argparse.ArgumentParser("p2pfl init", description=init_command.__doc__)
-    parser.add_argument(
-        "folder", type=Path, nargs="?", default=Path(), help="where to write course.toml; by default here"
-    )
-    parser.add_argument("--data", type=Path, help="your table, folder of images, or function; by default digits")
-    parser.add_argument(
-        "--label", default="", help="the column to predict; by default one with a usual name, or the last"
-    )
-    words = "see docs/algorithms.md, or ./mine.py:NAME; by default fedavg"
-    parser.add_argument("--algorithm", default="fedavg", help=words)
-    parser.add_argument("--nodes", type=int, default=3, help="how many nodes, with the server; by default 3")
-    parser.add_argument("--policy", action="store_true", help="write policy.toml, the rules of a site, and no course")
-    options = parser.parse_args(arguments)
+    """Write a course file that fits your data, with the reason for each setting, and print the next commands."""
+    options, given = _options(arguments)
     if options.policy:
-        usual = parser.parse_args(["--policy", "--", str(options.folder)])
-        require(options == usual, "--policy writes no course; give the other options to a second p2pfl init")
+        alone = not (given or options.data or options.nodes) and options.algorithm == "fedavg"
+        require(alone, "--policy writes no course; give the other options to a second p2pfl init")
         return _write_policy(options.folder)
     file: Path = options.folder / "course.toml"
     require(not file.exists(), f"{file} exists already; edit it, or name another folder")
     here = options.folder.resolve() == Path.cwd() or not options.algorithm.startswith(("./", "../"))
     require(here, f"--algorithm is {options.algorithm}, a file beside the course; run p2pfl init in its folder")
-    data = options.data
-    tables: dict[str, Any] = {"course": {"name": options.algorithm}, "topology": {"n": options.nodes}}
-    if data is None:
-        require(not options.label, "--label is for a table of yours; name it with --data")
-        tables["partition"] = {"scheme": "dirichlet"}
-    else:
-        there = data.exists() or names_function(str(data))
-        require(there, f"--data is {data}, which does not exist; give the path of your table or folder")
-        tables["partition"] = {"scheme": "own"}
-        tables["data"] = {"source": str(data)}
-        if options.label or (data.is_file() and data.suffix != ".npz"):
-            tables["data"]["label"] = options.label or _label(data)
-    config, notes = _fitting(tables)
+    settings, notes = _fitting(_settings(options, given), options.nodes)
+    for name in ("data.source", "data.files"):
+        if (found := settings.get(name)) is not None:
+            settings[name] = Decision(name, _seen_from(options.folder, found.value), found.reason)
     options.folder.mkdir(parents=True, exist_ok=True)
-    source = "" if data is None else _seen_from(options.folder, str(data))
-    if source:
-        config = from_mapping({**tables, "data": {**tables["data"], "source": source}})
-    file.write_text(
-        f"# p2pfl simulate course.toml --help lists every setting.\n{course_text(config)}", encoding="utf-8"
-    )
-    sys.stdout.write("".join(f"note: {note}\n" for note in notes))
-    sys.stdout.write(f"{file} is written. Next:\n\n{_commands(options.folder, source, options.algorithm)}")
+    file.write_text(_text(settings), encoding="utf-8")
+    told = (each for name, each in settings.items() if name in _TOLD)
+    notes = [*(f"{each.field} = {toml_value(each.value)}" for each in told if each.reason), *notes]
+    sys.stdout.write("".join(f"note: {one_line(note)}\n" for note in notes))
+    commands = _commands(options.folder, options.data[0] if options.data else "", options.algorithm)
+    sys.stdout.write(f"{file} is written, with the reason for each setting. Next:\n\n{commands}")
     return 0
+
+
+def _options(arguments: list[str]) -> tuple[argparse.Namespace, dict[str, Any]]:
+    """The options of the command, and the settings of [data] that the user has given."""
+    epilog = "Every setting of [data] is an option too, such as --data.drop; see p2pfl simulate --help data."
+    parser = argparse.ArgumentParser("p2pfl init", description=init_command.__doc__, epilog=epilog)
+    parser.add_argument("folder", type=Path, nargs="?", help="where to write course.toml; by default here")
+    words = "your table, folder of images, or function; by default digits. For a simulation, a file for each site"
+    parser.add_argument("--data", "--data.source", nargs="+", action="extend", default=[], metavar="FILE", help=words)
+    words = "the column to predict; by default one with a usual name, or the last"
+    parser.add_argument("--label", "--data.label", default="", help=words)
+    words = "see docs/algorithms.md, or ./mine.py:NAME; by default fedavg"
+    parser.add_argument("--algorithm", default="fedavg", help=words)
+    parser.add_argument("--nodes", type=int, help="how many nodes, with the server; by default 3, or one for each file")
+    parser.add_argument("--policy", action="store_true", help="write policy.toml, the rules of a site, and no course")
+    own, rest, of_data = [], [], False
+    for each in arguments:
+        if each.startswith("--") or each == "-h":
+            of_data = each.startswith("--data.") and each.partition("=")[0] not in ("--data.source", "--data.label")
+        (rest if of_data else own).append(each)
+    options = parser.parse_args(own)
+    if options.folder is None:  # it may follow the files
+        last = Path(options.data[-1] if len(options.data) > 1 else "")
+        options.folder = Path(options.data.pop()) if last.name and not (last.is_file() or is_table(last)) else Path()
+    spec = msgspec.to_builtins(parse(_DataOptions, rest, "p2pfl init").data)
+    named = {each.partition("=")[0].removeprefix("--data.").removeprefix("no-").replace("-", "_") for each in rest}
+    given = {name: value for name, value in spec.items() if name in named}
+    return options, given | ({"label": options.label} if options.label else {})
+
+
+def _settings(options: argparse.Namespace, given: Mapping[str, Any]) -> _Settings:
+    """What the user has given, and what suits the data and the algorithm."""
+    files: list[str] = options.data
+    for name in files:
+        there = Path(name).exists() or names_function(name)
+        require(there, f"--data is {name}, which does not exist; give the path of your table or folder")
+    require(bool(files) or "label" not in given, "--label is for a table of yours; name it with --data")
+    chosen = {"course.name": options.algorithm} | {f"data.{name}": value for name, value in given.items()}
+    settings = {name: Decision(name, value, "") for name, value in chosen.items()}
+    algorithm = from_mapping({"course": {"name": options.algorithm}}, check=False).course
+    proposed = [Decision("partition.scheme", "dirichlet", "Clients get different mixes of the classes.")]
+    if files:
+        settings["data.source"] = Decision("data.source", files[0], "The data of this host. Others name their own.")
+        proposed = [*_OF_SITES, *_of_table(Path(files[0]), given)]
+    known = {f"course.{each.name}" for each in fields(algorithm)}
+    settings |= {each.field: each for each in proposed if each.field in known or not each.field.startswith("course.")}
+    if len(files) > 1:
+        settings["data.files"] = Decision("data.files", files, "The file of each site, for a simulation.")
+    return settings
+
+
+def _of_table(path: Path, given: Mapping[str, Any]) -> Sequence[Decision]:
+    """The settings for a table of features. Those of the user stay, but may get further columns and texts."""
+    spec = msgspec.convert({**given, "source": str(path)}, DataSpec)
+    if not (path.is_file() and is_table(path)) or spec.text or spec.task == "language" or find_ratings(path, spec):
+        return ()
+    found = survey(path, spec, label=given.get("label", ""))
+    decisions = (*(Decision(f"data.{each.field}", each.value, each.reason) for each in found), *_OF_TABLES)
+    fixed = {f"data.{name}" for name in given} - {"data.drop", "data.categories", "data.missing_values"}
+    return [each for each in decisions if each.field not in fixed]
+
+
+def _nodes(settings: _Settings) -> int:
+    """The number of nodes for the files that are given: one for each, and a server if it does not train."""
+    if "data.files" not in settings:
+        return _SITES
+    traits = ALGORITHMS[settings["course.name"].value].traits
+    idle = traits is not None and traits.server and "course.server_trains" not in settings
+    return len(settings["data.files"].value) + idle
+
+
+def _tables(settings: _Settings) -> dict[str, dict[str, Any]]:
+    tables: dict[str, dict[str, Any]] = {}
+    for each in settings.values():
+        table, _, name = each.field.partition(".")
+        tables.setdefault(table, {})[name] = each.value
+    return tables
+
+
+def _fitting(settings: _Settings, nodes: int | None) -> tuple[_Settings, list[str]]:
+    """Settings that can be run, and notes about the data.
+
+    A proposal for the training is left out if the algorithm refuses it. If the labels of arrays are numbers, the task
+    is a regression.
+    """
+    whole = settings | {"topology.n": Decision("topology.n", nodes or _nodes(settings), "The nodes, with the hub.")}
+    try:
+        return whole, data_notes(prepare(from_mapping(_tables(whole))))
+    except ConfigError as error:
+        optional = (name for name, each in settings.items() if each.reason and name.startswith(("course.", "train.")))
+        refused = next((name for name in optional if name in str(error)), None)
+        numbers = "regression" in str(error) and "data.source" in settings and _TASK.field not in settings
+        if refused is None and not numbers:
+            raise
+    kept = {name: each for name, each in settings.items() if name != refused}
+    return _fitting(kept if refused else settings | {_TASK.field: _TASK}, nodes)
+
+
+def _text(settings: _Settings) -> str:
+    """The course file, with each reason as a comment above its line."""
+    lines = ["# p2pfl simulate course.toml --help lists every setting."]
+    for table in _TABLES:
+        own = [each for each in settings.values() if each.field.startswith(f"{table}.")]
+        lines += ["", f"[{table}]"] if own else []
+        for each in own:
+            lines += [f"# {one_line(line)}" for line in each.reason.split("\n") if line]
+            lines.append(f"{each.field.partition('.')[2]} = {toml_value(each.value)}")
+    return "\n".join(lines) + "\n"
 
 
 def _write_policy(folder: Path) -> int:
@@ -80,28 +196,11 @@ def _write_policy(folder: Path) -> int:
     return 0
 
 
-def _seen_from(folder: Path, source: str) -> str:
+def _seen_from(folder: Path, source: Any) -> Any:
     """The path of a file, or of a function in a file, for a user in `folder`. A module has the same name everywhere."""
+    if isinstance(source, list):
+        return [_seen_from(folder, each) for each in source]
     return source if names_function(source) and ".py:" not in source else os.path.relpath(source, folder)
-
-
-def _label(table: Path) -> str:
-    """The column to predict: one with a usual name, or the last."""
-    names = read_names(table)
-    return next((name for name in names if name.strip().lower() in _LABELS), names[-1])
-
-
-def _fitting(tables: dict[str, Any]) -> tuple[Config[Any], list[str]]:
-    """A course that can be run, and notes about its data. If the labels are numbers, the task is a regression."""
-    try:
-        config = from_mapping(tables)
-        return config, data_notes(prepare(config))
-    except ConfigError as error:
-        if "regression" not in str(error) or "data" not in tables:
-            raise
-    tables["data"]["task"] = "regression"
-    config = from_mapping(tables)
-    return config, ["the labels are numbers, so the model predicts a number", *data_notes(prepare(config))]
 
 
 def _commands(folder: Path, source: str, algorithm: str) -> str:

@@ -1,4 +1,4 @@
-"""Decides how the data of a course are scaled: by the pooled figures of all sites, by public ones, or by one data set."""
+"""Decides how the data of a course are scaled: by pooled figures, by public ones, or by those of one data set."""
 
 from __future__ import annotations
 

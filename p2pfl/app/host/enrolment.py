@@ -6,7 +6,6 @@ keeps its seat.
 
 from __future__ import annotations
 
-from p2pfl.errors import CourseError
 import asyncio
 import secrets
 import shlex
@@ -44,7 +43,7 @@ from p2pfl.data.likeness import Likeness
 from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import OwnExport, is_table
-from p2pfl.errors import ConfigError, PolicyError, RunReplaced, require
+from p2pfl.errors import ConfigError, CourseError, PolicyError, RunReplaced, require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.records import Grant

@@ -51,8 +51,8 @@ class CourseText(Message, reveals=Reveals.COURSE):
     classes: list[str] = field(default_factory=list)
     """The names of the classes, in the order of their numbers."""
     data: DataKind | None = None
-    """The rest of the description of the data, for hosts without data. None in a first draft, from an older p2pfl, and where
-    every host has columns of its own."""
+    """The rest of the description of the data, for hosts without data. None in a first draft, from an older p2pfl, and
+    where every host has columns of its own."""
     draft: bool = False
     """Whether the course is incomplete: the hub has no data, and waits for a client to describe its own. Or, if `data`
     is given, the sites are preparing their data together."""

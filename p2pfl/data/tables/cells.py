@@ -7,7 +7,6 @@ read differently is read by the csv module, which gives the line of a mistake.
 
 from __future__ import annotations
 
-from p2pfl.data.names import matches, name_key
 import codecs
 import csv
 import gzip
@@ -28,6 +27,7 @@ import numpy.typing as npt
 import polars as pl
 
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
+from p2pfl.data.names import matches, name_key
 from p2pfl.data.tables.trial_read import Format, read_on_trial, unreadable
 from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError

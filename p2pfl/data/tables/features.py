@@ -26,9 +26,11 @@ from p2pfl.data.tables.numerals import Figures, figures_of, plain_figures, settl
 from p2pfl.data.tables.warnings import category_notes, number_notes
 from p2pfl.errors import ConfigError
 
-__all__ = ["Column", "Table", "column_names", "is_of_names", "read_columns", "read_csv", "read_texts", "repeated"]
+__all__ = [
+    "MISSING", "Column", "Table", "column_names", "is_of_names", "read_columns", "read_csv", "read_texts", "repeated",
+]  # fmt: skip
 
-_MISSING = ("?", "na", "n/a", "nan", "null", "none")
+MISSING = ("?", "na", "n/a", "nan", "null", "none")
 _MENDS = "fill the cell, or set data.missing to drop or fill"
 _FEW = 10  # this many values raise no doubt, however few rows there are
 _NAMED = 40  # columns that an error message lists
@@ -160,6 +162,9 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     told, notes = {name: ColumnRead(name, "dropped") for name in grid.columns}, grid.notes
     if grid.separator == ";" and not spec.decimal:
         notes += _point_note(columns)
+    if gone := len(grid.lines) - len(next(iter(columns.values())).lines):
+        what = "a cell" if spec.missing == "drop" else "the label"
+        notes += (f"{what} is missing in {gone} rows; they are left out",)
     del grid  # frees the memory of each column once it is encoded
     label = columns.pop(spec.label) if spec.label else None
     group = columns.pop(spec.group) if spec.group else None
@@ -290,9 +295,10 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> dict[str, Column]:
     used = {spec.text, spec.group, *([spec.label] if spec.task != "language" else [])}  # the only ones with texts
     kept = [name for name in grid.columns if (name in used if spec.text else name not in spec.drop)]
     columns = {name: _column(path, name, grid, spec) for name in kept}
-    if spec.missing == "drop" and columns:
+    needed = [column for name, column in columns.items() if spec.missing == "drop" or name == spec.label]
+    if spec.missing != "refuse" and needed:  # a label cannot be filled
         whole = pl.Series([True]).new_from_index(0, len(grid.lines))
-        for column in columns.values():
+        for column in needed:
             whole &= column.cells.is_not_null()
         if not whole.all():
             columns = {name: column.filter(whole) for name, column in columns.items()}
@@ -342,7 +348,7 @@ def _figures(cells: pl.Series, spec: DataSpec) -> Figures | None:
 
 def _cells(raw: pl.Series, spec: DataSpec, known: Collection[str]) -> pl.Series:
     """The text of cells without surrounding blanks; None for texts that mean a missing value and are not listed."""
-    words = [class_name(word.strip()) for word in spec.missing_values or _MISSING]
+    words = [class_name(word.strip()) for word in spec.missing_values or MISSING]
     values = {name.lower() for name in known}
     missing = "|".join(
         pl.escape_regex(word) + r"(?:[.,]0+)?" * _has_digit([word]) for word in words if word.lower() not in values

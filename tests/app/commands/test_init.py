@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import main
+from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config
 
 PEOPLE = "Age;Outcome;Weight\n" + "".join(f"{20 + n};{'ill' if n % 3 else 'well'};{60 + n % 7},5\n" for n in range(40))
@@ -70,3 +71,66 @@ def test_a_course_for_a_function_that_loads_data(here: Path, capsys: pytest.Capt
     assert load_config("course/course.toml").data.source == "../load.py:rows"
     assert main(["init", "other", "--data", "load.py:columns"]) == 2
     assert "has no class or function 'columns'" in capsys.readouterr().err
+
+
+def messy(file: Path, rows: int = 120) -> None:
+    """A table with everything that a model cannot take as it is."""
+    header = "customerID,visit,Unnamed: 0,store_id,kids,level,notes,nothing,region,weight,price"
+    lines = [
+        f"C-{n * 7919},2024-{1 + n % 12:02}-{13 + n % 15},{n},{n % 4},{('0', '1', '2', '3+')[n % 4]},"
+        f"{'<5' if n % 30 == 0 else 5 + n * 0.37},called us on day {n % 50} again,,north,"
+        f"{'' if n == 7 else 60 + n % 31},{'' if n == 9 else 100_000 + 900 * (n % 31) + n}"
+        for n in range(rows)
+    ]
+    file.write_text("\n".join((header, *lines)))
+
+
+def test_each_decision_about_a_messy_table_is_written_with_its_reason(here: Path) -> None:
+    messy(here / "t.csv")
+    assert main(["init", "--data", "t.csv"]) == 0
+    config = load_config("course.toml")
+    data = config.data
+    assert set(data.drop) == {"customerID", "Unnamed: 0", "notes", "nothing"}
+    assert (data.label, data.task, data.missing, set(data.categories)) == (
+        "price",
+        "regression",
+        "fill",
+        {"store_id", "kids"},
+    )
+    assert "<5" in data.missing_values and config.course.server_trains
+    lines = (here / "course.toml").read_text().splitlines()
+    for name in ("label", "task", "drop", "missing", "categories", "missing_values", "lr", "rounds"):
+        [place] = [place for place, line in enumerate(lines) if line.startswith(f"{name} = ")]
+        assert lines[place - 1].startswith("# ")
+    setup = prepare(config)
+    assert {"visit", "region=north", "kids=3+"} <= set(setup.dataset.features)  # other sites may have other regions
+    rows = [set(shard.indices.tolist()) for shard in setup.shards.values()]
+    assert len(rows) == 3 and sum(map(len, rows)) == len(set().union(*rows)) == len(setup.dataset.train_indices)
+
+
+def test_options_of_the_data_win_and_files_stand_for_sites(here: Path) -> None:
+    for name, rows in (("a", 100), ("b", 150)):
+        messy(here / f"{name}.csv", rows)
+    given = ["--data.drop", "weight", "--data.missing", "drop", "--data.test-share", "0.5", "--label", "PRICE"]
+    assert main(["init", "--data", "a.csv", "b.csv", "new", *given]) == 0
+    data = load_config("new/course.toml").data
+    assert (data.drop[0], data.missing, data.test_share, data.files) == (
+        "weight",
+        "drop",
+        0.5,
+        ("../a.csv", "../b.csv"),
+    )
+    assert "customerID" in data.drop and load_config("new/course.toml").topology.n == 2
+
+
+def test_a_name_of_a_column_cannot_leave_its_comment(here: Path) -> None:
+    (here / "t.csv").write_text('"x\nrounds = 1_id",a,y\n' + "".join(f"p{n},{n % 5},{n % 2}\n" for n in range(40)))
+    assert main(["init", "--data", "t.csv"]) == 0
+    assert load_config("course.toml").data.drop == ("x\nrounds = 1_id",)
+
+
+@pytest.mark.parametrize("algorithm", ["dpsgd", "scaffold", "fedbuff", "ditto", "fedopt"])
+def test_settings_that_an_algorithm_refuses_are_left_out(here: Path, algorithm: str) -> None:
+    messy(here / "t.csv")
+    assert main(["init", "--data", "t.csv", "--algorithm", algorithm]) == 0
+    assert prepare(load_config("course.toml")).dataset.label_scale is not None

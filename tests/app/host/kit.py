@@ -63,18 +63,19 @@ class Sites:
             if (enrolled := self._open.pop(name, None)) is not None:
                 enrolled.close()
 
-    def enrolment(self, node: Node, data: str = "", **options: Any) -> Enrolment:
+    def enrolment(self, node: Node, data: str | LocalData = "", **options: Any) -> Enrolment:
         name = node.name
         own = {"runs": self.base / name, "privacy_ledgers": self.base / name / "ledgers", "name": name}
         display = Display(as_json=False, total=1)
         display.line = self.lines.setdefault(name, []).append
         given = NodeOptions(**{**own, "peers": () if name == "hub" else ("hub",), **options})
-        return Enrolment(node, given, self.config if name == "hub" else None, LocalData(data), display)
+        local = LocalData(data) if isinstance(data, str) else data
+        return Enrolment(node, given, self.config if name == "hub" else None, local, display)
 
     async def enrol(self, node: Node, data: str = "", *, serves: bool = True, **options: Any) -> Enrolled:
         """`serves`: whether the node passes the course on as it should."""
         enrolled = self._open[node.name] = await self.enrolment(node, data, **options).enrol()
-        node.add(*([enrolled.courier] if serves else []))
+        node.add(*([enrolled.courier] if serves and enrolled.courier not in node.roles else []))
         mark = enrolled.kept.mark
         await node.members.announce(seat=mark.seat, run=mark.run, grant=mark.grant)
         return enrolled

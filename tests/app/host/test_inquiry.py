@@ -20,7 +20,7 @@ def peer(name: str) -> Any:
     return SimpleNamespace(id=name)
 
 
-async def adopted(kind: DataKind) -> CourseText:
+async def adopted(kind: DataKind, pools: bool) -> CourseText:
     await asyncio.sleep(1)
     if kind.shape == (13,):
         raise ConfigError("no model takes this")
@@ -28,7 +28,7 @@ async def adopted(kind: DataKind) -> CourseText:
 
 
 def inquiry() -> Inquiry:
-    return Inquiry(DRAFT, "a".__eq__, adopted)
+    return Inquiry(DRAFT, (1, 2), {"a": 1, "b": 2}.get, adopted)
 
 
 async def test_a_description_counts_for_all_that_come_later() -> None:

@@ -1,0 +1,160 @@
+"""Looks at a table as a person would before training on it, and proposes the settings of [data] with their reasons."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import polars as pl
+
+from p2pfl.data.names import listed, matches
+from p2pfl.data.specs import DataSpec
+from p2pfl.data.tables.cells import Grid, read_grid
+from p2pfl.data.tables.features import MISSING, Column, is_of_names, read_columns
+from p2pfl.data.tables.numerals import GAPS
+
+__all__ = ["Decision", "survey"]
+
+_LABELS = ("label", "labels", "target", "class", "outcome", "diagnosis", "result", "y")
+"""Usual names of the column to predict."""
+_OF_CLASSES = re.compile(r"(?i)class|label|category|type|species")
+_ID = re.compile(r"(?i:(.*[\W_])?(id|ids|index|key|mrn|uuid|unnamed: \d+))|.*[a-z]I[Dd]")  # id, patient_id, PassengerId
+_NUMBERED = re.compile(r"(?i).*(number|[\W_](no|nr|num|code))\.?|no\.?|nr\.?|row")  # may be an id, or a count
+_NUMBER = r"^[+-]?[\d.,' ]*\d[.,]?([eE][+-]?\d+)?$"
+_CLASSES = 10  # whole numbers with more values than this are a quantity
+_CODES = 20  # a column with up to so many values can be read as categories
+_ODD = 8  # different texts among numbers that count as missing
+_MANY = 50  # rows; from here on, numbers that are all different and close together count the rows
+_CELLS = 1 << 26  # numbers in the one-hot encoding of one column
+_WORDS = 4  # in the average cell of free text
+_SHARED = 10  # rows that share the average value of a category
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The value of a setting, and the reason for it."""
+
+    field: str
+    value: Any
+    reason: str
+
+
+def survey(path: Path, spec: DataSpec, *, label: str) -> list[Decision]:
+    """The settings with which a table can be trained on. `spec`: what the user has set; `label`: empty if not given.
+
+    Raises ConfigError if the file cannot be read, or if it lacks a column that `spec` names.
+    """
+    grid = read_grid(path, [label] if label else (), spec.names)
+    unreadable = [name for name, cells in grid.columns.items() if cells.dtype.is_nested() or cells.dtype == pl.Binary]
+    left_out = (*unreadable, *matches(spec.drop, grid.columns).values())
+    decisions = [] if label else [_label(grid, left_out)]
+    label = label or str(decisions[0].value)
+    reading = replace(spec, label=label, drop=(*spec.drop, *unreadable), missing="fill", task="classification")
+    columns = read_columns(path, reading, grid=grid)
+    decisions += _task(columns.pop(label), spec)
+    columns = {name: column for name, column in columns.items() if name != spec.group and name not in spec.categories}
+    dropped = dict.fromkeys(unreadable, "has lists or bytes in its cells")
+    dropped |= {name: why for name, column in columns.items() if (why := _useless(column))}
+    mixed = {name: odd for name, column in columns.items() if name not in dropped and (odd := _odd_texts(column))}
+    codes = [name for name, each in columns.items() if name not in dropped and _has_codes(each, mixed=name in mixed)]
+    dropped |= {
+        name: "mixes numbers and many texts" for name, odd in mixed.items() if name not in codes and len(odd) > _ODD
+    }
+    gaps = {name: odd for name, odd in mixed.items() if name not in (*codes, *dropped)}
+    kept = [column for name, column in columns.items() if name not in dropped]
+    return [*decisions, *_of_columns(spec, dropped, codes, gaps), _missing(kept)]
+
+
+def _label(grid: Grid, left_out: Sequence[str]) -> Decision:
+    names = [name for name in grid.columns if name not in left_out] or ["label"]
+    usual = next((name for name in names if name.strip().lower() in _LABELS), None)
+    reason = "has a usual name for it" if usual else "is the last one; if another is right, change it"
+    return Decision("label", usual or names[-1], f"The column to predict. It {reason}.")
+
+
+def _task(label: Column, spec: DataSpec) -> Iterator[Decision]:
+    numbers = None if spec.labels or label.figures is None or _odd_texts(label) else label.numbers()
+    if numbers is None:
+        return
+    values = np.unique(numbers[~np.isnan(numbers)])
+    named = bool(_OF_CLASSES.search(label.name)) and not is_of_names(len(values), len(numbers))
+    if (values % 1).any() or is_of_names(len(values), len(numbers)) or (len(values) > _CLASSES and not named):
+        reason = f"The label has {len(values)} different numbers, so the model predicts a number."
+        yield Decision("task", "regression", reason)
+    else:
+        reason = f'The label has only {len(values)} different numbers; if they are a quantity, write "regression".'
+        yield Decision("task", "classification", reason)
+
+
+def _useless(column: Column) -> str:
+    """Why a column tells nothing about other rows; empty if it may."""
+    cells = column.cells.drop_nulls()
+    if not len(cells):
+        return "is empty"
+    values = cells.n_unique()
+    if column.dates is not None:
+        return ""
+    if (_ID.fullmatch(column.name) or not column.name) and (values > _CODES or is_of_names(values, len(cells))):
+        return "is an id"
+    if column.figures is not None:
+        return "is an id" if _counts_rows(column, values) else ""
+    words = float(np.mean(cells.head(1000).str.count_matches(r"\S+").to_numpy()))
+    if words >= _WORDS and len(cells) < _SHARED * values:
+        return "is free text"
+    many = is_of_names(values, len(cells)) or values * len(cells) > _CELLS
+    return "has too many different texts, as ids and names do" if many else ""
+
+
+def _counts_rows(column: Column, values: int) -> bool:
+    assert column.figures is not None
+    numbers, wrong = column.figures.values()
+    numbers = numbers[~np.isnan(numbers)]
+    if wrong is not None or (numbers % 1).any() or not is_of_names(values, len(numbers)):
+        return False
+    dense = values == len(numbers) >= _MANY and np.ptp(numbers) < 2 * values
+    return bool(dense) or _NUMBERED.fullmatch(column.name) is not None
+
+
+def _odd_texts(column: Column) -> list[str]:
+    """The different texts that keep a column of mostly numbers or dates from being read."""
+    if column.figures is not None and column.figures.unclear is None and column.figures.values()[1] is not None:
+        cells = column.figures.cells
+        odd = column.raw.cast(pl.String).filter(~cells.str.contains(_NUMBER).fill_null(value=True))
+    elif column.dates is not None and column.dates.unclear is None:
+        wrong = np.isnan(column.dates.values()[0]) & column.cells.is_not_null().to_numpy()
+        odd = column.raw.cast(pl.String).filter(pl.Series(wrong))
+    else:
+        return []
+    return odd.str.strip_chars().unique(maintain_order=True).to_list()
+
+
+def _has_codes(column: Column, *, mixed: bool) -> bool:
+    """Whether the numbers of a column are names: an id of a few things, or a few numbers among texts such as 3+."""
+    return (
+        column.figures is not None and (mixed or bool(_ID.fullmatch(column.name))) and column.cells.n_unique() <= _CODES
+    )
+
+
+def _of_columns(
+    spec: DataSpec, dropped: Mapping[str, str], codes: Sequence[str], gaps: Mapping[str, Sequence[str]]
+) -> Iterator[Decision]:
+    if dropped:
+        reasons = "\n".join(f"{name!r} {why}." for name, why in dropped.items())
+        yield Decision("drop", [*spec.drop, *dropped], f"Columns that the model does not get:\n{reasons}")
+    if codes:
+        reason = f"The numbers in {listed(codes)} are read as names."
+        yield Decision("categories", {**spec.categories, **{name: [] for name in codes}}, reason)
+    if gaps:
+        texts = list(dict.fromkeys(text for odd in gaps.values() for text in odd))
+        reason = f"{listed(texts)} among the values of {listed(list(gaps))} count as missing, beside the usual texts."
+        yield Decision("missing_values", [*(spec.missing_values or (*MISSING, *GAPS)), *texts], reason)
+
+
+def _missing(columns: Sequence[Column]) -> Decision:
+    cells = sum(column.cells.null_count() for column in columns)
+    here = f"This table has {cells} empty cells" if cells else "Other sites may have empty cells"
+    return Decision("missing", "fill", f'{here}. They get the mean of all sites; "drop" would leave their rows out.')

@@ -1,0 +1,155 @@
+"""Hosts prepare their data together, and get the bytes that a simulation gets."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from p2pfl.app.course.build import prepare
+from p2pfl.app.host.joining import fetch_course, offer_data, take_seat
+from p2pfl.app.host.options import LocalData
+from p2pfl.app.host.registrar import FetchCourse, Join
+from p2pfl.app.inference.trained_model import inputs_of
+from p2pfl.data.likeness import kind_of
+from p2pfl.errors import AggregationAborted, ConfigError, PolicyError, RemoteError
+from p2pfl.rounds.sums.adder import SumAdder
+from p2pfl.wire.reveals import Reveals
+from tests.app.host.kit import Sites, course, patients
+
+TRAINS = {"course": {"server_trains": True}, "topology": {"n": 3}}
+
+
+def tables(folder, seats):
+    towns = {seat: ["Leprosarium"] * 2 + [f"Town {seat}"] * 58 for seat in seats}
+    return {seat: patients(folder / f"{seat}.csv", town=towns[seat]) for seat in seats}
+
+
+async def enrol(stack, sites, **sources):
+    """Enrol the hub and these sites at once. A source may be a pair of data and options."""
+    tasks, sites.told = {}, {}
+    async with asyncio.TaskGroup() as group:
+        for name, source in sources.items():
+            data, options = source if isinstance(source, tuple) else (source, {})
+            node = await stack.enter_async_context(sites.node(name))
+            told = sites.told[name] = set()
+            node.dispatch.tap = SimpleNamespace(sending=lambda peer, body, told=told: told.add(body.reveals))
+            tasks[name] = group.create_task(sites.enrol(node, data, **options))
+    return {name: task.result() for name, task in tasks.items()}
+
+
+@pytest.mark.parametrize(
+    ("settings", "seats", "sums"),
+    [
+        (TRAINS, (0, 1, 2), Reveals.MASKED_SUMS),
+        ({"course": {"privacy": "secagg", "evaluate": "none"}}, (1, 2, 3), Reveals.MASKED_SUMS),
+        ({"course": {"name": "dpsgd"}, "topology": {"n": 3}}, (0, 1, 2), Reveals.MASKED_SUMS),
+        ({"course": {"evaluate": "clients"}, "topology": {"n": 3}}, (1, 2), Reveals.PLAIN_SUMS),
+    ],
+)
+async def test_hosts_agree_with_the_simulation(tmp_path, settings, seats, sums):
+    files = tables(tmp_path, seats)
+    config = course(f"{tmp_path}/{{seat}}.csv", **settings)
+    sources = {"hub": ""} | {f"site{seat}": (files[seat], {"seat": seat}) for seat in seats if seat}
+    async with AsyncExitStack() as stack:
+        hosts = await enrol(stack, sites := Sites(tmp_path, config), **sources)
+        simulated = prepare(config)
+        for host in hosts.values():
+            seat = host.kept.mark.seat
+            assert kind_of(host.setup.dataset) == kind_of(simulated.dataset)
+            assert seat not in seats or torch.equal(host.setup.dataset.x, simulated.shards[seat].dataset.x)
+        assert simulated.dataset.features[2:] == tuple(f"town=Town {seat}" for seat in seats)
+        assert sites.told["site2"] & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS} == {sums}
+        assert not any("Leprosarium" in str(host.courier.course) for host in hosts.values())
+
+
+async def test_late_and_restarted_sites_take_the_stored_figures(tmp_path):
+    files = tables(tmp_path, range(4))
+    sites = Sites(tmp_path, course(files[0], course={"min_clients": 2}))
+    async with AsyncExitStack() as stack:
+        first = kind_of((await enrol(stack, sites, hub="", a=files[1], b=files[2]))["a"].setup.dataset)
+    assert first.rows == 96
+    async with AsyncExitStack() as stack:
+        again = await enrol(stack, sites, hub="", a=files[1], late=files[3])
+        assert [kind_of(host.setup.dataset) for host in again.values()] == [first] * 3
+        assert not again["late"].setup.dataset.x[:, 2:].any() and Reveals.DESCRIPTION not in sites.told["late"]
+
+
+async def test_a_hub_that_restarts_before_the_sum_prepares_again(tmp_path):
+    files = tables(tmp_path, range(3))
+    sites = Sites(tmp_path, course(files[0], **TRAINS))
+    async with sites.node("a") as a:
+        joining = asyncio.create_task(sites.enrol(a, files[1]))
+        async with sites.node("hub") as hub:
+            founding = asyncio.create_task(sites.enrol(hub))
+            while not any("other sites" in what for what, _ in a.waits()):
+                await a.change() if not a.peers else await asyncio.sleep(0.01)
+            joining.cancel(), founding.cancel()
+            await asyncio.wait([joining, founding])
+    async with AsyncExitStack() as stack:
+        hosts = await enrol(stack, sites, hub="", a=files[1], b=files[2])
+        assert {host.setup.dataset.pooled_rows for host in hosts.values()} == {144}
+    assert len(list((tmp_path / "hub").glob("fedavg-*"))) == 1
+
+
+async def test_a_site_fits_its_own_export_and_keeps_how(tmp_path):
+    sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), topology={"n": 2}))
+    own = tmp_path / "a.csv"
+    rows = (f"{n or ''},120,P{n},{('ILL', 'Well')[n % 2]}\n" for n in range(40))
+    own.write_text("Years,PRESSURE,name,Diagnosis\n" + "".join(rows))
+    async with sites.node("hub") as hub, sites.node("a") as a:
+        founding = asyncio.create_task(sites.enrol(hub))
+        data = LocalData(str(own), missing="fill")
+        with pytest.raises(ConfigError, match="'Years'.*--column age=YOURS"):
+            await sites.enrol(a, data)
+        with pytest.raises(PolicyError, match="'years'"):
+            await sites.enrol(a, data, column=("age=years",), columns=("age", "pressure", "diagnosis"))
+        site = await sites.enrol(a, data, column=("age=years",))
+        assert site.setup.dataset.features == (await founding).setup.dataset.features == ("age", "pressure")
+        assert site.setup.dataset.y[:2].tolist() == [0, 1] and site.setup.dataset.x[0, 0].abs() < 1e-6
+        assert inputs_of(site.setup, site.export)["whole"].own.names == {"age": "years"}
+
+
+async def test_the_hub_does_not_wait_for_code_that_reads_its_own_data(tmp_path):
+    file = patients(tmp_path / "hub.csv")
+    data = {"label": "age", "task": "regression"}
+    sites = Sites(tmp_path, course(file, topology={"n": 2}, data=data))
+    async with sites.node("hub") as hub, sites.node("a") as a:
+        founding = asyncio.create_task(sites.enrol(hub))
+        draft = await fetch_course(a, print)
+        with pytest.raises(RemoteError, match="upgrade"):
+            await a.peer(hub.id).ask(FetchCourse())
+        with pytest.raises(RemoteError, match="seat"):
+            await offer_data(a, draft, None)
+        await take_seat(a, hub.id, draft.run, Join(draft.hash, "a", None))
+        kind = (await offer_data(a, draft, None)).kind
+        assert kind == kind_of((await founding).setup.dataset) and kind.scaling and kind.label_scale is None
+
+
+@pytest.mark.parametrize(("names", "masked"), [("a", False), ("abc", False), ("abh", True)])
+async def test_a_secure_course_gives_no_sum_that_singles_a_site_out(tmp_path, names, masked):
+    files = tables(tmp_path, range(5))
+    sites = Sites(tmp_path, course(files[0], course={"privacy": "secagg", "server_trains": True}, topology={"n": 5}))
+    async with AsyncExitStack() as stack:
+        nodes = {name[0]: await stack.enter_async_context(sites.node(name)) for name in ("hub", "a", "b", "c")}
+        data = zip(nodes.values(), ("", *list(files.values())[1:]), strict=False)
+        tasks = [asyncio.create_task(sites.enrol(node, file, require="secure-sum")) for node, file in data]
+        run = (await fetch_course(nodes["a"], print)).run
+        with pytest.raises(AggregationAborted):
+            await SumAdder(nodes["h"], run, "preparation", [nodes[name].id for name in names], masked=masked).total(b"")
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+
+async def test_older_nodes_can_join_data_that_need_no_preparation(tmp_path):
+    for name, config in (
+        ("digits", course()),
+        ("alone", course(patients(tmp_path / "t.csv"), data={"prepare": "alone"})),
+    ):
+        sites = Sites(tmp_path / name, config)
+        async with sites.node("hub") as hub:
+            assert "prepare" not in (await sites.enrol(hub)).courier.course.for_peer(placeholders=False).text

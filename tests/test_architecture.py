@@ -75,7 +75,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "re.compile", "struct.Struct", "threading.Lock", "threading.RLock", "time.get_clock_info", "tuple",
     "slice", "type", "tyro.conf.arg",
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
-    "Command", "HelpPage", "Preset", "Versions",  # ours
+    "Command", "Decision", "HelpPage", "Preset", "Versions",  # ours
     "fields", "including", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "vertical_algorithm",

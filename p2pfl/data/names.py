@@ -102,7 +102,7 @@ def lacking(whose: str, missing: Sequence[str], unused: Sequence[str]) -> str:
     sentence = f"{whose} lacks the column{'s' * (len(missing) > 1)} {', '.join(map(repr, missing[:40]))}"
     if not unused:
         return f"{sentence}; add them to the table, or ask the hub to list them in data.drop"
-    cutoff = 0.0 if len(missing) == len(unused) == 1 else 0.5  # a wrong guess would be pasted, too
+    cutoff = 0.0 if len(missing) == len(unused) == 1 else 0.7  # a wrong guess would be pasted, too
     guesses = ((name, get_close_matches(name, unused, 1, cutoff) or ["YOURS"]) for name in missing[:_SHOWN])
     pairs = " ".join(shlex.quote(f"{name}={own[0]}") for name, own in guesses)
     return f"{sentence}, and has {listed(unused)} instead; rename those that mean the same, as in --column {pairs}"

@@ -21,7 +21,7 @@ from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.withheld import guesses
 from p2pfl.errors import require
 
-__all__ = ["Figures", "Sums", "is_total", "label_figures", "label_scale", "prepared", "summand", "united"]
+__all__ = ["ColumnFigures", "Sums", "is_total", "label_figures", "label_scale", "prepared", "summand", "united"]
 
 _SUMS = 4  # for each feature: cells, their total, the total of their squares, and the cells that are not 0 or 1
 _UNIT = 1 << 64  # of the numbers in a masked sum
@@ -36,7 +36,7 @@ Sums = Mapping[str, Sequence[Fraction]]
 """The sums of each column, by its name."""
 
 
-class Figures(NamedTuple):
+class ColumnFigures(NamedTuple):
     """The pooled figures of one column."""
 
     cells: int
@@ -46,7 +46,7 @@ class Figures(NamedTuple):
     """Whether all cells are 0 or 1."""
 
     @classmethod
-    def of(cls, sums: Sequence[Fraction]) -> Figures:
+    def of(cls, sums: Sequence[Fraction]) -> ColumnFigures:
         """The figures that the sums of a column give."""
         cells, total, squares, others = sums
         if cells <= 0:
@@ -102,9 +102,9 @@ def is_total(total: Sums, outline: DataKind) -> bool:
     return {name: len(sums) for name, sums in total.items()} == lengths and total[_ROWS][0] >= 1
 
 
-def label_figures(dataset: Dataset) -> Figures:
+def label_figures(dataset: Dataset) -> ColumnFigures:
     """The figures of the training labels of one data set."""
-    return Figures.of(_label_sums(dataset))
+    return ColumnFigures.of(_label_sums(dataset))
 
 
 def _label_sums(dataset: Dataset) -> Sequence[Fraction]:
@@ -176,7 +176,7 @@ def prepared(
 
     `raw`: places of features that must not be scaled; `label`: whether a numeric label may be.
     """
-    columns = [Figures.of(total.get(name, _NOTHING)) for name in _names(kind)]
+    columns = [ColumnFigures.of(total.get(name, _NOTHING)) for name in _names(kind)]
     scales = [(0.0, 1.0) if place in raw else column.scale for place, column in enumerate(columns)]
     large = len(kind.shape) == 1 and any(column.is_large for column in columns)
     scaled = standardise is True or (standardise == "auto" and large)
@@ -184,12 +184,12 @@ def prepared(
         kind,
         scaling=Scaling(*zip(*scales, strict=True)) if scaled else None,
         fills=tuple(_single(column.mean) for column in columns) if kind.features else (),
-        label_scale=label_scale(Figures.of(total[_LABEL]), standardise) if label else None,
+        label_scale=label_scale(ColumnFigures.of(total[_LABEL]), standardise) if label else None,
         rows=int(total[_ROWS][0]),
     )
 
 
-def label_scale(label: Figures, standardise: bool | Literal["auto"]) -> tuple[float, float] | None:
+def label_scale(label: ColumnFigures, standardise: bool | Literal["auto"]) -> tuple[float, float] | None:
     """The mean and the divisor for a numeric label; None if it stays as it is."""
     far = label.is_large or 0 < label.deviation < 1 / LARGE
     return label.scale if not label.is_flag and (standardise is True or (standardise == "auto" and far)) else None

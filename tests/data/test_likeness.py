@@ -36,7 +36,7 @@ def test_columns_are_matched_by_name(tmp_path: Path, first) -> None:
 
 def test_a_column_that_is_missing_is_named(tmp_path: Path, first) -> None:
     other = read(tmp_path, "age,zinc,label", [f"{age},{iron},{label}" for age, iron, label in ROWS])
-    with pytest.raises(ConfigError, match=r"'iron' is in the data of seat 1, but not of seat 2: .*age, zinc"):
+    with pytest.raises(ConfigError, match=r"seat 2 lacks the column 'iron'.*--column iron=zinc"):
         Likeness.of(first, "seat 1").fit(other, "seat 2")
 
 
@@ -49,10 +49,10 @@ def test_a_host_without_one_class_numbers_the_others_as_all_do(tmp_path: Path, f
 
 
 def test_other_classes_are_refused_with_both_lists_and_the_setting(tmp_path: Path, first) -> None:
-    other = read(tmp_path, "age,iron,label", [f"{age},{iron},{label.title()}" for age, iron, label in ROWS])
-    with pytest.raises(ConfigError, match=r"classes Healthy, Ill, but seat 1 has healthy, ill; .*data.labels") as found:
+    other = read(tmp_path, "age,iron,label", [f"{age},{iron},{label}?" for age, iron, label in ROWS])
+    with pytest.raises(ConfigError, match=r"'ill\?', but seat 1 has only 'healthy', 'ill'; .*data.labels") as found:
         Likeness.of(first, "seat 1").fit(other, "seat 2")
-    assert '["healthy", "ill", "Healthy", "Ill"]' in str(found.value)
+    assert '["healthy", "ill", "healthy?", "ill?"]' in str(found.value)
 
 
 @pytest.mark.parametrize("kind", ["csv", "npz"])
@@ -70,11 +70,11 @@ def test_labels_give_the_order_of_classes_in_every_source(tmp_path: Path, kind: 
 
 def test_a_class_that_is_not_among_the_labels_is_named(tmp_path: Path) -> None:
     np.savez(tmp_path / "data.npz", x=np.zeros((4, 2), np.float32), y=np.array(["a", "b", "a", "b"]))
-    with pytest.raises(ConfigError, match=r"data.labels is a, but data has the class 'b'"):
+    with pytest.raises(ConfigError, match=r"data.labels is 'a', but data has the class 'b'"):
         load_dataset(DataSpec(str(tmp_path / "data.npz"), labels=("a",)))
 
 
-@pytest.mark.parametrize(("label", "refused"), [("ill", False), ("Ill", True)])
+@pytest.mark.parametrize(("label", "refused"), [("ill", False), ("Ill", False), ("sick", True)])
 def test_a_simulation_compares_the_files_of_its_nodes_as_hosts_do(tmp_path: Path, label: str, refused: bool) -> None:
     for seat in range(3):
         header, name = ("iron,age,label", label) if seat == 2 else ("age,iron,label", "ill")
@@ -82,9 +82,10 @@ def test_a_simulation_compares_the_files_of_its_nodes_as_hosts_do(tmp_path: Path
         lines = [",".join(str(row[column]) for column in header.split(",")) for row in cells]
         (tmp_path / f"s{seat}.csv").write_text("\n".join((header, *lines)))
     tables = {"topology": {"n": 3}, "data": {"source": f"{tmp_path}/s{{seat}}.csv"}, "partition": {"scheme": "own"}}
+    tables["data"]["prepare"] = "alone" if refused else "together"  # sites that prepare together unite their classes
     config = from_mapping({"course": {"name": "fedavg"}, **tables})
     if refused:
-        with pytest.raises(ConfigError, match="seat 2 has the classes Ill, healthy, but seat 0 has healthy, ill"):
+        with pytest.raises(ConfigError, match="seat 2 has the classes 'sick', but seat 0 has only 'healthy', 'ill'"):
             prepare(config)
     else:
         shards = prepare(config).shards

@@ -28,7 +28,8 @@ from p2pfl.topology.file import toml_value
 
 __all__ = ["init_command"]
 
-_TABLES = ("course", "topology", "data", "partition", "train")
+_TABLES = ("course", "topology", "data", "partition", "train", "metrics")
+_OPTIONAL = ("course.", "train.", "metrics.")  # tables whose proposals an algorithm may refuse
 _SITES = 3
 _TOLD = ("data.label", "data.task", "data.drop", "data.missing_values")  # guesses that the user should see at once
 _OF_SITES = (
@@ -38,6 +39,7 @@ _OF_SITES = (
 _OF_TABLES = (
     Decision("data.standardise", True, "All sites scale numbers by their pooled mean and deviation."),
     Decision("course.rounds", 100, "Many short rounds suit sites whose rows differ."),
+    Decision("metrics.pooled", True, "At the end, the sites measure the model together, on rows that they held out."),
     Decision("train.steps", 10, "Batches in each round, however many rows a site has."),
     Decision("train.lr", 0.05, "The learning rate. Lower it if the loss jumps."),
     Decision("train.clip", 5.0, "Limits each step, so that a few extreme cells cannot ruin the model."),
@@ -165,7 +167,7 @@ def _fitting(settings: _Settings, nodes: int | None) -> tuple[_Settings, list[st
     try:
         return whole, data_notes(prepare(from_mapping(_tables(whole))))
     except ConfigError as error:
-        optional = (name for name, each in settings.items() if each.reason and name.startswith(("course.", "train.")))
+        optional = (name for name, each in settings.items() if each.reason and name.startswith(_OPTIONAL))
         refused = next((name for name in optional if name in str(error)), None)
         numbers = "regression" in str(error) and "data.source" in settings and _TASK.field not in settings
         if refused is None and not numbers:

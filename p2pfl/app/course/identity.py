@@ -76,6 +76,8 @@ def chooses_bounds(course: Mapping[str, Any]) -> bool:
         return False
     table = course["course"]["secagg"]
     return course.get("privacy", {}).get("mode") != "ddp" and not (table.get("bits") or table.get("most_examples"))
+
+
 def as_released(course: dict[str, Any]) -> dict[str, Any]:
     """A stored or received course. If it lacks `data.prepare`, its run prepares the data as earlier releases did."""
     data = course.get("data")

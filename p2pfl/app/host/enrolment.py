@@ -27,7 +27,7 @@ from p2pfl.app.host.inquiry import DescribeData, Inquiry, Offer
 from p2pfl.app.host.joining import OwnSeat, ask_registrar, fetch_course, offer_data, take_seat
 from p2pfl.app.host.offers import course_to_play, store_course, stored_text, vouched
 from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.pooling import Pooling
+from p2pfl.app.host.pooling import JointPreparation
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
 from p2pfl.app.host.resume import OpenRun, StoredRun, begin, begun, concluded, left_behind, resume_run
 from p2pfl.app.host.service.network_access import by_ip_address, directions, offer
@@ -189,7 +189,7 @@ class Enrolment:
         self, config: Config[Any], inquiry: Inquiry, raw: Setup | None, seat: int, journal: Journal
     ) -> DataKind:
         """Wait for the sites that begin the course, and prepare the data with them."""
-        pooling, offers = Pooling(self.node, config, self.options, inquiry.course), inquiry.offers
+        pooling, offers = JointPreparation(self.node, config, self.options, inquiry.course), inquiry.offers
         if raw is not None and seat in inquiry.holders:
             await pooling.contribute(raw.dataset, journal)
             offers[seat] = Offer(self.node.id, inquiry.course.kind)
@@ -348,7 +348,7 @@ class Enrolment:
             raw = raw or await self._prepared(config, seat, likeness_of(draft), describes=True)
             if not self.site.is_raw(raw):
                 raise CourseError("the hub asks for pooled figures, but its course does not pool such data")
-            await Pooling(self.node, config, self.options, draft).contribute(raw.dataset, journal)
+            await JointPreparation(self.node, config, self.options, draft).contribute(raw.dataset, journal)
             kind = self.site.description(raw, seat)
         return raw, await self._of_run(await offer_data(self.node, draft, kind), draft)
 

@@ -25,13 +25,13 @@ from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
 from p2pfl.rounds.sums.adder import SumAdder
 from p2pfl.rounds.sums.contributor import Contributor, SumRules
 
-__all__ = ["Pooling"]
+__all__ = ["JointPreparation"]
 
 _TOPIC = "preparation"
 
 
 @dataclass(frozen=True, slots=True)
-class Pooling:
+class JointPreparation:
     """The joint preparation of one run. `draft`: its course, with the outline of the data."""
 
     node: Node
@@ -74,6 +74,8 @@ class Pooling:
         """
         outline = self.draft.kind
         sites = {offer.peer: offer.kind for _, offer in sorted(offers.items()) if offer.kind is not None}
+        if hides_figures(self.config) and len(sites) < MIN_MASKED:
+            raise CourseError(f"only {len(sites)} sites offer data, too few to hide their figures; start with --fresh")
         if sites:
             masked = len(sites) >= MIN_MASKED and self.node.transport.signer is not None
             total: Sums = (await SumAdder(self.node, self.draft.run, _TOPIC, sites, masked=masked).total(b"")).reals

@@ -15,7 +15,7 @@ import numpy as np
 from p2pfl.app.course.build import Setup, build_topology, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, to_mapping
-from p2pfl.app.course.preparation import pools
+from p2pfl.app.course.preparation import hides_figures, pools
 from p2pfl.app.course.seat_data import AlreadyRead, settled, told_kind, why_without_data
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.site.rules import SiteFacts, columns_of
@@ -148,7 +148,8 @@ class SiteData:
         values = (*(f"{label}={name}" for name in kind.classes), *(name for name in kind.features if "=" in name))
         named, hidden = tuple(filterfalse(is_withheld, values)), tuple(filter(is_withheld, values))
         facts = replace(facts, describes=True, values=named, withheld=hidden)
-        if self.is_raw(setup) or ((kind.scaling or kind.label_scale) and not config.data.ranges):
+        adds = self.is_raw(setup) and (seat in setup.shards or not hides_figures(config))
+        if adds or ((kind.scaling or kind.label_scale) and not config.data.ranges):
             facts = replace(facts, scaling_rows=len(dataset.train_indices))
         if self._hides_values(setup, seat) and config.partition.scheme == "own":
             unlisted = {column or label: rest for column, rest in withheld.items()}

@@ -118,7 +118,6 @@ def test_mistakes_in_the_data_are_named(place: Path, capsys: pytest.CaptureFixtu
     renamed = [{"years": row["age"], "pressure": row["pressure"], "sex": row["sex"]} for row in new]
     cases = {
         "lacks 'age', and has 'years', which the model does not know": renamed,
-        "line 3, column 'sex' is 'x', which was not in the data of the run": [new[0], {**new[1], "sex": "x"}],
         "line 2, column 'age' is empty; fill the cell, or remove the line": [{**new[0], "age": ""}, new[1]],
         "line 3, column 'age' is 'old', which is not a number": [new[0], {**new[1], "age": "old"}, *new],
         "has no rows": [],

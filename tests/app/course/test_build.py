@@ -275,7 +275,7 @@ def test_who_hides_nothing_is_told_so(course: dict[str, str], privacy: dict[str,
         from_mapping({"course": {"name": "fedavg", "weights": "equal", **course}, "privacy": privacy})
     )
     assert len(found) == notes
-    assert all("can learn of its examples" in note for note in found)
+    assert all("can infer training data" in note for note in found)
     assert len(privacy_notes(from_mapping({"course": {"name": "dpsgd"}}))) == 1
 
 

@@ -107,8 +107,7 @@ def test_each_host_has_examples_of_its_own() -> None:
     config = course("./load.py:of_hospital", "own")
     setup = prepare(config)
     assert sizes(setup) == [16, 32, 48]
-    first = prepare(config, seat=1)
-    host = prepare(config, 3, Likeness.of(first.dataset, "the first"))
+    host = prepare(config, 3, Likeness.of(setup.dataset, "the course"))
     assert torch.equal(host.shards[3].dataset.x, setup.shards[3].dataset.x)
     with pytest.raises(ConfigError, match="returns None for seat 0; start this node with --without-data"):
         prepare(config, seat=0)

@@ -40,16 +40,16 @@ def course(folder: Path, **tables: Any) -> Config[Any]:
 
 
 @pytest.mark.parametrize(("first", "seats"), [(0, (0, 1, 2)), (1, (1, 2))])
-def test_all_seats_scale_by_the_figures_of_the_first_that_has_data(
+def test_seats_that_prepare_alone_scale_by_the_figures_of_the_first_that_has_data(
     tmp_path: Path, first: int, seats: tuple[int, ...]
 ) -> None:
     write(tmp_path, *seats)
-    setup = prepare(course(tmp_path))
-    alone = prepare(course(tmp_path), seat=first)
+    config = course(tmp_path, data={"source": f"{tmp_path}/hospital-{{seat}}.csv", "prepare": "alone"})
+    setup, alone = prepare(config), prepare(config, seat=first)
     assert setup.dataset.scaling == alone.dataset.scaling is not None
     for seat, shard in setup.shards.items():
         assert shard.dataset.scaling == alone.dataset.scaling
-        host = prepare(course(tmp_path), seat, Likeness.of(alone.dataset, "the first"))
+        host = prepare(config, seat, Likeness.of(alone.dataset, "the first"))
         assert torch.equal(host.shards[seat].dataset.x, shard.dataset.x)
     assert set(scaling_figures(setup)["standardised"]) == {"age", "income", "smoker"}  # type: ignore[call-overload]
     assert any("data.standardise = false leaves them as they are" in note for note in data_notes(setup))
@@ -62,12 +62,14 @@ def plain_features(setup: Setup) -> bool:
 @pytest.mark.parametrize(
     ("tables", "scheme", "scaled"),
     [
-        ({"privacy": "secagg"}, "own", False),
+        ({"privacy": "secagg"}, "own", True),
+        ({"privacy": "secagg", "prepare": "alone"}, "own", False),
+        ({"mode": "ldp"}, "own", False),
         ({"privacy": "secagg"}, "iid", True),
         ({"mode": "ldp"}, "iid", False),
         ({}, "iid", True),
     ],
-    ids=["summed in secret", "summed in secret, dealt", "noised", "plain"],
+    ids=["pooled in secret", "summed in secret", "noised, own", "summed in secret, dealt", "noised", "plain"],
 )
 def test_figures_are_not_told_where_updates_are_hidden(
     tmp_path: Path, tables: dict[str, str], scheme: str, scaled: bool
@@ -78,11 +80,11 @@ def test_figures_are_not_told_where_updates_are_hidden(
     named = {"name": "fedavg", "weights": "equal", "privacy": tables.get("privacy", "plain")}
     source = f"{tmp_path}/hospital-{'{seat}' if scheme == 'own' else '1'}.csv"
     more |= {"topology": {"n": 4}, "partition": {"scheme": scheme}}
-    setup = prepare(course(tmp_path, course=named, data={"source": source}, **more))
-    assert plain_features(setup) is not scaled
-    assert any("hosts share no means of features; set data.standardise" in note for note in data_notes(setup)) is not (
-        scaled
+    setup = prepare(
+        course(tmp_path, course=named, data={"source": source, "prepare": tables.get("prepare", "together")}, **more)
     )
+    assert plain_features(setup) is not scaled
+    assert any("hosts share no means of features; give public" in note for note in data_notes(setup)) is not (scaled)
 
 
 @pytest.mark.parametrize("chosen", [True, False])
@@ -90,7 +92,7 @@ def test_a_choice_of_the_user_holds(tmp_path: Path, chosen: bool) -> None:
     write(tmp_path, 1, 2)
     data = {"source": f"{tmp_path}/hospital-{{seat}}.csv", "standardise": chosen}
     setup = prepare(course(tmp_path, data=data))
-    assert setup.dataset.scaling is None and plain_features(setup) is not chosen
+    assert (setup.dataset.scaling is not None) is chosen and plain_features(setup) is not chosen
 
 
 def test_a_host_without_data_has_the_same_model(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -47,6 +48,7 @@ class Sites:
         self.base, self.config, self.network = base, config, MemoryNetwork()
         self.lines: dict[str, list[str]] = {}
         self._signers: dict[str, IdentitySigner] = {}
+        self._founding: dict[str, asyncio.Task[Enrolled]] = {}
         self._open: dict[str, Enrolled] = {}
 
     @asynccontextmanager
@@ -58,7 +60,12 @@ class Sites:
         node.dispatch.expecting = True
         try:
             async with node:
-                yield node
+                try:
+                    yield node
+                finally:
+                    if (task := self._founding.pop(name, None)) is not None:
+                        task.cancel()
+                        await asyncio.wait([task])
         finally:
             if (enrolled := self._open.pop(name, None)) is not None:
                 enrolled.close()
@@ -79,3 +86,12 @@ class Sites:
         mark = enrolled.kept.mark
         await node.members.announce(seat=mark.seat, run=mark.run, grant=mark.grant)
         return enrolled
+
+    async def found(self, hub: Node, **options: Any) -> asyncio.Task[Enrolled]:
+        """Start the hub, and return once it offers its course. It may still wait for the sites' data."""
+        task = self._founding[hub.name] = asyncio.create_task(self.enrol(hub, **options))
+        while hub.members.own.seat is None and not task.done():
+            await asyncio.wait([task], timeout=0.01)
+        if task.done():
+            task.result()
+        return task

@@ -32,16 +32,16 @@ async def test_a_site_reads_the_terms_and_leaves_no_trace(tmp_path: Path) -> Non
     sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), course={"evaluate": "both"}))
     async with sites.node("hub") as hub, sites.node("a") as a:
         heard, table = Heard(hub), patients(tmp_path / "a.csv")
-        await sites.enrol(hub)
+        await sites.found(hub)
         text, joins = await page(sites, a, table)
         assert joins and "train on 48 rows" in text and "age, pressure, diagnosis" in text
         assert "Its update (without noise). Goes to: the server." in text and "Metrics of a model" in text
-        assert "deviation" not in text, "only the hub describes its data"
+        assert "sums of values and squares, masked" in text and "The mean and the deviation of each" not in text
         text, joins = await page(sites, a, table, require="secure-sum", min_rows=50, epsilon_delta=1e-6)
-        assert not joins and text.count("BROKEN") == 3 and "Holds: epsilon_delta" in text
+        assert not joins and text.count("BROKEN") == 4 and "Holds: epsilon_delta" in text
         text, joins = await page(sites, a, columns=("age", "diagnosis"))
         assert not joins and "BROKEN: the course uses 'pressure'" in text
-        text, joins = await page(sites, a, patients(tmp_path / "b.csv", iron=["1"] * 60))
+        text, joins = await page(sites, a, patients(tmp_path / "b.csv", age=["old"] * 60))
         assert not joins and "do not fit" in text and "Its update" in text
     assert set(heard.tags) == {"Roster", "FetchCourse"} and not (tmp_path / "a").exists()
 
@@ -75,7 +75,7 @@ async def test_a_site_may_have_removed_the_columns_that_the_hub_drops(tmp_path: 
     table = patients(tmp_path / "hub.csv", id=[str(row) for row in range(60)])
     sites = Sites(tmp_path, course(table, data={"drop": ["id"]}, course={"privacy": "secagg", "rounds": 3}))
     async with sites.node("hub") as hub, sites.node("a") as a:
-        await sites.enrol(hub)
+        await sites.found(hub)
         text, joins = await page(sites, a, patients(tmp_path / "a.csv"), sessions_per_hour=2, values=("gendr=x",))
     assert joins and "Warning: sessions_per_hour" in text and "Warning: values" in text
 

@@ -357,19 +357,19 @@ async def test_hosts_agree_on_columns_and_classes_by_their_names(tmp_path: Path)
     files = {
         "hub": ["age,iron,label", *(f"{age},{iron},{label}" for age, iron, label in rows)],
         "a": ["iron,label,age", *(f"{iron},{label},{age}" for age, iron, label in rows)],
-        "b": ["age,iron,label", *(f"{age},{iron},{label.title()}" for age, iron, label in rows)],
+        "b": ["age,iron,label", *(f"{age},{iron},{label}ish" for age, iron, label in rows)],
     }
     for name, lines in files.items():
         (tmp_path / f"{name}.csv").write_text("\n".join(lines))
     plain = to_mapping(CONFIG)
-    data = {**plain["data"], "source": str(tmp_path / "hub.csv")}
+    data = {**plain["data"], "source": str(tmp_path / "hub.csv"), "prepare": "alone"}
     site = Site(tmp_path, from_mapping({**plain, "data": data, "partition": {"scheme": "own"}}))
     async with site.node("hub") as hub, site.node("a") as a, site.node("b") as b:
         first = await site.enrol(hub)
         same = await site.enrol(a, LocalData(str(tmp_path / "a.csv")))
         assert same.setup.dataset.features == ("age", "iron")
         assert torch.equal(same.setup.dataset.x, first.setup.dataset.x)
-        with pytest.raises(ConfigError, match=r"this host has the classes Ill, Well, but the hub has ill, well"):
+        with pytest.raises(ConfigError, match=r"classes 'illish', 'wellish', but the hub has only 'ill', 'well'"):
             await site.enrol(b, LocalData(str(tmp_path / "b.csv")))
         end(first, same)
 
@@ -378,7 +378,7 @@ async def test_a_host_may_have_another_name_for_the_label(tmp_path: Path) -> Non
     rows = "61,9,ill\n40,8,well\n" * 20
     (tmp_path / "hub.csv").write_text(f"age,iron,diagnosis\n{rows}")
     (tmp_path / "a.csv").write_text(f"age,iron,Diagnose\n{rows}")
-    data = {"source": str(tmp_path / "hub.csv"), "label": "diagnosis"}
+    data = {"source": str(tmp_path / "hub.csv"), "label": "diagnosis", "prepare": "alone"}
     site = Site(tmp_path, from_mapping(to_mapping(CONFIG) | {"data": data, "partition": {"scheme": "own"}}))
     async with site.node("hub") as hub, site.node("a") as a:
         first = await site.enrol(hub)
@@ -419,7 +419,7 @@ async def test_a_run_scales_features_as_it_did_when_it_began(tmp_path: Path, old
     rows = "".join(f"{age},{age % 7},{'ill' if age % 2 else 'well'}\n" for age in range(20, 60))
     (tmp_path / "hub.csv").write_text(f"age,iron,label\n{rows}")
     plain = to_mapping(CONFIG)
-    data = {**plain["data"], "source": str(tmp_path / "hub.csv"), "subsample": 1.0}
+    data = {**plain["data"], "source": str(tmp_path / "hub.csv"), "subsample": 1.0, "prepare": "alone"}
     site = Site(tmp_path, from_mapping({**plain, "data": data, "partition": {"scheme": "own"}}))
     asked = from_mapping({**to_mapping(site.config), "data": {**data, "standardise": True}})
     assert course_hash(asked) != course_hash(site.config)

@@ -54,7 +54,7 @@ def test_the_signature_covers_every_field() -> None:
 @pytest.mark.parametrize("stored", [True, False])
 async def test_a_guest_cannot_change_the_course_of_a_restarted_one(tmp_path: Path, stored: bool) -> None:
     """Without a stored copy, as after an upgrade, the node waits for the hub."""
-    sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), course=SECURE))
+    sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), course=SECURE, data={"prepare": "alone"}))
     own = patients(tmp_path / "a.csv")
     async with sites.node("hub") as hub, sites.node("a") as a:
         await sites.enrol(hub)
@@ -78,15 +78,15 @@ async def test_a_guest_cannot_change_the_course_of_a_restarted_one(tmp_path: Pat
 
 @pytest.mark.parametrize("change", ["none", "no signature", "other scaling"])
 async def test_a_new_node_gets_the_hubs_course_through_another(tmp_path: Path, change: str) -> None:
-    sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv")))
+    sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), course={"min_clients": 1}))
     async with sites.node("hub") as hub, sites.node("a") as a, sites.node("b", peers=("a",)) as b:
-        first = await sites.enrol(hub)
+        founding = await sites.found(hub)
         text = stored_text((await sites.enrol(a, patients(tmp_path / "a.csv"), serves=False)).kept.journal)
         scaled = replace(text, data=replace(text.data, scaling=Scaling((0.0, 0.0), (1.0, 1e9))))
         a.add(CourseServer({"none": text, "no signature": replace(scaled, signature="")}.get(change, scaled)))
         joined = await sites.enrol(b, patients(tmp_path / "b.csv"), peers=("a",))
-        assert joined.setup.dataset.scaling == first.setup.dataset.scaling
-        assert (await a.peer(b.id).ask(FetchCourse())) == text
+        assert joined.setup.dataset.scaling == (await founding).setup.dataset.scaling
+        assert (await a.peer(b.id).ask(FetchCourse(placeholders=True))) == text
 
 
 async def test_a_draft_is_completed_only_to_the_same_course(tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ async def test_a_draft_is_completed_only_to_the_same_course(tmp_path: Path) -> N
         draft = await a.peer(hub.id).ask(FetchDraft())
         [inquiry] = [role for role in hub._roles if hasattr(role, "adopt")]
 
-        async def other(kind: DataKind) -> CourseText:
+        async def other(kind: DataKind, pools: bool) -> CourseText:
             plain = draft_of(course("absent.csv"), hub.id, draft.run)
             return replace(plain, draft=False, data=kind).signed(hub.transport.signer)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -28,6 +27,16 @@ def tables(folder, seats):
     return {seat: patients(folder / f"{seat}.csv", town=towns[seat]) for seat in seats}
 
 
+class Told(set):
+    """What the messages of a node have revealed."""
+
+    def sending(self, peer, body):
+        self.add(body.reveals)
+
+    def received(self, peer, content):
+        pass
+
+
 async def enrol(stack, sites, **sources):
     """Enrol the hub and these sites at once. A source may be a pair of data and options."""
     tasks, sites.told = {}, {}
@@ -35,8 +44,7 @@ async def enrol(stack, sites, **sources):
         for name, source in sources.items():
             data, options = source if isinstance(source, tuple) else (source, {})
             node = await stack.enter_async_context(sites.node(name))
-            told = sites.told[name] = set()
-            node.dispatch.tap = SimpleNamespace(sending=lambda peer, body, told=told: told.add(body.reveals))
+            node.dispatch.tap = sites.told[name] = Told()
             tasks[name] = group.create_task(sites.enrol(node, data, **options))
     return {name: task.result() for name, task in tasks.items()}
 
@@ -103,7 +111,7 @@ async def test_a_site_fits_its_own_export_and_keeps_how(tmp_path):
     async with sites.node("hub") as hub, sites.node("a") as a:
         founding = asyncio.create_task(sites.enrol(hub))
         data = LocalData(str(own), missing="fill")
-        with pytest.raises(ConfigError, match="'Years'.*--column age=YOURS"):
+        with pytest.raises(ConfigError, match=r"'Years'.*--column age=YOURS"):
             await sites.enrol(a, data)
         with pytest.raises(PolicyError, match="'years'"):
             await sites.enrol(a, data, column=("age=years",), columns=("age", "pressure", "diagnosis"))

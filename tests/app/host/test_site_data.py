@@ -17,13 +17,14 @@ from p2pfl.errors import ConfigError, PolicyError, RemoteError
 from tests.app.host.kit import Sites, course, patients
 
 LDP = {"course": {"weights": "equal", "evaluate": "none"}, "privacy": {"mode": "ldp", "epsilon": 1.0}}
+ALONE = {"data": {"prepare": "alone"}}
 TOWNS = ["Aarau"] * 9 + ["Bern"] * 41 + ["Chur"] * 10
 RARE = ["ill"] * 30 + ["leprous"] * 3 + ["well"] * 27
 
 
 async def described(tmp_path: Path, table: str, tables: dict[str, Any], **policy: Any) -> Enrolled:
     """A hub without data, after a site with this table has described it."""
-    sites = Sites(tmp_path, course("absent.csv", **{"course": {"evaluate": "none"}} | tables))
+    sites = Sites(tmp_path, course("absent.csv", **{"course": {"evaluate": "none", "min_clients": 1}} | tables))
     async with sites.node("hub") as hub, sites.node("a") as a:
         founding = asyncio.create_task(sites.enrol(hub, without_data=True))
         try:
@@ -37,9 +38,11 @@ async def described(tmp_path: Path, table: str, tables: dict[str, Any], **policy
 @pytest.mark.parametrize(
     ("tables", "policy", "towns", "classes"),
     [
-        ({}, {}, "(withheld 1),Bern,Chur", "ill,(withheld 1),well"),
-        ({"data": {"categories": {"town": []}}}, {}, "(withheld 1),Bern,Chur", "ill,(withheld 1),well"),
-        ({}, {"min_rows": 11}, "(withheld 1),Bern,(withheld 2)", "ill,(withheld 1),well"),
+        ({}, {}, "Bern,Chur", "ill,(withheld 1),well"),
+        ({"data": {"categories": {"town": []}}}, {}, "Bern,Chur", "ill,(withheld 1),well"),
+        ({}, {"min_rows": 11}, "Bern", "ill,(withheld 1),well"),
+        (ALONE, {}, "(withheld 1),Bern,Chur", "ill,(withheld 1),well"),
+        (ALONE, {"min_rows": 11}, "(withheld 1),Bern,(withheld 2)", "ill,(withheld 1),well"),
         ({}, {"values": ("Town=aarau", "diagnosis=*")}, "Aarau,Bern,Chur", "ill,leprous,well"),
         (
             {**LDP, "data": {"categories": {"town": ["Chur", "Bern", "Aarau", "Zug"]}}},
@@ -81,7 +84,7 @@ async def test_a_course_cannot_make_a_row_of_cells_the_header(tmp_path: Path) ->
 async def test_sites_with_the_same_rare_values_get_the_data_of_a_simulation(tmp_path: Path) -> None:
     for seat in range(4):
         patients(tmp_path / f"{seat}.csv", town=TOWNS, diagnosis=RARE)
-    sites = Sites(tmp_path, course(str(tmp_path / "{seat}.csv")))
+    sites = Sites(tmp_path, course(str(tmp_path / "{seat}.csv"), **ALONE))
     simulated = prepare(sites.config).shards[1].dataset
     for _ in ("new", "resumed"):
         async with sites.node("hub") as hub, sites.node("a") as a:
@@ -97,7 +100,7 @@ async def test_sites_with_the_same_rare_values_get_the_data_of_a_simulation(tmp_
 
 
 async def test_a_site_may_lack_a_withheld_value_but_not_have_another_in_its_place(tmp_path: Path) -> None:
-    sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv", town=TOWNS, diagnosis=RARE)))
+    sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv", town=TOWNS, diagnosis=RARE), **ALONE))
     async with sites.node("hub") as hub, sites.node("a") as a, sites.node("b") as b:
         await sites.enrol(hub)
         dataset = (await sites.enrol(a, patients(tmp_path / "a.csv", town=["Bern", "Chur"] * 30))).setup.dataset

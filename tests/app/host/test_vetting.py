@@ -57,7 +57,7 @@ async def test_a_site_refuses_before_it_asks_for_a_seat(
     sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), **tables))
     async with sites.node("hub") as hub, sites.node("a") as a:
         heard = Heard(hub)
-        await sites.enrol(hub)
+        await sites.found(hub)
         with pytest.raises(PolicyError) as caught:
             await sites.enrol(a, patients(tmp_path / "a.csv", rows), **policy)
     assert [*caught.value.rules] == heard.rules == [rule]
@@ -93,10 +93,14 @@ async def test_without_a_policy_few_rows_cause_one_warning(tmp_path: Path) -> No
 
 async def test_columns_outside_the_policy_are_left_out(tmp_path: Path) -> None:
     names = [f"Patient {number}" for number in range(60)]
-    sites, policy = Sites(tmp_path, course(patients(tmp_path / "hub.csv", name=names))), ("age", "Diagnosis")
+    sites, policy = (
+        Sites(tmp_path, course(patients(tmp_path / "hub.csv", name=names), topology={"n": 2})),
+        ("age", "Diagnosis"),
+    )
     async with sites.node("hub") as hub, sites.node("a") as a:
-        first = await sites.enrol(hub, columns=policy)
+        founding = await sites.found(hub, columns=policy)
         joined = await sites.enrol(a, patients(tmp_path / "a.csv", town=names), columns=policy)
+        first = await founding
     assert first.setup.dataset.features == joined.setup.dataset.features == ("age",)
 
 

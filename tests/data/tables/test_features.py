@@ -101,16 +101,11 @@ def test_hosts_with_different_files_agree_by_listing_values(tmp_path: Path) -> N
         (PATIENTS, {"categories": {"clinic": ("a",)}}, "data.categories is 'clinic'"),
         ("a,label\n1,x\n2\n", {}, "line 3 has 1 cells where the header has 2"),
         ("a,label\n1,x\ninf,y\n", {}, "line 3, column 'a' is inf; give a finite number"),
-        ("a,label\n1,x\n2,\n", {"missing": "fill"}, "line 3, column 'label' is empty"),
+        ("a,label\n1,x\n2,\n", {}, "line 3, column 'label' is empty"),
         (
             "a,label\n1,x\n2,z\n",
             {"labels": ("x", "y")},
             "line 3, column 'label' is 'z', which data.labels does not list",
-        ),
-        (
-            "a,label\nu,x\nw,y\n",
-            {"categories": {"a": ("u",)}},
-            "column 'a' is 'w', which data.categories.a does not list",
         ),
         ("a,label\nu,x\n", {"task": "regression"}, "label 'label' is not numeric; set data.task to classification"),
         (
@@ -151,3 +146,8 @@ def test_the_reader_keeps_its_released_import_path() -> None:
     from p2pfl.data import tables
 
     assert tables.read_csv is read_csv and not hasattr(tables, "missing")
+
+
+def test_a_value_that_is_not_listed_counts_as_other_and_a_row_needs_its_label(tmp_path: Path) -> None:
+    found = table(tmp_path, "a,label\nU,x\nw,y\nu,\n", categories={"a": ("u",)}, missing="fill")
+    assert found.x.tolist() == [[1], [0]] and any("'w'" in note for note in found.notes)

@@ -47,6 +47,7 @@ class Dataset:
     label_scale: tuple[float, float] | None = None  # (mean, divisor), if y is (label - mean) / divisor
     gaps: Mapping[int, npt.NDArray[np.bool]] = field(default_factory=dict)  # by feature: the rows that were filled
     fills: tuple[float, ...] = ()  # by feature: the number in them before scaling, if all hosts use the same
+    dates: tuple[str, ...] = ()  # the features that are dates, as days since 1970
 
     def with_inputs(self, change: Callable[[Tensor], Tensor]) -> Dataset:
         """The same examples with x changed. `change` must treat each row by itself."""

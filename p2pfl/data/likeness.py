@@ -46,7 +46,9 @@ class Likeness:
         """
         kind, notes = matched(self.kind, dataset)
         replace(self, kind=kind).check(dataset, whose)
-        dataset = replace(dataset, notes=(*dataset.notes, *notes), pooled_rows=kind.rows, fills=kind.fills)
+        dataset = replace(
+            dataset, notes=(*dataset.notes, *notes), pooled_rows=kind.rows, fills=kind.fills, dates=kind.dates
+        )
         if kind.features and dataset.features and (dataset.features != kind.features or (kind.fills and dataset.gaps)):
             dataset = _with_features(dataset, kind)
         if kind.classes:
@@ -73,7 +75,7 @@ class Likeness:
 
     def _other_columns(self, dataset: Dataset, whose: str) -> Iterator[str]:
         own, theirs = _columns(dataset), columns_of(self.kind.features, _columns(dataset))
-        found = matches(theirs, own)
+        found, filled = matches(theirs, own), {column.name for column in dataset.columns if column.values}
         if missing := [name for name in theirs if name not in found]:
             unused = [column.name for column in dataset.columns if column.kind == "dropped"]
             yield lacking(whose, missing, [*unused, *(name for name in own if name not in found.values())])
@@ -85,6 +87,9 @@ class Likeness:
             elif values is None and theirs[name]:
                 mend = "write them alike, or list the column in data.categories"
                 yield f"{whose} has numbers in column {name!r}, but {self.whose} has {listed(theirs[name])}; {mend}"
+            elif values is None and mine in filled and (mine in dataset.dates) != (name in self.kind.dates):
+                here, there = ("dates", "numbers") if mine in dataset.dates else ("numbers", "dates")
+                yield f"{whose} has {here} in column {name!r}, but {self.whose} has {there}; write {there} in both"
 
     def blank(self) -> Dataset:
         """Two examples of zeros, to build the model of a host without data.
@@ -111,6 +116,7 @@ class Likeness:
             fills=kind.fills,
             label_scale=kind.label_scale,
             pooled_rows=kind.rows,
+            dates=kind.dates,
         )
 
 
@@ -164,6 +170,7 @@ def kind_of(dataset: Dataset) -> DataKind:
         dataset.fills,
         dataset.label_scale,
         dataset.pooled_rows,
+        tuple(name for name in dataset.dates if name in dataset.features),
     )
 
 

@@ -28,13 +28,13 @@ def name_key(name: str) -> str:
 
 
 def value_key(value: str) -> str:
-    """What all spellings of a category or a class share.
+    """What all spellings of a category or a class share. Releases before 0.3.0 kept quotation marks after a space.
 
-    >>> [value_key(value) for value in ("TRUE", "New  York ", "1,0")]
-    ['true', 'new york', '1']
+    >>> [value_key(value) for value in ("TRUE", "New  York ", "1,0", '"Bern"')]
+    ['true', 'new york', '1', 'bern']
     """
     whole = _WHOLE.fullmatch(value)
-    return whole[1] if whole else " ".join(unicodedata.normalize("NFKC", value).casefold().split())
+    return whole[1] if whole else " ".join(unicodedata.normalize("NFKC", value).casefold().strip('"').split())
 
 
 def matches(wanted: Iterable[str], there: Collection[str]) -> dict[str, str]:

@@ -58,6 +58,8 @@ class DataKind:
     """The mean and the divisor of a numeric label, if the model is trained on scaled labels."""
     rows: int = 0
     """The training rows of all sites, if they have prepared their data together."""
+    dates: tuple[str, ...] = ()
+    """The features that are dates, as days since 1970."""
 
     @property
     def width(self) -> int:

@@ -67,6 +67,9 @@ COMMANDS = {
     "evaluate": Command("commands.evaluate:evaluate_command", torch=True, forms={
         "RUN [--data DATA]": "measure the model of a run on labelled data",
     }),
+    "export": Command("commands.export:export_command", torch=True, forms={
+        "RUN": "write the model of a run as ONNX and as a torch program",
+    }),
     "view": Command("commands.view:view_command", forms={
         "[RUN ...]": "show a stored run in the browser, or compare several",
     }),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -55,6 +56,8 @@ def predict_command(arguments: list[str]) -> int:
     parser.add_argument("--to", type=Path, metavar="FILE", help="write the table to this file, not to standard output")
     parser.add_argument("--id", metavar="COLUMN", help="write only this column of the data beside the predictions")
     parser.add_argument("--seat", type=int, metavar="N", help=SEAT_HELP)
+    orders, unclear = ("day-first", "month-first", "year-first"), "how to read a date such as 01/02/2024"
+    parser.add_argument("--data.dates", dest="dates", choices=orders, help=unclear)
     add_code(parser)
     options, rest = parser.parse_known_args(arguments)
     if options.to is not None:  # before minutes of work
@@ -62,6 +65,7 @@ def predict_command(arguments: list[str]) -> int:
         require(options.to.parent.is_dir(), missing)
     make_reproducible()
     joint = is_joint(options.run, options.code)
+    require(not (joint and options.dates), "--data.dates is not for vertical runs; write dates like 2024-01-31")
     if joint and is_of_hosts(options.run):
         code, result = _of_parties(options, rest)
         if result is None:
@@ -85,6 +89,8 @@ def predict_command(arguments: list[str]) -> int:
 def _single(options: argparse.Namespace) -> Found:
     by_user = options.seat is None and has_user_models(options.run, options.code)
     trained = open_run(options.run, options.code, 1 if by_user else options.seat)
+    if options.dates:
+        trained = replace(trained, inputs=replace(trained.inputs, own=replace(trained.inputs.own, dates=options.dates)))
     examples = new_examples(options.data, trained)
     tell_notes(examples.notes)
     outputs = (outputs_by_user if by_user else outputs_of)(trained, examples.x[examples.whole])

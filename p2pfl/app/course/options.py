@@ -178,7 +178,7 @@ def _spelt_out(arguments: list[str]) -> list[str]:
     ['--data.standardise', 'True', '--course.adapt=False']
     """
     short = _SHORT | {off: f"{option}=False" for option, (off, _) in _ONCE_SWITCHES.items()}
-    spelt = []
+    spelt: list[str] = []
     for each in arguments:
         name, equals, value = each.partition("=")
         if name in _ONCE_SWITCHES:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-__all__ = ["CHECKPOINT", "MARKS", "MODEL", "REPORT", "SEAL", "SEATS", "SENT", "STATUS", "is_of_hosts"]
+__all__ = ["CHECKPOINT", "EXPORT", "MARKS", "MODEL", "REPORT", "SEAL", "SEATS", "SENT", "STATUS", "is_of_hosts"]
 
 CHECKPOINT, MODEL, REPORT = "checkpoint.safetensors", "model.safetensors", "report.json"
 SEATS, SEAL = "seats.safetensors", "course.seal"
 STATUS, SENT = "status.json", "sent.jsonl"
+EXPORT = "export"
 MARKS = ("run.json", "run-copy.json")
 
 

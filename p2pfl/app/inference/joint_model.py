@@ -123,7 +123,8 @@ def _common(source: str, model: JointModel, labelled: bool) -> JointExamples:
     twice = next((name for name in features if features.count(name) > 1), None)
     require(twice is None, f"several parties have a column {twice!r}; give a table for each, with {{seat}} in the name")
     means = {name: mean for each in model.inputs.values() for name, mean in each.means.items()}
-    inputs = ModelInputs(DataKind(tuple(features)), means=means)
+    dates = tuple(name for each in model.inputs.values() for name in each.kind.dates)
+    inputs = ModelInputs(DataKind(tuple(features), dates=dates), means=means)
     found = read_rows(Path(source).expanduser(), model.config.data, inputs, labelled=labelled)
     widths = [len(each.kind.features) for each in model.inputs.values()]
     x = dict(zip(model.inputs, torch.split(found.x[torch.from_numpy(found.whole)], widths, 1), strict=True))

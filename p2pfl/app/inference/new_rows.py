@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -14,12 +16,16 @@ from torch import Tensor
 from p2pfl.app.runs.model_inputs import ModelInputs
 from p2pfl.data.names import columns_of, listed
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
-from p2pfl.data.tables.cells import Grid, read_grid
+from p2pfl.data.tables.cells import Grid, grid_of, read_grid
 from p2pfl.data.tables.features import Column, column_names, read_columns
+from p2pfl.data.tables.frames import as_polars
 from p2pfl.data.tables.matching import renamed
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["NewRows", "numbers_of", "read_rows"]
+__all__ = ["NewRows", "frame_features", "numbers_of", "read_rows"]
+
+log = logging.getLogger("p2pfl.app")
+_AS_PLAIN, _AS_ISO = "write a plain number there", "write the date like 2024-01-31"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -34,16 +40,20 @@ class NewRows:
     notes: tuple[str, ...] = ()
 
 
-def read_rows(path: Path, spec: DataSpec, inputs: ModelInputs, *, labelled: bool = False) -> NewRows:
+def read_rows(
+    path: Path, spec: DataSpec, inputs: ModelInputs, *, labelled: bool = False, given: Grid | None = None
+) -> NewRows:
     """Read a table whose columns are matched by name. Other columns may be there, in any order.
 
     `spec`: the table [data] of the course; `labelled`: read the column to predict, too. Raises ConfigError for a column
     that is missing, and with line and column for a cell that the model cannot take.
+
+    `given`: the cells, if they are in memory already; `path` is then their name.
     """
     features, spec = inputs.kind.features, SiteSpec.of(spec, inputs.own)
-    names = _names(path, spec, features)
     label = (spec.label or "label",) if labelled else ()
-    whole_grid = read_grid(path, [inputs.own.names.get(name, name) for name in (*columns_of(features), *label)], names)
+    wanted = [inputs.own.names.get(name, name) for name in (*columns_of(features), *label)]
+    whole_grid = given or read_grid(path, wanted, _names(path, spec, features))
     if label and whole_grid.nameless and label[0] not in whole_grid.columns:
         label = (list(whole_grid.columns)[-1],)
     needed = columns_of(features, [*whole_grid.columns, *inputs.own.names])
@@ -53,6 +63,8 @@ def read_rows(path: Path, spec: DataSpec, inputs: ModelInputs, *, labelled: bool
     _check_columns(path, [*needed, *label], grid, unknown)
     require(len(grid.lines) > 0, f"{path} has no rows below its header; it needs at least one")
     columns = _read(path, spec, grid, needed, label)
+    for name in (name for name, values in needed.items() if not values):
+        _check_dates(columns[name], dated=name in inputs.kind.dates)
     whole = np.ones(len(grid.lines), np.bool_)
     notes = [f"the model does not use {listed(unknown)} of {path}"] if unknown else []
     encoded = [
@@ -64,6 +76,17 @@ def read_rows(path: Path, spec: DataSpec, inputs: ModelInputs, *, labelled: bool
     cells = {name: column.to_list() for name, column in whole_grid.columns.items()}
     found = columns[label[0]] if label else None
     return NewRows(torch.from_numpy(x), cells, whole, found, tuple(notes))
+
+
+def frame_features(frame: Any, spec: DataSpec, inputs: ModelInputs) -> Tensor:
+    """The features of all rows of a data frame, not scaled. Raises ConfigError as `read_rows` does."""
+    path = Path("the data frame")
+    if (inputs.own.missing or spec.missing) == "drop":  # each row needs a result
+        inputs = replace(inputs, own=replace(inputs.own, missing="refuse"))
+    found = read_rows(path, spec, inputs, given=grid_of(as_polars(path, frame)))
+    for note in found.notes:
+        log.info("%s", note)
+    return found.x
 
 
 def _names(path: Path, spec: DataSpec, features: Sequence[str]) -> Sequence[str]:
@@ -85,6 +108,14 @@ def _check_columns(path: Path, needed: Sequence[str], grid: Grid, unknown: Seque
     missing = [name for name in needed if name not in grid.columns]
     also = f", and has {listed(unknown)}, which the model does not know" if unknown else ""
     require(not missing, f"{path} lacks {listed(missing)}{also}; name the columns as in the data of the run")
+
+
+def _check_dates(column: Column, *, dated: bool) -> None:
+    """Refuse numbers where the model has learnt from dates, such as the day counts of Excel, and the reverse."""
+    if column.cells.count() and dated != (column.dates is not None):
+        row = int(column.cells.is_not_null().arg_max() or 0)
+        what, mend = ("date", _AS_ISO) if dated else ("number", _AS_PLAIN)
+        raise column.error(row, f"is {column.cells[row]!r}, which is not a {what}", mend)
 
 
 def _read(
@@ -137,7 +168,9 @@ def _encoded(
 
 def numbers_of(column: Column) -> npt.NDArray[np.float64]:
     """The cells of a column as numbers, NaN where they are empty. Raises ConfigError with the line of another cell."""
-    mend = "write a plain number there" if column.dates is None else "write the date like 2024-01-31"
+    mend = _AS_PLAIN if column.dates is None else _AS_ISO
+    if column.dates is not None and column.dates.unclear is not None:
+        mend += f", or use p2pfl predict with --data.dates {' or '.join(column.dates.readings)}"
     try:
         found = column.numbers()
     except ConfigError as error:  # it names settings for training

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import math
 import re
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain, count
@@ -17,7 +18,7 @@ from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.errors import ConfigError
 from p2pfl.text import cell, name_cell, printable
 
-__all__ = ["outputs_of", "predictions", "write_table"]
+__all__ = ["chances_of", "ends_with_softmax", "outputs_of", "predictions", "write_table"]
 
 _BATCH = 512
 _DIGITS = 6
@@ -52,20 +53,27 @@ def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, list[objec
         columns = outputs.reshape(len(outputs), -1).T.tolist()
         names = ["predicted"] if len(columns) == 1 else [f"predicted {place}" for place in range(len(columns))]
         return {name: [float(f"{value:.7g}") for value in each] for name, each in zip(names, columns, strict=True)}
-    if outputs.numel() == len(outputs) and len(classes) <= 2:
-        second = outputs.reshape(-1).sigmoid()
-        chances = torch.stack([1 - second, second], 1)[:, -len(classes) :]
-    elif outputs.shape[1:] != (len(classes),):
-        shape = tuple(outputs.shape[1:])
-        raise ConfigError(f"the model has outputs of shape {shape} for {len(classes)} classes; use p2pfl.load_run")
-    elif bool((outputs >= 0).all()) and torch.allclose(outputs.sum(1), torch.ones(len(outputs)).double(), atol=1e-5):
-        chances = outputs  # the model ends with a softmax of its own
-    else:
-        chances = outputs.softmax(1)
+    chances = chances_of(outputs, classes, normalised=ends_with_softmax(outputs))
     found: dict[str, list[object]] = {"predicted": [classes[place] for place in chances.argmax(1).tolist()]}
     for name, column in zip(classes, chances.T.tolist(), strict=True):
         found[f"probability {name}"] = [round(value, _DIGITS) for value in column]
     return found
+
+
+def ends_with_softmax(outputs: Tensor) -> bool:
+    """Whether the outputs of a model are probabilities already."""
+    return bool((outputs >= 0).all()) and bool(((outputs.double().sum(-1) - 1).abs() <= 2e-5).all())
+
+
+def chances_of(outputs: Tensor, classes: Sequence[str], *, normalised: bool) -> Tensor:
+    """(rows, classes) probabilities. `normalised`: see `ends_with_softmax`. Raises ConfigError for other shapes."""
+    shape = tuple(outputs.shape[1:])
+    if math.prod(shape) == 1 and len(classes) <= 2:
+        second = outputs.reshape(-1).sigmoid()
+        return torch.stack([1 - second, second], 1)[:, -len(classes) :]
+    if shape != (len(classes),):
+        raise ConfigError(f"the model has outputs of shape {shape} for {len(classes)} classes; use p2pfl.load_run")
+    return outputs if normalised else outputs.softmax(1)
 
 
 def write_table(

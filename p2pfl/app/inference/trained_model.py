@@ -29,7 +29,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.likeness import Likeness, kind_of
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataKind
-from p2pfl.data.specs import OwnExport, SiteSpec
+from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
@@ -60,6 +60,13 @@ class TrainedModel:
         """Scale examples as those that the model was trained on."""
         return scaled(scaled(x, self.kind.scaling), self.inputs.standardised)
 
+    def module(self) -> nn.Module:
+        """The model's module with the trained weights, in evaluation mode. It does not scale."""
+        module, layout = self.model.module, self.model.layout
+        for tensor, view in zip(layout.tensors(module), layout.views(self.params), strict=True):
+            tensor.data = view
+        return module.eval()
+
     def in_label_units(self, outputs: Tensor) -> Tensor:
         """Convert outputs of the model to the units in which the label was read."""
         return _in_units(self.kind.label_scale, outputs)
@@ -69,7 +76,8 @@ def inputs_of(setup: Setup, own: OwnExport | None = None) -> dict[str, ModelInpu
     """What a run folder stores about the data of its model; see `read_inputs`."""
     if setup.parts:
         return {str(seat): _inputs(setup.config, setup.shards[seat].dataset) for seat in setup.parts}
-    return {WHOLE: replace(_inputs(setup.config, setup.dataset), own=own or OwnExport())}
+    columns = tuple(each.name for each in setup.dataset.columns if "=" in each.name and each.kind != "dropped")
+    return {WHOLE: replace(_inputs(setup.config, setup.dataset), own=own or OwnExport(), columns=columns)}
 
 
 def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> ModelInputs:
@@ -226,24 +234,33 @@ def _in_units(scale: tuple[float, float] | None, outputs: Tensor) -> Tensor:
 def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = None) -> nn.Module:
     """The trained model of a run folder, as a torch module in evaluation mode.
 
-    If the run has standardised its features, the module does the same with its inputs. Predicted numbers have the
-    units of the label. `code`: names in a course from
-    elsewhere that may be imported, such as "./my_model.py:Net"; `seat`: load the model of this node of a simulation,
-    for algorithms that give each a model of its own. Raises ConfigError.
+    The module takes a tensor of features, or a data frame with the columns of the table. It scales them as the run did,
+    and predicts numbers in the units of the label. `code`: names in a course from elsewhere that may be imported, such
+    as "./my_model.py:Net"; `seat`: load the model of this node of a simulation, for algorithms that give each a model
+    of its own. Raises ConfigError.
 
         model = p2pfl.load_run("runs/mine")
         model(x).argmax(1)
     """
     with advice_for_programs():
         found = open_run(Path(folder), code, seat)
-    module, layout = found.model.module, found.model.layout
-    for tensor, view in zip(layout.tensors(module), layout.views(found.params), strict=True):
-        tensor.data = view
+    module = found.module()
+    if found.kind.features:
+        module.register_forward_pre_hook(partial(_encode_first, found.config.data, found.inputs))
     for scaling in filter(None, (found.kind.scaling, found.inputs.standardised)):
         module.register_forward_pre_hook(partial(_scale_first, scaling))
     if (scale := found.kind.label_scale) is not None:
         module.register_forward_hook(partial(_scale_back, scale))
-    return module.eval()
+    return module
+
+
+def _encode_first(spec: DataSpec, inputs: ModelInputs, module: nn.Module, given: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Replaces a data frame of pandas or polars by its features."""
+    if not given or not hasattr(given[0], "columns"):
+        return given
+    from p2pfl.app.inference.new_rows import frame_features  # noqa: PLC0415 - loads polars
+
+    return frame_features(given[0], spec, inputs), *given[1:]
 
 
 def _scale_first(scaling: Scaling, module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:

@@ -35,6 +35,8 @@ class ModelInputs:
     """Whether statistics of the data are left out, because the course hides them."""
     own: OwnExport = field(default_factory=OwnExport)
     """How the table of this site differs from that of the course."""
+    columns: tuple[str, ...] = ()
+    """The columns of the table with an = in their names, which the names of the features do not show."""
 
 
 def read_inputs(folder: Path) -> dict[str, ModelInputs]:

@@ -40,7 +40,7 @@ import orjson
 from safetensors.numpy import save
 
 from p2pfl.app.course.identity import agreed_hash, short_name
-from p2pfl.app.course.run_files import CHECKPOINT, MARKS, MODEL, REPORT, SEAL, SEATS, SENT, STATUS
+from p2pfl.app.course.run_files import CHECKPOINT, EXPORT, MARKS, MODEL, REPORT, SEAL, SEATS, SENT, STATUS
 from p2pfl.app.runs.model_inputs import INPUTS, ModelInputs
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, JournalError, P2pflError
@@ -66,7 +66,7 @@ _PASSING = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # temporary problems of a di
 _OF_TRACKERS = ("tracker-*.json", "events.out.tfevents.*")  # see tracker_export.py
 _OF_A_RUN = (
     CHECKPOINT, MODEL, SEATS, INPUTS, *MARKS, REPORT, _CLIENTS, f"{LEDGER}*", "round-*", "kept-*", "models/*",
-    "adapter_*", STATUS, SENT, SEAL, *_OF_TRACKERS,
+    "adapter_*", f"{EXPORT}/*", STATUS, SENT, SEAL, *_OF_TRACKERS,
 )  # fmt: skip
 
 
@@ -230,7 +230,8 @@ class RunFolder:
                 folder._write(_CLIENTS, _lines(row for row in rows if row["round"] <= rounds))
             if prolonged is not None:
                 folder._write("course.json", orjson.dumps(prolonged, option=orjson.OPT_INDENT_2))
-                (path / REPORT).unlink(missing_ok=True)
+                for outdated in (path / REPORT, *path.glob(f"{EXPORT}/*")):
+                    outdated.unlink(missing_ok=True)
             folder._metrics = folder._opened("metrics.jsonl", "a")
         except (OSError, JournalError) as error:
             raise folder._unwritable(error) from error

@@ -18,7 +18,7 @@ from p2pfl.data.tables.cells import Grid, grid_of
 from p2pfl.data.tables.features import read_csv, read_texts
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["of_frames", "table_of", "with_label"]
+__all__ = ["as_polars", "of_frames", "table_of", "with_label"]
 
 
 def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 0) -> Dataset:
@@ -37,12 +37,13 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
     if train and table.lines is not None:  # rows with missing values may have been dropped
         size = int((table.lines <= train).sum())
         dataset = replace(dataset, train_indices=torch.arange(size), test_indices=torch.arange(size, len(dataset.x)))
-    return replace(dataset, columns=table.columns, notes=table.notes, gaps=table.gaps)
+    dates = tuple(column.name for column in table.columns if column.date)
+    return replace(dataset, columns=table.columns, notes=table.notes, gaps=table.gaps, dates=dates)
 
 
 def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:
     """The data set in a data frame for training, and perhaps one for testing. `path`: their name in messages."""
-    tables = [_as_polars(path, frame) for frame in frames]
+    tables = [as_polars(path, frame) for frame in frames]
     if len(tables) == 1:
         return table_of(path, spec, grid_of(tables[0]))
     require(not spec.text, f"{path} gives frames for training and for testing; with data.text, return only one")
@@ -56,7 +57,7 @@ def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:
 
 def with_label(path: Path, x: Any, y: Any, spec: DataSpec) -> pl.DataFrame:
     """A frame of features with the labels as one more column, which is called as `data.label` says."""
-    table = _as_polars(path, x)
+    table = as_polars(path, x)
     labels = np.asarray(y).squeeze()
     require(labels.ndim == 1, f"{path}: y has shape {np.shape(y)}; give one label for each row of x")
     sentence = f"{path} has {len(table)} rows of x but {len(labels)} of y; both need one for each example"
@@ -65,7 +66,8 @@ def with_label(path: Path, x: Any, y: Any, spec: DataSpec) -> pl.DataFrame:
     return table.with_columns(values)
 
 
-def _as_polars(path: Path, frame: Any) -> pl.DataFrame:
+def as_polars(path: Path, frame: Any) -> pl.DataFrame:
+    """A frame of pandas or polars as one of polars. Raises ConfigError for a column of mixed types."""
     if isinstance(frame, pl.DataFrame):
         return frame
     columns = {}

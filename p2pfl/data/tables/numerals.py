@@ -75,8 +75,8 @@ class Figures:
     @property
     def unclear(self) -> int | None:
         """The row of a cell that could mean one number or a thousand times as much, if the table does not decide."""
-        rows = self.written.str.contains(_EITHER).arg_true() if self.decimal == "?" else ()
-        return int(rows[0]) if len(rows) else None
+        rows = self.written.str.contains(_EITHER).arg_true().head(1).to_list() if self.decimal == "?" else []
+        return int(rows[0]) if rows else None
 
     def values(self) -> tuple[npt.NDArray[np.float64], int | None]:
         """The numbers, with NaN for missing ones, and the row of the first cell that is not a number, if any."""

@@ -17,6 +17,8 @@ _MANY = 10  # from this many rows, a pattern is hardly chance
 _FIRST = 200  # rows that are checked first, before all others
 _CLOSE = 2.0**-15  # as a share of a number's size: 32-bit floats have only some 256 steps for it
 _ID = re.compile(r"(?i:(.*[\W_])?(id|ids|index|nr|unnamed: \d+))|.*[a-z]I[Dd]")  # id, patient_id, PassengerId
+_DAY = re.compile(r"(?i)date|datum|fecha|day$")
+_SERIALS = (10_000, 60_000)  # the years 1927 to 2064, as spreadsheets count days
 _QUANTITY = re.compile(r"[<>≤≥~±$€£¥(]*\s*[+-]?\d")
 
 
@@ -29,6 +31,8 @@ def number_notes(name: str, cells: pl.Series, values: Floats) -> Iterator[str]:
         code = cells.filter(codes)[0]
         yield f"column {name!r} has {code!r}, read as a number; if these are codes, list them in data.categories"
     least, greatest = float(values.min()), float(values.max())
+    if _DAY.search(name) and _SERIALS[0] < least <= greatest < _SERIALS[1]:
+        yield f"column {name!r} is read as numbers; if they are a spreadsheet's dates, format the cells as dates"
     size = max(-least, greatest)
     if 0 < greatest - least < size * _CLOSE and (values.astype(np.float32) != values).any():
         yield (

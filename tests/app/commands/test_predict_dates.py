@@ -36,6 +36,22 @@ def test_new_dates_may_have_another_spelling(capsys: pytest.CaptureFixture[str])
     assert len(set(expected)) == len(DAYS)
     for spelling in ("%d.%m.%Y", "%m/%d/%y", "%B %d, %Y"):
         assert predicted(capsys, [day.strftime(spelling) for day in DAYS]) == expected
+    assert predicted(capsys, ["01/02/2024"], "--data.dates", "day-first") == predicted(capsys, ["2024-02-01"])
+    for row, named in (("01/02/2024;1", "--data.dates"), ("45304;1", "'day'"), ("2024-01-13;2024-01-13", "'size'")):
+        Path("new.csv").write_text(f"day;size\n{row}\n")
+        assert main(["predict", "runs/a", "new.csv"]) == 2
+        assert named in capsys.readouterr().err
+
+
+def test_a_site_with_numbers_in_place_of_dates_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    for seat in range(3):
+        Path(f"{seat}.csv").write_text(Path("a.csv").read_text())
+    arguments = ["simulate", "course.toml", "--partition.scheme", "own", "--data.source", "{seat}.csv"]
+    Path("2.csv").write_text("day,size,label\n" + "".join(f"{day:%d.%m.%Y},1,{day.month > 2}\n" for day in DAYS * 10))
+    assert main(arguments) == 0
+    Path("2.csv").write_text("day,size,label\n" + "".join(f"{day:%Y%m%d},1,{day.month > 2}\n" for day in DAYS * 10))
+    assert main(arguments) == 2
+    assert "numbers in column 'day'" in capsys.readouterr().err
 
 
 def test_a_run_of_an_earlier_release_keeps_its_categories(capsys: pytest.CaptureFixture[str]) -> None:

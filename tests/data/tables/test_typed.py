@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from p2pfl.data.specs import DataSpec, is_table
+from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, is_table
 from p2pfl.data.tables.cells import grid_of, read_grid
 from p2pfl.data.tables.features import read_columns, read_csv
 from p2pfl.data.tables.frames import of_frames
@@ -44,10 +44,11 @@ def test_excel_stores_a_type_for_each_cell(tmp_path: Path) -> None:
     def cell(value: object) -> str:
         return f'<c t="inlineStr"><is><t>{value}</t></is></c>' if isinstance(value, str) else f"<c><v>{value}</v></c>"
 
-    rows = [("Title",), ("a", "b", "label"), (1.125, 1e-12, 0), (), ("1.125", 0, 1), ("2,5", 1.23456789e-5, 1)]
+    rows = [("Title",), ("a", "B", "label"), (1.125, 1e-12, 0), (), ("1.125", 0, 1), ("2,5", 1.23456789e-5, 1)]
     path = workbook(tmp_path / "a.xlsx", "".join(f"<row>{''.join(map(cell, row))}</row>" for row in rows))
     columns = read_columns(path, DataSpec())
-    assert [columns[name].numbers().tolist() for name in "ab"] == [[1.125, 1125, 2.5], [1e-12, 0, 1.23456789e-5]]
+    assert [columns[name].numbers().tolist() for name in "aB"] == [[1.125, 1125, 2.5], [1e-12, 0, 1.23456789e-5]]
+    assert read_csv(path, SiteSpec(own=OwnExport({"dose": "a"}))).x[:, 0].tolist() == [1.125, 1125, 2.5]
 
 
 def test_parquet_types_are_read_or_refused(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ def notes(values: list[float], name: str = "age", texts: list[str] | None = None
         ("number", [float(row) for row in range(5, 17)], "'number' has a different number in each row"),
         ("patient_id", [842302.0 + 17 * (row * 5 % 12) for row in range(12)], "like an id"),
         ("PassengerId", [3.0 * (row * 5 % 12) for row in range(12)], "like an id"),
+        ("visit_date", [44196.0, 43968.0], "format the cells as dates"),
         ("day", [20240101.0 + row % 7 for row in range(12)], "differ only from their seventh digit on"),
         ("age", [*AGES, -99.0, -99.0], "has -99 in 2 cells, far from all others"),
         ("age", [*AGES, 999.0, 999.0], "has 999 in 2 cells, far from all others"),

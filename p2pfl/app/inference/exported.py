@@ -1,0 +1,142 @@
+"""Puts a trained model and the preparation of its inputs into one `torch.export` program, which needs no p2pfl."""
+
+from __future__ import annotations
+
+import io
+import logging
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, redirect_stderr
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+from torch import Tensor, nn
+from torch.export import Dim, ExportedProgram
+
+from p2pfl.app.inference.predictions import chances_of, ends_with_softmax
+from p2pfl.app.inference.trained_model import TrainedModel
+from p2pfl.data.names import columns_of
+from p2pfl.errors import ConfigError, require
+from p2pfl.text import one_line
+
+__all__ = ["RawColumn", "WholeModel", "exporting", "program_of"]
+
+_MEND = "apply it in Python, with p2pfl.load_run"
+_PROBES = 8  # examples that show whether a model ends with a softmax
+
+
+@dataclass(frozen=True, slots=True)
+class RawColumn:
+    """A column of the table that an exported model takes."""
+
+    name: str
+    kind: Literal["number", "date", "category"]
+    categories: tuple[str, ...] = ()
+    fill: float | None = None
+    """The number that replaces a missing one. None: a row with a missing number gets NaN."""
+
+
+class WholeModel(nn.Module):
+    """Maps raw examples to the probabilities of the classes, or to numbers in the label's units.
+
+    A table is (rows, columns), with dates as days since 1970 and categories as their places in `RawColumn.categories`.
+    """
+
+    def __init__(self, trained: TrainedModel) -> None:
+        super().__init__()
+        self.model, self._trained = trained.module(), trained
+        for tensor in trained.model.layout.tensors(self.model):  # they are views of one vector, which torch saves badly
+            tensor.data = tensor.data.clone(memory_format=torch.contiguous_format)
+        self.model.requires_grad_(False)
+        self.columns, sources, codes = _encoding(trained)
+        self.classes = () if trained.kind.vocabulary else trained.kind.classes
+        fills = [-1 if each.categories else torch.nan if each.fill is None else each.fill for each in self.columns]
+        self.fills = nn.Buffer(torch.tensor(fills, dtype=torch.float32))
+        self.sources = nn.Buffer(torch.tensor(sources, dtype=torch.int64))
+        self.codes = nn.Buffer(torch.tensor(codes, dtype=torch.float32))
+        with torch.no_grad():
+            outputs = self.model(self._prepared(self.examples(_PROBES)))
+        odd = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
+        require(isinstance(outputs, Tensor) and outputs.shape[:1] == (_PROBES,), f"{odd}; {_MEND}")
+        self._normalised = ends_with_softmax(outputs)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """(rows, classes) or (rows, targets)."""
+        outputs: Tensor = self.model(self._prepared(x))
+        if self.classes:
+            outputs = chances_of(outputs, self.classes, normalised=self._normalised)
+        elif not self._trained.kind.vocabulary:
+            outputs = self._trained.in_label_units(outputs).reshape(x.shape[0], -1)
+        if not self.columns:
+            return outputs
+        lacking = (x.isinf() | (x.isnan() & self.fills.isnan())).any(1, keepdim=True)  # ReLU may lose a NaN in ONNX
+        return torch.where(lacking, torch.nan, outputs)
+
+    def _prepared(self, x: Tensor) -> Tensor:
+        if self.columns:
+            x = torch.where(x.isnan(), self.fills, x).index_select(1, self.sources)
+            x = torch.where(self.codes.isnan(), x, (x == self.codes).float())
+        return x if self._trained.kind.codes else self._trained.prepared(x)
+
+    def examples(self, rows: int) -> Tensor:
+        """Made-up raw examples of the usual size. They reveal nothing that the model does not."""
+        kind, draws = self._trained.kind, torch.Generator().manual_seed(rows)
+        if kind.codes:
+            return torch.zeros(rows, *kind.shape, dtype=torch.int64)
+        x = torch.randn(rows, *kind.shape, generator=draws)
+        for scaling in filter(None, (self._trained.inputs.standardised, kind.scaling)):
+            shape = (-1, 1, 1) if x.dim() == 4 else x.shape[1:]
+            x = x * torch.tensor(scaling.divisors).reshape(shape) + torch.tensor(scaling.means).reshape(shape)
+        if not self.columns:
+            return x
+        places = {source: place for place, source in enumerate(self.sources.tolist())}
+        cells = [
+            torch.arange(rows) % len(each.categories) if each.categories else x[:, places[at]].abs()
+            for at, each in enumerate(self.columns)
+        ]
+        return torch.stack([each.float() for each in cells], 1)
+
+
+def _encoding(trained: TrainedModel) -> tuple[Sequence[RawColumn], list[int], list[float]]:
+    """The columns, and for each feature the place of its column and of its category; NaN for a number."""
+    kind, inputs = trained.kind, trained.inputs
+    fills = inputs.means if (inputs.own.missing or trained.config.data.missing) == "fill" else {}
+    columns, places = [], dict[str, tuple[int, float]]()
+    for at, (name, values) in enumerate(columns_of(kind.features, inputs.columns).items()):
+        if values:
+            columns.append(RawColumn(name, "category", tuple(values)))
+            places |= {f"{name}={value}": (at, float(code)) for code, value in enumerate(values)}
+        else:
+            columns.append(RawColumn(name, "date" if name in kind.dates else "number", fill=fills.get(name)))
+            places[name] = at, torch.nan
+    return columns, [places[name][0] for name in kind.features], [places[name][1] for name in kind.features]
+
+
+def program_of(model: WholeModel, name: str) -> ExportedProgram:
+    """The program for any number of rows. Raises ConfigError if torch cannot trace the model `name`."""
+    with exporting(name, "a torch.export program"):
+        program = torch.export.export(model.eval(), (model.examples(3),), dynamic_shapes=({0: Dim.DYNAMIC},))
+    for node in program.graph.nodes:
+        node.meta.pop("stack_trace", None)  # has paths and source lines of this host
+    return program
+
+
+@contextmanager
+def exporting(name: str, target: str) -> Iterator[None]:
+    """Silence the advice that exporters give to developers of torch, and turn their errors into a ConfigError."""
+    before = logging.root.manager.disable
+    logging.disable(logging.ERROR)
+    try:
+        with warnings.catch_warnings(action="ignore"), redirect_stderr(io.StringIO()):
+            yield
+    except ConfigError:
+        raise
+    except Exception as error:
+        cause: BaseException = error
+        while cause.__cause__ is not None:
+            cause = cause.__cause__
+        reason = one_line(str(cause).strip().partition("\n")[0])[:300]
+        raise ConfigError(f"model.name {name!r} cannot be written as {target} ({reason}); {_MEND}") from error
+    finally:
+        logging.disable(before)

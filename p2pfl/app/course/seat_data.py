@@ -167,7 +167,7 @@ def _divided(config: Config[Any], holders: Sequence[int]) -> SeatData:
     (dataset,) = datasets.values()
     spec = replace(config.partition, scheme="iid")
     shards = partition(dataset, spec, len(holders), config.seed)
-    tests = partition_test(dataset, spec, shards, config.seed) if spec.consistent else []
+    tests = partition_test(dataset, spec, shards, config.seed) if spec.consistent or config.metrics.pooled else []
     return SeatData(dataset, _BySeat(holders, shards), _BySeat(holders[: len(tests)], tests))
 
 

@@ -25,6 +25,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.loop import run_virtual
+from tests.app.host.kit import patients
 
 
 def config(**tables):
@@ -129,6 +130,13 @@ def test_test_rows_that_all_seats_have_count_once():
     verdict, _, _ = judged(dict.fromkeys(range(3), sites(noisy)[0]), metrics={"pooled": True})
     assert verdict["quality"]["rows"] == 80
     assert [site["own_rows"] for site in verdict["comparison"]["sites"]] == [False] * 3
+
+
+def test_a_single_file_gives_each_seat_held_out_rows_of_its_own(tmp_path):
+    source = patients(tmp_path / "all.csv", 300)
+    verdict, _, _ = judged(None, data={"source": source, "label": "diagnosis"}, metrics={"pooled": True})
+    own = [site["rows"] for site in verdict["comparison"]["sites"] if site["own_rows"]]
+    assert len(own) == 3 and sum(own) == verdict["quality"]["rows"] == 60
 
 
 def test_errors_are_in_the_units_of_the_label():

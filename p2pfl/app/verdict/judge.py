@@ -185,6 +185,9 @@ class Judge:
             scope = found if quality is None else f"{self._scope(0)} in the last round".lstrip()
         if pooled.reason and self._has_own_files and not self.setup.parts:
             notes.append(f"the metrics are not pooled over the sites: {pooled.reason}")
+        tested = len(self.setup.dataset.test_indices) if "loss" in self.metrics and self._has_own_files else 0
+        if quality is not None and 0 < tested < quality.rows and entry_of(config.course.name).kind == "server":
+            notes.append(f"the rounds and the result are measured only on the server's {tested:,} held-out rows")
         if quality is not None and getattr(config.course, "keep", "") == "best":
             notes.append("course.keep chose the round by its metrics, so these may be slightly too good")
         share = None if isinstance(found, str) else repeated_share([rows for _, rows in self._measured], self._trained)

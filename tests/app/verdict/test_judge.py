@@ -75,6 +75,7 @@ def test_examples():
 def test_metrics_are_those_of_all_held_out_rows_and_alone_is_the_algorithm_local():
     verdict, setup, outcome = judged(sites(noisy))
     assert verdict["quality"]["rows"] == 240 and not warnings(verdict)
+    assert ["80" in note for note in verdict["notes"]] == [True]  # the rows of the rounds
     assert verdict["quality"]["metrics"]["auc"] == pytest.approx(auc(setup, outcome.params, range(3)))
     _, _, local = judged(sites(noisy), course={"name": "local", "server_trains": False})
     for site in verdict["comparison"]["sites"][1:]:

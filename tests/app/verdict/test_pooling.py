@@ -34,7 +34,7 @@ NAMES = ("hub", "a", "b")
 
 
 def pooled_course(source, n=3, **settings):
-    tables = {"topology": {"n": n}, "metrics": {"pooled": True}, "data": {"standardise": False}}
+    tables = {"topology": {"n": n}, "metrics": {"pooled": True}, "data": {"standardise": False, "prepare": "alone"}}
     return course(source, course={"server_trains": True, "rounds": 2, **settings}, **tables)
 
 
@@ -139,12 +139,12 @@ async def test_malformed_metrics_are_refused(tmp_path, quality):
     ],
 )
 def test_sums_leave_only_in_a_course_that_declares_them(tables, pooling):
-    terms = terms_of(course("a.csv", **{"metrics": {"pooled": True}, **tables}))
+    terms = terms_of(course("a.csv", data={"prepare": "alone"}, **{"metrics": {"pooled": True}, **tables}))
     assert terms.pooling == pooling
     assert any("held-out" in row.what for row, _ in leaving(terms)) == bool(pooling)
     kinds = {"masked": Reveals.MASKED_SUMS, "plain": Reveals.PLAIN_SUMS}
     assert [name for name, kind in kinds.items() if kind not in barred(Policy(), terms)] == [pooling] * bool(pooling)
-    without = terms_of(course("a.csv", **{**tables, "metrics": {}}))
+    without = terms_of(course("a.csv", data={"prepare": "alone"}, **{**tables, "metrics": {}}))
     assert terms.weaker_than(without, 10) == ["metrics.pooled"] * bool(pooling)
 
 

@@ -23,6 +23,7 @@ from safetensors.numpy import load_file
 
 from p2pfl import load_run
 from p2pfl.app.course.config import course_hash, from_mapping
+from p2pfl.app.runs.model_inputs import read_inputs
 from tests.end_to_end.process import Running, launch, node, places
 from tests.releases.kit import (
     FIRST,
@@ -128,12 +129,12 @@ class TestARunOfHostsThatWereKilled:
 
     async def test_on_own_tables_with_scaling_and_a_rare_category(self, tmp_path: Path) -> None:
         home = unpacked("tables", tmp_path, SECOND)
-        before = json.loads((home / "first/runs/run/data.json").read_bytes())
+        before = read_inputs(home / "first/runs/run")
         seats = {"ann": "--seat 1", "bob": "--seat 2"}
         async with continued(home, source="site-{seat}.csv", **seats) as nodes:
             pass
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
-        assert json.loads((home / "first/runs/run/data.json").read_bytes()) == before
+        assert before and read_inputs(home / "first/runs/run") == before
 
     async def test_with_clients_that_have_their_own_training_code(self, tmp_path: Path) -> None:
         home = unpacked("own_code", tmp_path, SECOND)

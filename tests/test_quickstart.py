@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import onnxruntime
+import pandas
 import pytest
 
 from tests.end_to_end.process import free_port
@@ -91,8 +93,8 @@ def alike(line: str) -> str:
 @pytest.mark.sockets
 def test_three_machines_end_with_the_same_model(tmp_path: Path) -> None:
     first, *clinics = terminals = [Terminal(tmp_path / name) for name in ("first", "north", "south")]
-    [table], [*alone, host], [join] = (commands(number) for number in (1, 2, 3))
-    for terminal in terminals:
+    tables, [*alone, host], [join] = (commands(number) for number in (1, 2, 3))
+    for terminal, table in zip(terminals, tables, strict=True):
         terminal.type(table)
     for line in alone:
         first.type(line)
@@ -106,10 +108,21 @@ def test_three_machines_end_with_the_same_model(tmp_path: Path) -> None:
         models = {terminal.see(r"final model (\w{32})") for terminal in terminals}
         assert [process.wait(_SECONDS) for process in processes] == [0, 0, 0]
     assert len(models) == 1
-    rounds, result = re.findall(r"^```\n(.*?)```", section(3), re.MULTILINE | re.DOTALL)
-    for line in (*rounds.splitlines(), *result.splitlines()):
-        first.see(alike(line))
-    for line in result.splitlines():
-        assert [clinic.see(alike(line)) for clinic in clinics]
+    for line in "".join(re.findall(r"^```\n(.*?)```", section(3), re.MULTILINE | re.DOTALL)).splitlines():
+        assert [terminal.see(alike(line)) for terminal in terminals]
+    last = clinics[-1]
+    run = last.see(r"run folder (\S+)")
+    for line in commands(4):
+        last.type(line.replace("RUN", run))
+    table = pandas.read_csv(last.folder / "predictions.csv")
+    assert (table["predicted"] == table["Species"]).mean() > 0.9
+    session = onnxruntime.InferenceSession(last.folder / run / "export" / "model.onnx")
+    cells = {
+        each.name: table[each.name].to_numpy("float32")
+        if "float" in each.type
+        else table[each.name].fillna("").to_numpy(str)
+        for each in session.get_inputs()
+    }
+    assert abs(session.run(None, cells)[1] - table.filter(like="probability").to_numpy()).max() < 1e-5
     kept = [path.read_bytes() for path in tmp_path.glob("*/runs/**/*") if path.is_file()]
     assert kept and not any(invitation.encode() in content for content in kept)

@@ -149,10 +149,11 @@ def what_leaves() -> str:
         "gossip with noise": {"course": {"name": "dpsgd", "signed": True}, "privacy": {"mode": "decor", **noise}},
         "vertical": {"course": {"name": "vertical-boost"}, "partition": {"scheme": "columns"}},
     }
-    senders = {"first": " (the describing site)", "hub": " (the hub)", "server": " (a server or a peer)"}
+    own = {"partition": {"scheme": "own"}, "data": {"prepare": "together"}}
+    senders = {"first": " (a describing site)", "hub": " (the hub)", "server": " (a server or a peer)"}
     lines = [f"| What | To | {' | '.join(courses)} |", "|---" * (len(courses) + 2) + "|"]
     for each in DISCLOSURES:
-        forms = [each.how(Terms({"partition": {"scheme": "own"}, **tables})) or "no" for tables in courses.values()]
+        forms = [each.how(Terms({**own, **tables})) or "no" for tables in courses.values()]
         to = each.to.format(receiver="the server, or the neighbours")
         lines.append(f"| {each.what}{senders.get(each.sender, '')} | {to} | {' | '.join(forms)} |")
     return "\n".join(lines)

@@ -66,8 +66,8 @@ def _means(terms: Terms) -> str:
     """Of one site alone: where sites do not pool them, or all have the same data set."""
     own, data = terms.partition.scheme == "own", terms.data
     if own:
-        alone = data.standardise == "auto" and not terms.pools and not data.ranges
-        return "rounded" if alone and terms.noise.plain and not terms.sums else ""
+        alone = data.standardise == "auto" and not data.ranges and terms.noise.plain and not terms.sums
+        return ("only for ratings and graphs" if terms.pools else "rounded") if alone else ""
     told = terms.setting("prepare", "alone", "data") == "together" and data.standardise is not False
     return "yes" if told and terms.noise.plain and _of_rows(terms) else ""
 
@@ -140,10 +140,9 @@ DISCLOSURES = (
     Disclosure("Values of categories and classes", "first", "every node", (), _values),
     Disclosure("The mean and the deviation of each column, or the mean rating", "first", "every node", (), _means),
     Disclosure(
-        "For each column, the number of cells and the sums of values and squares, masked so that only the total of all "
-        "sites can be read; every node gets the pooled means and deviations, and the number of all rows",
+        "For each column, the number of cells and the sums of values and squares, masked",
         "first",
-        "the hub",
+        "the hub, which can read only the total, and gives all nodes the pooled means, deviations and number of rows",
         (Reveals.MASKED_SUMS, Reveals.POOLED),
         _pooled_masked,
     ),

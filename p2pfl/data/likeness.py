@@ -34,6 +34,11 @@ class Likeness:
         """The likeness that other data must have."""
         return cls(kind_of(dataset), whose)
 
+    @classmethod
+    def unknown(cls) -> Likeness:
+        """The likeness for the host whose own data give the outline."""
+        return cls(DataKind(), "this host", outline=True)
+
     def check(self, dataset: Dataset, whose: str) -> None:
         """Raise ConfigError with a line for each difference that keeps these data out."""
         if found := list(self._differences(dataset, whose)):

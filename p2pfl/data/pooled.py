@@ -52,7 +52,7 @@ class ColumnFigures(NamedTuple):
         if cells <= 0:
             return cls(0, 0.0, 0.0, is_flag=True)
         mean = total / cells
-        return cls(int(cells), float(mean), math.sqrt(max(squares / cells - mean**2, 0)), not others)
+        return cls(int(cells), float(mean), math.sqrt(max(float(squares / cells - mean**2), 0)), not others)
 
     @property
     def is_large(self) -> bool:

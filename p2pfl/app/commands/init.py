@@ -93,7 +93,9 @@ def _options(arguments: list[str]) -> tuple[argparse.Namespace, dict[str, Any]]:
     parser.add_argument("--algorithm", default="fedavg", help=words)
     parser.add_argument("--nodes", type=int, help="how many nodes, with the server; by default 3, or one for each file")
     parser.add_argument("--policy", action="store_true", help="write policy.toml, the rules of a site, and no course")
-    own, rest, of_data = [], [], False
+    own: list[str] = []
+    rest: list[str] = []
+    of_data = False
     for each in arguments:
         if each.startswith("--") or each == "-h":
             of_data = each.startswith("--data.") and each.partition("=")[0] not in ("--data.source", "--data.label")

@@ -18,7 +18,6 @@ from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.budget import budget_warning
 from p2pfl.data.likeness import Likeness
-from p2pfl.data.schema import DataKind
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.account import Account
@@ -44,7 +43,7 @@ async def review_course(enrolment: Enrolment) -> Review:
         facts = site.before_reading(config, seat)
         more: list[Breach] = []
         if not site.is_absent(config, seat):
-            setup = await site.read(config, seat, Likeness(DataKind(), "this host", outline=True))
+            setup = await site.read(config, seat, Likeness.unknown())
             facts, more = site.facts(setup, seat, describes=True), _budget(options, setup, seat)
         return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
     left = begun(options, enrolment.node.id)

@@ -54,7 +54,6 @@ __all__ = ["Enrolled", "Enrolment", "refuse_foreign_code"]
 OpenT = TypeVar("OpenT")
 
 _ALONE_SECONDS = 15.0  # for nodes that are restarted at the same time as this one
-_UNKNOWN = Likeness(DataKind(), "this host", outline=True)  # for the host whose data give the outline
 _NO_FILE = "./no-data"  # the source of a node without data; the hash of the course treats it like any local file
 
 
@@ -125,7 +124,7 @@ class Enrolment:
         facts = self.site.before_reading(config, own.seat)
         self.vetting.check(terms_of(config), replace(facts, columns=()) if blank else facts)
         if not blank:
-            setup = await self._prepared(config, own.seat, like or _UNKNOWN, describes=like is None)
+            setup = await self._prepared(config, own.seat, like or Likeness.unknown(), describes=like is None)
         elif like is not None:
             setup = await self.site.read(config, own.seat, like, blank=True)
         signer, run = self.node.transport.signer, secrets.token_hex(8) if before is None else before.mark.run
@@ -314,7 +313,7 @@ class Enrolment:
         setup, holders = None, holders_of(config)
         trains = own.seat in holders and not self.site.is_absent(config, own.seat)
         if trains and own.seat == holders[0] and draft.data is None:
-            setup = await self._prepared(config, own.seat, _UNKNOWN, describes=True)
+            setup = await self._prepared(config, own.seat, Likeness.unknown(), describes=True)
             ours = self.site.description(setup, own.seat)
             signs = bool(draft.signature) or self.node.transport.signer is None
             older = "this site withholds rare values, but the hub's p2pfl is too old to pass that on; upgrade the hub"

@@ -48,7 +48,7 @@ def test_a_course_ends_with_the_same_model(
 ) -> None:
     here = play(tmp_path / "here", *ALGORITHMS[course])
     before = BACKEND.operations
-    there = play(tmp_path / "there", *ALGORITHMS[course], "--compute.device", device)
+    there = play(tmp_path / "there", *ALGORITHMS[course], "--compute.device", device, "-v")
     assert BACKEND.operations > before
     assert there["model_hash"] == here["model_hash"] and there["metrics"] == here["metrics"]
     assert here["device"] == "cpu"

@@ -72,12 +72,8 @@ def _means(terms: Terms) -> str:
     return "yes" if told and terms.noise.plain and _of_rows(terms) else ""
 
 
-def _pooled_masked(terms: Terms) -> str:
-    return "yes" if terms.pools else ""
-
-
-def _pooled_plain(terms: Terms) -> str:
-    return "if fewer than three sites" if terms.pools and not terms.sums else ""
+def _moments(terms: Terms) -> str:
+    return "once, in a sum" if terms.pools else ""
 
 
 def _metrics(terms: Terms) -> str:
@@ -94,11 +90,13 @@ def _digests(terms: Terms) -> str:
 
 
 def _masked_sums(terms: Terms) -> str:
-    return "yes" if (terms.family == "tables" and terms.sums) or terms.pooling == "masked" else ""
+    return "yes" if (terms.family == "tables" and terms.sums) or terms.pooling == "masked" or terms.pools else ""
 
 
 def _plain_sums(terms: Terms) -> str:
-    return "yes" if (terms.family == "tables" and not terms.sums) or terms.pooling == "plain" else ""
+    if (terms.family == "tables" and not terms.sums) or terms.pooling == "plain":
+        return "yes"
+    return "only if fewer than three sites add" if terms.pools and not terms.sums else ""
 
 
 def _category_names(terms: Terms) -> str:
@@ -140,13 +138,12 @@ DISCLOSURES = (
     Disclosure("Values of categories and classes", "first", "every node", (), _values),
     Disclosure("The mean and the deviation of each column, or the mean rating", "first", "every node", (), _means),
     Disclosure(
-        "For each column, the number of cells and the sums of values and squares, masked",
+        "For each column, the number of cells and the sums of values and squares",
         "first",
-        "the hub, which can read only the total, and gives all nodes the pooled means, deviations and number of rows",
-        (Reveals.MASKED_SUMS, Reveals.POOLED),
-        _pooled_masked,
+        "the hub, which gives all nodes the pooled means, deviations and number of rows",
+        (),
+        _moments,
     ),
-    Disclosure("The same sums without masks", "first", "the hub", (Reveals.PLAIN_SUMS,), _pooled_plain),
     Disclosure(
         "Counts and sums over its rows, masked so that only the total of all sites can be read",
         "trainer",
@@ -159,7 +156,7 @@ DISCLOSURES = (
         "trainer",
         "the node that adds them",
         (Reveals.PLAIN_SUMS,),
-        lambda terms: _plain_sums(terms) or "yes" * (terms.pooling == "plain"),
+        _plain_sums,
     ),
     Disclosure(
         "The names of its categories that min_rows rows share",
@@ -173,7 +170,7 @@ DISCLOSURES = (
         "server",
         "every site",
         (Reveals.POOLED,),
-        lambda terms: _any_sums(terms) or "yes" * bool(terms.pooling),
+        _any_sums,
     ),
     Disclosure(
         "Models that combine the updates of several sites",

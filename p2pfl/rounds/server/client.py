@@ -89,15 +89,15 @@ class Trainer:
         learner: Learner,
         server: int,
         journal: Journal | None = None,
-        strategy: Strategy | None = None,
+        rule: Strategy | None = None,
         duties: Duties | None = None,
     ) -> None:
-        """`server`: the seat whose requests it accepts; `strategy`: the strategy, federated averaging by default."""
+        """`server`: the seat whose requests it accepts; `rule`: the strategy, federated averaging by default."""
         self._duties = duties or Duties()
         self.params: Tensor = learner.model.initial
         self.server = server
         self._learner = learner
-        self._strategy = averaging(learner) if strategy is None else strategy
+        self._strategy = averaging(learner) if rule is None else rule
         self._served = self._strategy.served or learner.parts
         self._final: Tensor = self.params  # the result, after so many rounds
         self._rounds = 0

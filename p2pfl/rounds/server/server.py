@@ -90,11 +90,11 @@ class Leader:
         clients: Clients,
         durable: RoundStore,
         stop: int | None = None,
-        strategy: Strategy | None = None,
+        rule: Strategy | None = None,
     ) -> None:
-        """`stop`: pause before this round (from 0); `strategy`: the strategy, federated averaging by default."""
+        """`stop`: pause before this round (from 0); `rule`: the strategy, federated averaging by default."""
         self.params: Tensor = learner.model.initial
-        self._strategy = averaging(learner) if strategy is None else strategy
+        self._strategy = averaging(learner) if rule is None else rule
         self._served = self._strategy.served or learner.parts
         self._central = self._strategy.central()
         self._round = 0  # the next round
@@ -237,12 +237,12 @@ class Server(Leader):
         clients: Iterable[int],
         stop: int | None = None,
         journal: Journal | None = None,
-        strategy: Strategy | None = None,
+        rule: Strategy | None = None,
     ) -> None:
         """`clients`: the other seats that train; `stop`: pause before this round (from 0)."""
-        self._own = self._own_client(learner, journal, strategy) if settings.server_trains else None
-        asked = self._clients_of(clients, learner, settings.rules, strategy, certify=journal is not None)
-        super().__init__(learner, settings, asked, RoundStore(journal), stop, strategy)
+        self._own = self._own_client(learner, journal, rule) if settings.server_trains else None
+        asked = self._clients_of(clients, learner, settings.rules, rule, certify=journal is not None)
+        super().__init__(learner, settings, asked, RoundStore(journal), stop, rule)
 
     def _own_client(self, learner: Learner, journal: Journal | None, strategy: Strategy | None) -> Trainer:
         """The client that trains on the server's own examples. No peer can reach it, because it is no role."""

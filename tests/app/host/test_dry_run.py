@@ -36,7 +36,7 @@ async def test_a_site_reads_the_terms_and_leaves_no_trace(tmp_path: Path) -> Non
         text, joins = await page(sites, a, table)
         assert joins and "train on 48 rows" in text and "age, pressure, diagnosis" in text
         assert "Its update (without noise). Goes to: the server." in text and "Metrics of a model" in text
-        assert "sums of values and squares, masked" in text and "(rounded)" not in text
+        assert "sums of values and squares (once" in text and "(rounded)" not in text
         text, joins = await page(sites, a, table, require="secure-sum", min_rows=50, epsilon_delta=1e-6)
         assert not joins and text.count("BROKEN") == 4 and "Holds: epsilon_delta" in text
         text, joins = await page(sites, a, columns=("age", "diagnosis"))

@@ -13,7 +13,7 @@ from typing import Annotated
 import tyro
 
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse
-from p2pfl.app.client.flower import FlowerApp
+from p2pfl.app.client.flower.client_app import FlowerApp
 from p2pfl.app.course.options import last_value, parse
 from p2pfl.app.host.service.process import HostProgram, Preview, SiteOptions, run_program
 from p2pfl.app.site.policy_file import read_policy

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.app.client.flower import FlowerApp
+from p2pfl.app.client.flower.client_app import FlowerApp
 from p2pfl.app.commands.main import main
 from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.arrays import ArrayLayout

@@ -6,8 +6,9 @@ plain types only, and this module does not import torch.
 
 from __future__ import annotations
 
+import math
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from p2pfl.data.specs import Option, choose
 from p2pfl.errors import ConfigError, require, unknown
@@ -165,6 +166,29 @@ class TrainSpec:
         require(
             not unused, "train.optimizer_parameters do not apply to sgd; set train.optimizer to a class of torch.optim"
         )
+
+    def rate(self, round: int) -> float:
+        """The learning rate of a round, counted from 0."""
+        if round < self.warmup_rounds:
+            return self.lr * (round + 1) / (self.warmup_rounds + 1)
+        round -= self.warmup_rounds
+        match self.schedule:
+            case "step":
+                return self.lr * math.pow(self.schedule_factor, round // self.schedule_rounds)
+            case "cosine":
+                progress = min(round / self.schedule_rounds, 1.0)
+                wave = (1 + math.cos(math.pi * progress)) / 2
+                return self.lr * (self.schedule_factor + (1 - self.schedule_factor) * wave)
+            case _:
+                return self.lr
+
+    def at(self, round: int) -> TrainSpec:
+        """The settings of one round, counted from 0: `lr` is its learning rate, and no schedule is left to apply.
+
+        >>> TrainSpec(lr=1.0, warmup_rounds=3).at(0).lr
+        0.25
+        """
+        return replace(self, lr=self.rate(round), schedule="constant", warmup_rounds=0)
 
 
 _NOT_NEGATIVE = (

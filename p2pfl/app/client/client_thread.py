@@ -24,7 +24,7 @@ from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.errors import RunReplaced
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
-from p2pfl.node.events import RoundEnded, RoundStarted
+from p2pfl.learn.specs import TrainSpec
 
 __all__ = ["ClientFailed", "ClientThread", "Ended", "EvaluationRequest", "Item", "TrainingReply", "TrainingRequest"]
 
@@ -48,6 +48,7 @@ class TrainingRequest:
 
     round: int
     seed: int
+    spec: TrainSpec
     weights: dict[str, Floats]
     answer: asyncio.Future[TrainingReply]
 
@@ -56,6 +57,7 @@ class TrainingRequest:
 class EvaluationRequest:
     """The server asks for an evaluation of these weights: the number of examples, and metrics by name."""
 
+    round: int
     seed: int
     weights: dict[str, Floats]
     answer: asyncio.Future[tuple[int, Metrics]]
@@ -184,19 +186,14 @@ class ClientThread:
         self._weights.check(ArrayLayout(course.layout).shapes, course.frozen)
 
     async def _fit(
-        self, weights: dict[str, Floats], round: int, seed: int
-    ) -> tuple[dict[str, Floats], int, float | None]:
-        assert self._client is not None
-        node = self._client.node
-        node.emit(RoundStarted(round + 1, 1))
+        self, weights: dict[str, Floats], spec: TrainSpec, round: int, seed: int
+    ) -> tuple[dict[str, Floats], int, Metrics]:
         answer: asyncio.Future[TrainingReply] = asyncio.get_running_loop().create_future()
-        self._items.put_nowait(TrainingRequest(round, seed, weights, answer))
+        self._items.put_nowait(TrainingRequest(round, seed, spec, weights, answer))
         trained = await answer
-        node.emit(RoundEnded(round + 1, 1, trained.metrics))
-        return weights, trained.num_examples, trained.metrics.get("loss", trained.metrics.get("train_loss"))
+        return weights, trained.num_examples, trained.metrics
 
-    async def _score(self, weights: dict[str, Floats]) -> tuple[int, Metrics]:
+    async def _score(self, weights: dict[str, Floats], round: int, seed: int) -> tuple[int, Metrics]:
         answer: asyncio.Future[tuple[int, Metrics]] = asyncio.get_running_loop().create_future()
-        assert self._client is not None and self._client.trainer is not None
-        self._items.put_nowait(EvaluationRequest(self._client.trainer.evaluation_seed, weights, answer))
+        self._items.put_nowait(EvaluationRequest(round, seed, weights, answer))
         return await answer

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import operator
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, SupportsIndex, Unpack
@@ -24,6 +25,7 @@ from p2pfl.app.client.client_thread import (
     TrainingRequest,
 )
 from p2pfl.app.client.keyword_options import NodeKeywords, as_keywords, process_options
+from p2pfl.compute.array_functions import further_parameters
 from p2pfl.errors import ConfigError, P2pflError, require
 from p2pfl.learn.own_weights import OwnArrays, OwnWeights
 from p2pfl.learn.seeded import reseed, seeded
@@ -37,7 +39,7 @@ __all__ = ["Evaluate", "Round", "Rounds", "join"]
 log = logging.getLogger("p2pfl.app")
 
 Metrics = Mapping[str, float]
-Evaluate = Callable[[Any], tuple[int, Metrics]]
+Evaluate = Callable[..., tuple[int, Metrics]]
 
 
 def join(
@@ -59,7 +61,7 @@ def join(
     `peers`: one or more addresses of nodes of the course, or an invitation, or the path of a file with one.
     `model`: a torch module on any device, or a dict of numpy arrays. Each round begins with the course's weights in it.
     `evaluate`: called with the model between rounds, if the course lets clients evaluate; it returns the number of
-    examples and the metrics by name.
+    examples and the metrics by name. If it has a parameter `round`, it gets the number of the last round, from 1.
     `options`: those of `p2pfl client`, such as `network_key="network.key"`.
 
     Raises ConfigError for invalid options. The block raises P2pflError if the client cannot take part or continue.
@@ -73,7 +75,11 @@ def join(
     process = process_options(peers, options)
     require(bool(process.peers), "peers is empty; give the address of a node of the course, such as 'hub:7700'")
     client = ClientThread(process, weights, evaluates=evaluate is not None)
-    return Rounds(client, weights, None if evaluate is None else lambda: evaluate(model))
+    return Rounds(client, weights, None if evaluate is None else partial(_evaluated, evaluate, model))
+
+
+def _evaluated(evaluate: Evaluate, model: object, round: int) -> object:
+    return evaluate(model, **dict.fromkeys(further_parameters(evaluate, ("round",)), round))
 
 
 class Round:
@@ -88,8 +94,9 @@ class Round:
         self.seed = training.seed
         """The seed of this round and client. The default generators of Python, numpy and torch have been seeded with
         it. Other sites cannot compute it, unless the policy has `seeds = "course"`."""
-        self.settings = entry.settings
-        """The training settings of the course for this client, such as `lr` and `epochs`. You need not follow them."""
+        self.settings = training.spec
+        """The training settings of this round and client, such as `lr` and `epochs`. `lr` follows the course's schedule
+        and warm-up. You need not follow them."""
         self.is_done = False
         self._done = done
 
@@ -122,7 +129,7 @@ class Rounds:
     it.
     """
 
-    def __init__(self, client: ClientThread, weights: OwnWeights, evaluate: Callable[[], tuple[int, Metrics]] | None):
+    def __init__(self, client: ClientThread, weights: OwnWeights, evaluate: Callable[[int], object] | None):
         self._client = client
         self._weights = weights
         self._evaluate = evaluate
@@ -263,7 +270,7 @@ class Rounds:
                 assert self._evaluate is not None
                 self._weights.load(item.weights)
                 with seeded(item.seed):
-                    found = self._evaluate()
+                    found = self._evaluate(item.round + 1)
                 self._client.answer(item, _rating(found))
             case Ended():
                 self._ended = item

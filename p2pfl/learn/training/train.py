@@ -182,18 +182,7 @@ def learning_rate(spec: TrainSpec, round: int) -> float:
     >>> learning_rate(TrainSpec(lr=1.0, schedule="step", schedule_rounds=10, schedule_factor=0.5), 20)
     0.25
     """
-    if round < spec.warmup_rounds:
-        return spec.lr * (round + 1) / (spec.warmup_rounds + 1)
-    round -= spec.warmup_rounds
-    match spec.schedule:
-        case "step":
-            return spec.lr * math.pow(spec.schedule_factor, round // spec.schedule_rounds)
-        case "cosine":
-            progress = min(round / spec.schedule_rounds, 1.0)
-            wave = (1 + math.cos(math.pi * progress)) / 2
-            return spec.lr * (spec.schedule_factor + (1 - spec.schedule_factor) * wave)
-        case _:
-            return spec.lr
+    return spec.rate(round)
 
 
 def require_company(work: Fit) -> None:

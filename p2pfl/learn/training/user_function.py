@@ -3,7 +3,7 @@
 The function is called with those of these arguments that it has parameters for, by name:
 
     params  (layout.numel,) float32, which it may change     shard   the client's examples
-    model   a p2pfl.learn.model.Model                        spec    the table [train]
+    model   a p2pfl.learn.model.Model                        spec    the table [train], for this round
     seed    for all its random numbers                       round   from 0
     drift   added to every gradient, for algorithms that correct drift; None if there is none
     weights the same memory as params, as numpy arrays by name       x, y    the examples as numpy arrays
@@ -101,9 +101,10 @@ def fit_by_own(work: Fit) -> FitResult:
 
 def _offered(work: Fit, vector: Tensor, names: tuple[str, ...]) -> dict[str, Any]:
     """The arguments that a function can have. Arrays of examples are made only if it takes them."""
-    offered = {name: getattr(work, name) for name in ("model", "shard", "spec", "seed", "round", "drift")}
+    offered = {name: getattr(work, name) for name in ("model", "shard", "seed", "round", "drift")}
+    offered["spec"] = work.spec.at(work.round)
     if Work.of(len(work.shard), work.spec, work.model.least).joined:  # `batches` does not know the model
-        offered["spec"] = replace(work.spec, drop_last=True)
+        offered["spec"] = replace(offered["spec"], drop_last=True)
     offered["params"] = vector
     if "weights" in names:
         offered["weights"] = _arrays(work).views(vector.numpy())

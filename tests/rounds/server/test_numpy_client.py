@@ -16,6 +16,7 @@ import torch
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.algorithms.server.fedopt import FEDOPT, FedOptSettings
 from p2pfl.algorithms.server.fedswa import FEDSWA, FedSwaSettings
+from p2pfl.compute.array_functions import ArrayFunctions, ArrayJob
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ComputeError, ConfigError, RemoteError
 from p2pfl.journal.journal import Journal
@@ -314,13 +315,14 @@ def test_a_function_that_wants_more_is_refused() -> None:
         ArrayTrainer(lambda shard: None, TINY)
 
 
-def test_what_the_function_draws_is_seeded() -> None:
+async def test_what_the_function_draws_is_seeded() -> None:
     def fit(params):
         params[:2] = np.random.normal(), random()
         return params, 1, 0.0
 
+    functions = ArrayFunctions(fit, None, TINY)
     found = [
-        bytes(ArrayTrainer(fit, TINY, TrainSpec())._fit(np.zeros(6, "<f4"), seed, 0, 1).params[MODEL])
+        (await functions.train(ArrayJob(np.zeros(6, "<f4"), TrainSpec(), seed, 0, 1))).params.tobytes()
         for seed in (1, 1, 2, 3)
     ]
     assert found[0] == found[1]

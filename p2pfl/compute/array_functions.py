@@ -1,0 +1,191 @@
+"""Calls the user's own training and evaluation functions on numpy arrays. This module does not need torch.
+
+The training function receives those of these arguments that it has parameters for, by name:
+
+    weights  the model's arrays by name, float32, its own to write to     spec   the table [train], for this round
+    params   the same memory as one vector, of shape (numel,)             seed   the seed for all random draws
+    round    from 0                                                       seat   of this client
+
+It returns the trained weights (a mapping or a vector), the number of examples, and the mean loss or metrics by name.
+The number of its optimizer's steps may follow. An example:
+
+    def fit(weights, spec):
+        w, b = weights["weight"], weights["bias"]
+        for _ in range(spec.epochs):
+            error = x @ w.T + b - y
+            w -= spec.lr * error.T @ x / len(x)
+            b -= spec.lr * error.mean(0)
+        return weights, len(x), float((error**2).mean())
+
+The evaluation function receives the arrays, and then those of `spec`, `seed`, `round` and `seat` that it has parameters
+for. It returns loss, accuracy (or None) and the number of examples; or the number of examples and the metrics by name.
+
+The node's event loop awaits a coroutine function, which must seed what it draws itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import operator
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
+
+from p2pfl.compute.daemons import Daemons
+from p2pfl.errors import ComputeError, ConfigError
+from p2pfl.learn.arrays import ArrayLayout, Floats
+from p2pfl.learn.import_path import taken
+from p2pfl.learn.seeded import seeded
+from p2pfl.learn.specs import TrainSpec
+
+__all__ = ["ArrayFunctions", "ArrayJob", "ArrayResult", "Correction", "further_parameters"]
+
+ResultT = TypeVar("ResultT")
+
+_OF_ROUND = ("spec", "seed", "round", "seat")
+_OFFERED = ("weights", "params", *_OF_ROUND)
+_CORRECTION = "correction"
+
+
+class Correction(NamedTuple):
+    """What an algorithm adds to each gradient: `drift + proximal * (weights - first weights of this training)`."""
+
+    drift: Mapping[str, Floats]  # by name; empty if there is none
+    proximal: float
+    lr: float | None = None  # the learning rate with which the algorithm calculates, if it does
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ArrayJob:
+    """The arguments of one training or evaluation."""
+
+    params: Floats  # not written to
+    spec: TrainSpec
+    seed: int
+    round: int  # from 0
+    seat: int | None
+    correction: Correction | None = None
+
+    @property
+    def of_round(self) -> dict[str, Any]:
+        """The arguments that both functions can have."""
+        return {"spec": self.spec.at(self.round), "seed": self.seed, "round": self.round, "seat": self.seat}
+
+
+class ArrayResult(NamedTuple):
+    """The result of a training."""
+
+    params: Floats
+    num_examples: int
+    metrics: dict[str, float]  # only finite ones
+    steps: int | None = None
+
+    @property
+    def loss(self) -> float | None:
+        """The mean loss, if the function has reported one."""
+        return self.metrics.get("loss", self.metrics.get("train_loss"))
+
+
+class ArrayFunctions:
+    """The user's functions for one model. Those that block run on a thread of their own, one call at a time."""
+
+    def __init__(
+        self,
+        fit: Callable[..., Any] | None,
+        score: Callable[..., Any] | None,
+        layout: ArrayLayout,
+        *,
+        corrects: bool = False,
+    ) -> None:
+        """`corrects`: whether `fit` has a parameter `correction`, and applies it.
+
+        Raises ConfigError if `fit` has a required parameter that is not offered.
+        """
+        self.layout = layout
+        self.evaluates = score is not None
+        self.corrects = corrects
+        self._fit, self._score = fit, score
+        offered = (*_OFFERED, _CORRECTION) if corrects else _OFFERED
+        self._names = () if fit is None else taken("the training function", fit, offered)
+        self._score_names = () if score is None else further_parameters(score, _OF_ROUND)
+        self._thread = Daemons(1)
+
+    async def train(self, job: ArrayJob) -> ArrayResult:
+        """Train. Raises ComputeError if the function fails, and ConfigError if its result has the wrong form."""
+        assert self._fit is not None, "only seats with a function train"
+        flat = await self._on_thread(job.params.copy)
+        offered = {"weights": self.layout.views(flat), "params": flat, _CORRECTION: job.correction, **job.of_round}
+        try:
+            found = await self._call(self._fit, job.seed, (), {name: offered[name] for name in self._names})
+        except Exception as error:  # the user's own function may raise anything
+            raise ComputeError(f"local training failed: {error!r}") from error
+        return await self._on_thread(lambda: self._result(flat, found))
+
+    async def evaluate(self, job: ArrayJob) -> tuple[int, dict[str, float]]:
+        """The number of examples, and the finite metrics by name. Raises ComputeError if the function fails."""
+        if self._score is None:
+            return 0, {}
+        weights, offered = self.layout.views(job.params), job.of_round
+        keywords = {name: offered[name] for name in self._score_names}
+        try:
+            return _rating(await self._call(self._score, job.seed, (weights,), keywords))
+        except Exception as error:  # as above
+            raise ComputeError(f"the evaluation failed: {error!r}") from error
+
+    def close(self) -> None:
+        """Release the thread. A call that has begun may still run to its end."""
+        self._thread.shutdown(wait=False)
+
+    async def _call(
+        self, function: Callable[..., Any], seed: int, arguments: tuple[Any, ...], keywords: dict[str, Any]
+    ) -> Any:
+        def blocking() -> Any:
+            with seeded(seed):
+                return function(*arguments, **keywords)
+
+        if inspect.iscoroutinefunction(function):
+            return await function(*arguments, **keywords)
+        return await self._on_thread(blocking)
+
+    async def _on_thread(self, work: Callable[[], ResultT]) -> ResultT:
+        # run_in_executor, because an event loop with a virtual clock waits for it
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+
+    def _result(self, flat: Floats, found: Any) -> ArrayResult:
+        """`flat`: the vector that the function could write to."""
+        match found:
+            case (trained, num_examples, told, *steps) if len(steps) <= 1:
+                self.layout.write(flat, trained)
+                metrics = _finite(told if isinstance(told, Mapping) else {"loss": told})
+                return ArrayResult(flat, operator.index(num_examples), metrics, *steps)
+        raise ConfigError(
+            f"the training function returned a {type(found).__name__}; return (weights, num_examples, loss)"
+        )
+
+
+def further_parameters(function: Callable[..., Any], offered: tuple[str, ...]) -> tuple[str, ...]:
+    """The offered names that a function has as parameters after its first one."""
+    try:
+        _, *further = (*inspect.signature(function).parameters, "")
+    except ValueError:  # a built-in function
+        return ()
+    return tuple(name for name in further if name in offered)
+
+
+def _rating(found: Any) -> tuple[int, dict[str, float]]:
+    match found:
+        case (loss, accuracy, count):
+            return operator.index(count), _finite({"accuracy": accuracy, "loss": loss})
+        case (count, Mapping() as metrics):
+            return operator.index(count), _finite(metrics)
+    raise ConfigError(
+        f"the evaluation function returned a {type(found).__name__}; return (loss, accuracy, num_examples) or "
+        "(num_examples, metrics)"
+    )
+
+
+def _finite(metrics: Mapping[str, Any]) -> dict[str, float]:
+    numbers = {name: float(value) for name, value in metrics.items() if value is not None}
+    return {name: value for name, value in numbers.items() if math.isfinite(value)}

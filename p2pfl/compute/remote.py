@@ -27,6 +27,7 @@ from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.gradients import put_hooks, take_hooks
 from p2pfl.learn.model import Model
+from p2pfl.learn.params import attach
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.accelerator import Accelerator, DeviceUsage, devices_of
 from p2pfl.learn.training.backends import fit_all
@@ -160,7 +161,7 @@ class RemoteWorker:
         tensors = dict(module.named_parameters()) | dict(module.named_buffers())
         flat = torch.from_numpy(initial.copy())  # copied, because running statistics are written to
         for entry, view, own in zip(layout.entries, layout.views(flat), hooks, strict=True):
-            tensors[entry.name].data = view
+            attach(tensors[entry.name], view)
             put_hooks(tensors[entry.name], own)
         model = self._known[number] = Model.of(module, loss, _tensor(x), _tensor(y))
         assert model.layout == layout, "the vectors would have another layout here"

@@ -8,8 +8,9 @@ import math
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import ref
@@ -25,10 +26,11 @@ from p2pfl.learn.import_path import failure, load_callable
 from p2pfl.learn.memory import file_backed
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.module_state import ModuleState, Writes, computed
-from p2pfl.learn.params import Layout, flatten, is_finite, own_buffers
-from p2pfl.learn.seeded import drawn_from, seeded
+from p2pfl.learn.params import Layout, attach, flatten, is_finite, own_buffers
+from p2pfl.learn.seeded import drawn_from, seeded, seeded_if_free
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.learn.start import load_start
+from p2pfl.learn.tensor_kinds import Constants, ModelTensor, carry_kinds, tensors_of, watched
 
 __all__ = ["LOSSES", "Loss", "Model", "build_model"]
 
@@ -45,6 +47,8 @@ def _bce(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 LOSSES: Mapping[str, Loss] = {"cross_entropy": functional.cross_entropy, "mse": _mse, "bce": _bce}
+
+_FREEZE_LATER = "leave it trainable in the constructor, and let forward freeze it for as long as you need"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -68,25 +72,37 @@ class Model:
     writes: bool = False  # whether an evaluation changes the vector, as a forward that renormalises its weights does
     wire: str = field(default="float32", kw_only=True)  # the number format in which it is sent
     _held: ModuleState = field(init=False)  # all other state of the module's layers
+    _places: list[ModelTensor] = field(init=False)  # of `_tensors`
+    _constants: Constants = field(init=False)
+    _addresses: list[tuple[int, Tensor]] = field(init=False)  # where each of `_tensors` is bound, and its view
+    _drew: set[bool] = field(default_factory=set, kw_only=True)  # values of `training` in which a use has drawn
     _lock: threading.Lock = field(default_factory=threading.Lock)
     # Vectors that were found to be finite: address and length, then storage and version.
     _sound: dict[tuple[int, int], tuple[ref[UntypedStorage], int]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_held", ModuleState(self.module))
+        tensors = {each.name: each for each in tensors_of(self.module)}
+        object.__setattr__(self, "_places", [tensors[entry.name] for entry in self.layout.entries])
+        object.__setattr__(self, "_constants", Constants(tensors.values(), _FREEZE_LATER))
+        object.__setattr__(self, "_addresses", [])
 
     @classmethod
-    def of(cls, module: nn.Module, loss: Loss, x: Tensor, y: Tensor) -> Model:
+    def of(cls, module: nn.Module, loss: Loss, x: Tensor, y: Tensor, *, start: str = "", noised: bool = False) -> Model:
         """Bind a module, and try it on a batch (x, y) of at least two examples.
 
+        `start`: as `model.start`. `noised`: whether noise will be added to the vector; see `tensor_kinds.watched`.
         Raises ConfigError if the module or the loss cannot take the batch, or if the loss is not a mean.
         """
         module.train()  # some modules freeze a part of themselves in `train`
-        layout, held = Layout.of(module), ModuleState(module)
+        Layout.of(module)  # refuses tensors that no vector can hold, before the forward fails on them
+        with watched(module, noised=noised) as held:
+            draws, samples = (drawn or held.draws for drawn in _try(module, loss, x, y))
+        if start:
+            load_start(module, start)
+        layout = Layout.of(module)
         unshared = [(buffer, buffer.clone()) for buffer in own_buffers(module)]
         initial = flatten(module, layout)
-        with held.kept(0):
-            draws, samples = (drawn or held.draws for drawn in _try(module, loss, x, y))
         model = cls._bound(module, layout, loss, initial, draws, unshared)
         try:
             graph, writes = model._graph(x, y), model._writes(x)
@@ -102,7 +118,7 @@ class Model:
         flat = self.initial.clone()
         with self.using(flat, training=False), torch.no_grad(), Writes(flat) as found:
             self.module(x)
-        return found.any or not torch.equal(flat, self.initial)
+        return found.wrote(flat) or not torch.equal(flat, self.initial)
 
     def _learns_from(self, x: Tensor, y: Tensor) -> bool:
         """Whether the module can train on this batch."""
@@ -150,16 +166,18 @@ class Model:
     def copy(self, device: torch.device | None = None) -> Model:
         """A copy of the model with its own module, for another thread or, if `device` is given, for another device.
 
-        Copies on one device share the initial weights and all parameters that do not train, which may be large.
+        Copies on one device share the initial weights and all constant parameters, which may be large.
         """
         with self._lock:
             if device is None:
-                given: dict[int, Any] = {id(each): each for each in self.module.parameters() if not each.requires_grad}
+                constant = (each for each in tensors_of(self.module) if each.is_parameter and each.kind == "constant")
+                given: dict[int, Any] = {id(each.tensor): each.tensor for each in constant}
                 given |= computed(self.module)
             else:
                 given = _moved(self.module, device)
             module = copy.deepcopy(self.module, given)
             carry_hooks(self.module, module, given)
+            carry_kinds(self.module, module)
         loss = self.loss
         if device is not None:
             loss = copy.deepcopy(loss, _moved(loss, device)) if isinstance(loss, nn.Module) else loss
@@ -171,7 +189,7 @@ class Model:
         twin = Model(
             module, self.layout, loss, initial, self.draws, self.layout.tensors(module),
             [*zip(own_buffers(module), firsts, strict=True)], self.graph, self.samples, self.least, self.writes,
-            wire=self.wire,
+            wire=self.wire, _drew=self._drew,
         )  # fmt: skip
         twin._bind(initial)
         return twin
@@ -190,42 +208,66 @@ class Model:
         return flat
 
     @contextmanager
-    def using(self, flat: Tensor, *, training: bool, seed: int = 0) -> Iterator[list[Tensor]]:
+    def using(self, flat: Tensor, *, training: bool, seed: int | None = None) -> Iterator[list[Tensor]]:
         """Put `flat` into the module for the length of the block, and yield the parameters to differentiate by.
 
-        Training changes `flat`: its parameters and its running statistics. An evaluation leaves it as it is. `seed`
+        Training changes `flat`: its parameters and the other averaged tensors. An evaluation leaves it as it is. `seed`
         seeds the random numbers of the module. Any other state of the module's layers is reset after the block. Raises
-        ConfigError if the vector does not fit.
+        ConfigError if the vector does not fit, or if the block has changed a constant tensor.
         """
         flat = flat.clone() if self.writes and not training else flat
-        draws = self.draws if training else self.samples
-        with seeded(seed) if draws else nullcontext(), self._lock:
-            self._bind(flat)
+        with self._seeded(seed, training), self._lock:
             for buffer, first in self._unshared:
                 buffer.copy_(first)
+            self._bind(flat)
             if self.module.training is not training:
                 self.module.train(training)
             try:
-                with self._held.kept(seed):
+                with self._held.kept(seed or 0):
                     yield self._tensors[: self.layout.trainable]
                     if training:
                         self._take_over()
+                    self._constants.check()
             finally:
                 self._bind(self.initial)
                 for weight in self._tensors[: self.layout.trainable]:
                     if not weight.requires_grad:  # some modules freeze parameters after a while
                         weight.requires_grad_()
 
+    @property
+    def may_draw(self) -> bool:
+        """Whether a training may take random numbers. The user's code may do so in batches that it was not tried on."""
+        return self.draws or self._held.has_own_code or self.loss not in LOSSES.values()
+
+    def _seeded(self, seed: int | None, training: bool) -> AbstractContextManager[None]:
+        """Seeds a use of the module. Threads take turns only with a module that is known to draw."""
+        if (self.draws if training else self.samples) or training in self._drew:
+            return seeded(seed or 0)
+        if seed is None or not self.may_draw:
+            return nullcontext()
+        return seeded_if_free(seed, partial(self._drew.add, training))
+
+    def gather(self) -> None:
+        """Bring tensors back into the vector that a forward has moved out of it: `self.weight.data = ...`.
+
+        A training calls this before each step. Raises ConfigError if one has another shape now.
+        """
+        for each, (address, view) in zip(self._places, self._addresses, strict=True):
+            if each.tensor.data_ptr() != address and each.tensor.is_floating_point():
+                _store(each.name, each.tensor, view)
+                each.tensor.data = view
+
     def _take_over(self) -> None:
-        """Copy running statistics into the vector if the forward replaced their tensors.
+        """Complete the vector after a training: with flags, counters, and tensors that the forward has replaced.
 
         For example `self.mean = 0.9 * self.mean + 0.1 * x.mean(0)`.
         """
+        self.gather()
         trainable = self.layout.trainable
-        for entry, tensor in zip(self.layout.entries[trainable:], self._tensors[trainable:], strict=True):
-            present = self.module.get_buffer(entry.name)
-            if present is not tensor:
-                tensor.copy_(present.detach())
+        for each, (_, view) in zip(self._places[trainable:], self._addresses[trainable:], strict=True):
+            present = each.present
+            if present is not None and (present is not each.tensor or not present.is_floating_point()):
+                _store(each.name, present, view)
 
     def move_to_disk(self, folder: Path) -> None:
         """Free the memory of the initial weights, which few algorithms read after the first round."""
@@ -234,11 +276,23 @@ class Model:
             self._bind(self.initial)
 
     def _bind(self, flat: Tensor) -> None:
-        for tensor, view in zip(self._tensors, self.layout.views(flat), strict=True):
-            tensor.data = view
+        views = self.layout.views(flat)
+        for tensor, view in zip(self._tensors, views, strict=True):
+            attach(tensor, view)
+        self._addresses[:] = [(view.data_ptr(), view) for view in views]
 
     def __repr__(self) -> str:
         return f"<Model {type(self.module).__name__}, {self.layout.numel:,} numbers, {self.layout.digest[:8]}>"
+
+
+def _store(name: str, tensor: Tensor, view: Tensor) -> None:
+    try:
+        view.copy_(tensor.detach().clone())  # it may overlap the view
+    except RuntimeError as error:
+        raise ConfigError(
+            f"model tensor {name!r} had the shape {tuple(view.shape)} and now has {tuple(tensor.shape)}, so it cannot "
+            "be averaged; keep its shape, or register it as a buffer with persistent=False"
+        ) from error
 
 
 def _moved(module: nn.Module, device: torch.device) -> dict[int, Any]:
@@ -254,11 +308,11 @@ def _moved(module: nn.Module, device: torch.device) -> dict[int, Any]:
     return found
 
 
-def build_model(spec: ModelSpec, dataset: Dataset, seed: int) -> Model:
+def build_model(spec: ModelSpec, dataset: Dataset, seed: int, *, noised: bool = False) -> Model:
     """The model that `spec` names, shaped for `dataset`. Equal seeds give equal bytes, whatever was drawn before.
 
-    Raises ConfigError for an unknown name, for parameters that the model does not take, and if the model or the loss
-    does not fit the data.
+    `noised`: whether the course adds noise to the vector. Raises ConfigError for an unknown name, for parameters that
+    the model does not take, and if the model or the loss does not fit the data.
     """
     loss_name = spec.loss
     classes = dataset.vocabulary or len(dataset.classes)
@@ -277,12 +331,10 @@ def build_model(spec: ModelSpec, dataset: Dataset, seed: int) -> Model:
         module = _made(spec.name, constructor, keywords)
     if not isinstance(module, nn.Module):
         raise ConfigError(f"model.name {spec.name!r} gives a {type(module).__name__}; it must give a torch.nn.Module")
-    if spec.start:
-        load_start(module, spec.start)
     x, y = dataset.batch(dataset.train_indices[:2])
     if classes:
         y[-1] = classes - 1  # makes a model with too few outputs fail here
-    model = Model.of(module, _find("model.loss", loss_name, LOSSES), x, y)
+    model = Model.of(module, _find("model.loss", loss_name, LOSSES), x, y, start=spec.start, noised=noised)
     return model if spec.wire == model.wire else replace(model, wire=spec.wire)
 
 

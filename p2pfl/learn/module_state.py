@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from p2pfl.learn.uncompiled_mode import UncompiledMode
 
-__all__ = ["ModuleState", "Writes", "computed"]
+__all__ = ["ModuleState", "Writes", "computed", "memory_of"]
 
 
 class ModuleState:
@@ -44,6 +44,11 @@ class ModuleState:
     def draws(self) -> bool:
         """Whether the module, or the file that defines it, has random generators of its own."""
         return bool(self._generators)
+
+    @property
+    def has_own_code(self) -> bool:
+        """Whether a layer is defined elsewhere than in torch and p2pfl."""
+        return any(file.partition(".")[0] != "p2pfl" for file in self._files)
 
     @contextmanager
     def kept(self, seed: int) -> Iterator[None]:
@@ -100,25 +105,50 @@ class ModuleState:
 
 
 class Writes(UncompiledMode):
-    """Detects whether a block writes to the memory of a tensor, even if it writes the same values."""
+    """Detects whether a block writes to the memory of some tensors, even if it writes the same values."""
 
-    def __init__(self, tensor: Tensor) -> None:
+    def __init__(self, *tensors: Tensor, keep: bool = False) -> None:
+        """`keep`: copy each tensor before the first write, for `undo`."""
         super().__init__()  # type: ignore[no-untyped-call]  # torch's
-        self.any = False
-        self._memory = tensor.untyped_storage().data_ptr()
+        self._unwritten: dict[int, list[Tensor]] = {}
+        for tensor in tensors:
+            self._unwritten.setdefault(memory_of(tensor), []).append(tensor)
+        self._unwritten.pop(0, None)
+        self._written: set[int] = set()
+        self._keep = keep
+        self._kept: list[tuple[Tensor, Tensor]] = []
+
+    def wrote(self, tensor: Tensor) -> bool:
+        """Whether the block has written to the memory of this tensor."""
+        return memory_of(tensor) in self._written
+
+    def undo(self) -> None:
+        """Give the tensors their values from before the block."""
+        for tensor, first in self._kept:
+            tensor.copy_(first)
 
     def __torch_dispatch__(self, func: Any, types: object, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
-        if func._schema.is_mutable and not self.any:
+        if func._schema.is_mutable and self._unwritten:
             names = [argument.name for argument in func._schema.arguments]
             by_name = dict(zip(names, args, strict=False)) | (kwargs or {})
-            given = [by_name[one.name] for one in func._schema.arguments if one.is_write and one.name in by_name]
-            self.any = any(map(self._lies_there, given))
+            self._note([by_name[one.name] for one in func._schema.arguments if one.is_write and one.name in by_name])
         return func(*args, **(kwargs or {}))
 
-    def _lies_there(self, value: object) -> bool:
+    def _note(self, value: object) -> None:
         if isinstance(value, (list, tuple)):
-            return any(map(self._lies_there, value))
-        return isinstance(value, Tensor) and value.untyped_storage().data_ptr() == self._memory
+            for each in value:
+                self._note(each)
+        elif isinstance(value, Tensor) and (tensors := self._unwritten.pop(memory_of(value), None)):
+            self._written.add(memory_of(value))
+            self._kept += [(tensor, tensor.clone()) for tensor in tensors if self._keep]
+
+
+def memory_of(tensor: Tensor) -> int:
+    """The address of the memory that a tensor is a view of; 0 if it has none."""
+    try:
+        return tensor.untyped_storage().data_ptr()
+    except RuntimeError:  # it is sparse, or only wraps other tensors
+        return 0
 
 
 def computed(module: nn.Module) -> dict[int, Any]:

@@ -26,7 +26,7 @@ class OwnWeights(Protocol):
     def check(self, shapes: Shapes, frozen: str | None) -> None:
         """Raise ConfigError unless the model has exactly these arrays.
 
-        `frozen`: the digest of the course's frozen parameters, from `frozen_hash`; None if it is not known.
+        `frozen`: the digest of the course's constant tensors, from `frozen_hash`; None if it is not known.
         """
 
     def load(self, weights: Mapping[str, Floats]) -> None:
@@ -61,22 +61,14 @@ class OwnArrays:
             array[...] = self._arrays[name]
 
 
-def check_shapes(course: Shapes, own: Shapes, frozen: Shapes | None = None) -> None:
-    """Raise ConfigError if the user's model has other arrays than the course's model.
-
-    `frozen`: the parameters of the user's model that do not train.
-    """
+def check_shapes(course: Shapes, own: Shapes) -> None:
+    """Raise ConfigError if the user's model has other arrays than the course's model."""
     for name, shape in course.items():
         if name in own and own[name] != shape:
             raise ConfigError(
                 f"the course's model has {name} {shape}, yours has {name} {own[name]}; build both the same way"
             )
     if missing := {name: shape for name, shape in course.items() if name not in own}:
-        still = [name for name in missing if name in (frozen or {})]
-        if still:
-            raise ConfigError(
-                f"the course trains {_listed(still)}, which is frozen in your model; call requires_grad_(True) on it"
-            )
         raise ConfigError(
             f"the course's model has {_shown(missing)}, which your model lacks (it has {_shown(own)}); build both the "
             "same way"

@@ -1,12 +1,11 @@
 """A model's weights as one flat float32 vector, with a view for every parameter.
 
-    parameters that train, in the module's order | floating-point buffers (running statistics of batch normalisation)
+    parameters that train, in the module's order | tensors that are averaged, such as running statistics
 
+- tensor_kinds.py decides which tensors these are. Each host gets the constant ones from the module itself;
+  `frozen_hash` tells whether two hosts have the same.
 - A parameter that several layers share appears once, under its first name.
-- Parameters that do not train (`requires_grad` is False) are left out: they never change, so they need not be sent.
-  Each host gets them from the module itself; `frozen_hash` tells whether two hosts have the same.
-- Integer buffers (batch normalisation's `num_batches_tracked`) are left out: an average of counters means nothing. So
-  are buffers that a state dict leaves out (`persistent=False`): every module makes them for itself.
+- Flags and counters are floats in the vector, and are rounded when a module gets them.
 - Weights with four dimensions are stored channels-last in the vector, which makes convolutions about 1.4 times as fast
   on a CPU. So the order of elements is the layout's own, not that of a state dict. A module that calls `view` on
   activations and expects their usual order cannot run this way; its weights stay in the usual order.
@@ -17,8 +16,8 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
-from itertools import chain
 
 import numpy as np
 import torch
@@ -29,10 +28,11 @@ from torch.utils.dlpack import from_dlpack
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import Laid, vector_hash
+from p2pfl.learn.tensor_kinds import exchanged, tensors_of
 
 __all__ = [
-    "Entry", "Layout", "as_buffer", "bind", "flatten", "from_buffer", "frozen_hash", "is_finite", "model_hash",
-    "own_buffers",
+    "Entry", "Layout", "as_buffer", "attach", "bind", "flatten", "from_buffer", "frozen_hash", "is_finite",
+    "model_hash", "own_buffers", "typed_as",
 ]  # fmt: skip
 
 _FLOAT32 = np.dtype("<f4")
@@ -60,7 +60,7 @@ class Layout:
 
     entries: tuple[Entry, ...]
     numel: int  # elements of the whole vector
-    trainable: int  # number of entries, from the first, that are parameters; the rest are buffers
+    trainable: int  # number of entries, from the first, that are trained; the rest are only averaged
 
     @classmethod
     def of(cls, module: nn.Module, *, channels_last: bool = True) -> Layout:
@@ -68,19 +68,25 @@ class Layout:
 
         Raises ConfigError for a tensor that is not float32, or that a lazy layer has not made yet.
         """
-        parameters = _parameters(module)
+        tensors = exchanged(tensors_of(module))
         entries: list[Entry] = []
         offset = 0
-        for name, tensor in chain(parameters, _buffers(module)):
+        for name, tensor, *_ in tensors:
             if is_lazy(tensor):
                 raise ConfigError(f"model tensor {name!r} has no shape yet; call the module once in its constructor")
-            if tensor.dtype != torch.float32:
+            if tensor.is_complex():
+                raise ConfigError(
+                    f"model tensor {name!r} is complex; keep its real and imaginary parts in two float32 parameters, "
+                    "and join them in forward with torch.complex(real, imaginary)"
+                )
+            if tensor.is_floating_point() and tensor.dtype != torch.float32:
                 raise ConfigError(f"model tensor {name!r} is {tensor.dtype}; convert the module with .float()")
             entries.append(Entry(name, tuple(tensor.shape), _dense_stride(tensor, channels_last), offset))
             offset += tensor.numel()
-        if not parameters:
+        trainable = sum(each.kind == "trained" for each in tensors)
+        if not trainable:
             raise ConfigError(f"model {type(module).__name__} has no trainable parameter; give it one")
-        return cls(tuple(entries), offset, len(parameters))
+        return cls(tuple(entries), offset, trainable)
 
     @property
     def trainable_numel(self) -> int:
@@ -115,7 +121,8 @@ class Layout:
 
     def tensors(self, module: nn.Module) -> list[Tensor]:
         """The module's own tensors in the layout's order. Raises ConfigError for the first one that differs."""
-        found = dict(chain(_parameters(module), _buffers(module)))
+        tensors = tensors_of(module)
+        found = {each.name: each.tensor for each in tensors}
         for entry in self.entries:
             shape = tuple(found[entry.name].shape) if entry.name in found else None
             if shape != entry.shape:
@@ -123,7 +130,8 @@ class Layout:
                 raise ConfigError(
                     f"model tensor {entry.name!r} {have}, but the layout has {entry.shape}; build both the same way"
                 )
-        extra = next((name for name in found if name not in {entry.name for entry in self.entries}), None)
+        names = {entry.name for entry in self.entries}
+        extra = next((each.name for each in exchanged(tensors) if each.name not in names), None)
         if extra is not None:
             raise ConfigError(f"model tensor {extra!r} is not in the layout; build both the same way")
         return [found[entry.name] for entry in self.entries]
@@ -142,7 +150,19 @@ def bind(module: nn.Module, flat: Tensor) -> None:
     """Make the module's tensors views into `flat`: training the module then trains the vector, and no copy is made."""
     layout = Layout.of(module)
     for tensor, view in zip(layout.tensors(module), layout.views(flat), strict=True):
-        tensor.data = view
+        attach(tensor, view)
+
+
+def attach(tensor: Tensor, view: Tensor) -> None:
+    """Make a module's tensor use a part of a vector. A flag or a counter gets a rounded copy."""
+    tensor.data = view if tensor.is_floating_point() else typed_as(tensor, view)
+
+
+def typed_as(tensor: Tensor, values: Tensor) -> Tensor:
+    """Averaged values for a tensor: for a flag or a counter, the nearest of its type."""
+    if tensor.is_floating_point():
+        return values
+    return values > 0.5 if tensor.dtype == torch.bool else values.round().to(tensor.dtype)
 
 
 def as_buffer(flat: Tensor) -> memoryview:
@@ -174,19 +194,10 @@ def is_finite(tensor: Tensor) -> bool:
     return math.isfinite(low.item()) and math.isfinite(high.item())
 
 
-def _parameters(module: nn.Module) -> list[tuple[str, Tensor]]:
-    return [(name, tensor) for name, tensor in module.named_parameters() if tensor.requires_grad]
-
-
-def _buffers(module: nn.Module) -> list[tuple[str, Tensor]]:
-    lasting = module.state_dict(keep_vars=True)
-    return [(name, buffer) for name, buffer in module.named_buffers() if buffer.is_floating_point() and name in lasting]
-
-
 def own_buffers(module: nn.Module) -> list[Tensor]:
-    """The buffers that the flat vector leaves out, in the module's order."""
-    travelling = {id(buffer) for _, buffer in _buffers(module)}
-    return [buffer for buffer in module.buffers() if id(buffer) not in travelling]
+    """The buffers that are not views into the flat vector, in the module's order."""
+    buffers = (each for each in tensors_of(module) if not each.is_parameter)
+    return [each.tensor for each in buffers if each.kind != "averaged" or not each.tensor.is_floating_point()]
 
 
 def _dense_stride(tensor: Tensor, channels_last: bool) -> tuple[int, ...]:
@@ -199,9 +210,13 @@ def model_hash(params: Tensor) -> str:
     return vector_hash(params.detach().numpy())
 
 
-def frozen_hash(module: nn.Module) -> str:
-    """A digest of the parameters that do not train, which are in no vector; empty if all train."""
-    frozen = [(name, tensor.detach()) for name, tensor in module.named_parameters() if not tensor.requires_grad]
+def frozen_hash(module: nn.Module, course: Collection[str] | None = None) -> str:
+    """A digest of the constant parameters and float buffers, which are in no vector; empty if there are none.
+
+    `course`: see `tensors_of`.
+    """
+    constants = (each for each in tensors_of(module, course) if each.kind == "constant")
+    frozen = [(e.name, e.tensor.detach()) for e in constants if e.is_parameter or e.tensor.is_floating_point()]
     found = blake3(derive_key_context="p2pfl frozen parameters")
     for name, tensor in frozen:
         found.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())

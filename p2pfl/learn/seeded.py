@@ -15,10 +15,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-__all__ = ["SecretSeed", "drawn_from", "reseed", "secret_seed", "seeded"]
+__all__ = ["SecretSeed", "drawn_from", "reseed", "secret_seed", "seeded", "seeded_if_free"]
 
 # A thread that has seeded the generators blocks all others until it has restored them. It may seed them again.
 _generators = threading.RLock()
+_seeding = threading.local()  # `depth`: the number of seeded blocks that this thread is in
 _TWISTER = slice(24, 24 + 8 * 624)  # in the state of torch's generator: its 624 words, of 8 bytes each
 
 
@@ -52,15 +53,35 @@ def seeded(seed: int) -> Iterator[None]:
             _widen(seed)
         for device in devices:
             device.seed(seed)
+        _seeding.depth = getattr(_seeding, "depth", 0) + 1
         try:
             yield
         finally:
+            _seeding.depth -= 1
             random.setstate(python)
             np.random.set_state(legacy)
             if default is not None:
                 _torch().random.set_rng_state(default)
             for device in devices:
                 device.resume(device.state)
+
+
+@contextmanager
+def seeded_if_free(seed: int, drew: Callable[[], None]) -> Iterator[None]:
+    """Like `seeded`, for a block that is not expected to draw: it waits for no other thread. Calls `drew` if it did.
+
+    Within a seeded block it does nothing, so that the numbers of that block go on.
+    """
+    if getattr(_seeding, "depth", 0) or not _generators.acquire(blocking=False):
+        yield
+        return
+    try:
+        with seeded(seed), drawn_from() as drawn:
+            yield
+    finally:
+        _generators.release()
+    if drawn[0]:
+        drew()
 
 
 def reseed(seed: int) -> None:

@@ -10,9 +10,10 @@ from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl.errors import ConfigError
-from p2pfl.learn.params import Layout
+from p2pfl.learn.params import Layout, typed_as
+from p2pfl.learn.tensor_kinds import tensors_of
 
-__all__ = ["load_start"]
+__all__ = ["load_start", "may_lack"]
 
 _OF_A_RUN = "model.safetensors"
 
@@ -31,14 +32,22 @@ def load_start(module: nn.Module, start: str) -> None:
             f"model.start: {path} {what}; name the folder of a finished run, or a file made by "
             "safetensors.torch.save_model"
         ) from error
-    layout = Layout.of(module)
+    layout, optional = Layout.of(module), may_lack(module)
     own = "; to load only a part, make a model of your own that does this in its constructor"
     with torch.no_grad():
         for entry, tensor in zip(layout.entries, layout.tensors(module), strict=True):
             if entry.name not in found:
+                if entry.name in optional:
+                    continue
                 raise ConfigError(f"model.start: {path} has no tensor {entry.name!r}, which the model trains{own}")
             if (shape := tuple(found[entry.name].shape)) != entry.shape:
                 raise ConfigError(
                     f"model.start: {entry.name!r} has the shape {shape} in {path}, and {entry.shape} in the model{own}"
                 )
-            tensor.copy_(found[entry.name])
+            tensor.copy_(typed_as(tensor, found[entry.name].float()))
+
+
+def may_lack(module: nn.Module) -> set[str]:
+    """The averaged tensors that files of older releases do not have: flags, counters and frozen parameters."""
+    averaged = (each for each in tensors_of(module) if each.kind == "averaged")
+    return {each.name for each in averaged if each.is_parameter or not each.tensor.is_floating_point()}

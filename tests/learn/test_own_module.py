@@ -74,12 +74,6 @@ def wider() -> nn.Module:
     return module
 
 
-def frozen() -> nn.Module:
-    module = network()
-    module.last.requires_grad_(False)
-    return module
-
-
 def longer() -> nn.Module:
     return network().append(nn.Linear(2, 2))
 
@@ -88,17 +82,13 @@ def longer() -> nn.Module:
     ("own", "said"),
     [
         (wider(), r"the course's model has last.weight \(2, 4\), yours has last.weight \(3, 4\); build both"),
-        (
-            frozen(),
-            r"the course trains last.weight, last.bias, which is frozen in your model; call requires_grad_\(True\)",
-        ),
         (longer(), r"your model has 4.weight \(2, 2\), 4.bias \(2,\), which the course does not train"),
         (
             nn.Sequential(nn.Linear(4, 2)),
             r"the course's model has conv.weight \(4, 3, 2, 2\), .* and 5 more, which your model lacks \(it has 0",
         ),
     ],
-    ids=["wider", "frozen", "longer", "other"],
+    ids=["wider", "longer", "other"],
 )
 def test_another_model_is_refused(own: nn.Module, said: str) -> None:
     with pytest.raises(ConfigError, match=said):

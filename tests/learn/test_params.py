@@ -72,7 +72,7 @@ def test_buffers_that_a_module_makes_for_itself_stay_out() -> None:
     module = nn.Linear(2, 2)
     module.register_buffer("mean", torch.ones(2))
     module.register_buffer("table", torch.ones(2), persistent=False)
-    module.register_buffer("count", torch.tensor(1))
+    module.register_buffer("count", torch.tensor([1, 2]))
     assert [entry.name for entry in Layout.of(module).entries] == ["weight", "bias", "mean"]
     table, count = own_buffers(module)
     assert table is module.table and count is module.count

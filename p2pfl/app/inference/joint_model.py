@@ -26,6 +26,7 @@ from p2pfl.data.tables.features import Column
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.learn.model import build_model
+from p2pfl.learn.params import attach
 from p2pfl.rounds.vertical.parties import row_names
 
 __all__ = ["JointExamples", "JointModel", "is_joint", "joint_examples", "open_parts", "own_tests"]
@@ -103,7 +104,7 @@ def open_parts(folder: Path, code: Collection[str] = ()) -> JointModel:
         prefix = "" if is_of_hosts(folder) else f"{seat}."
         layout, params = model.layout, read_weights(model, folder / MODEL, prefix)
         for tensor, view in zip(layout.tensors(model.module), layout.views(params), strict=True):
-            tensor.data = view
+            attach(tensor, view)
         parts[seat] = model.module.eval()
     return JointModel(folder, config, inputs, parts)
 

@@ -31,7 +31,7 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-
 def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
     """The outputs of a model for all examples. Raises ConfigError if they are not a tensor with a row for each."""
     found = []
-    with trained.model.using(trained.params, training=False), torch.no_grad():
+    with trained.model.using(trained.params, training=False, seed=0), torch.no_grad():
         for batch in torch.split(x, _BATCH):
             outputs = trained.model.module(batch if batch.is_floating_point() else batch.long())
             if not isinstance(outputs, Tensor) or outputs.shape[:1] != batch.shape[:1]:

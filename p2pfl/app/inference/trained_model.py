@@ -34,6 +34,8 @@ from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.params import attach
+from p2pfl.learn.start import may_lack
 
 __all__ = ["TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part"]
 
@@ -64,7 +66,7 @@ class TrainedModel:
         """The model's module with the trained weights, in evaluation mode. It does not scale."""
         module, layout = self.model.module, self.model.layout
         for tensor, view in zip(layout.tensors(module), layout.views(self.params), strict=True):
-            tensor.data = view
+            attach(tensor, view)
         return module.eval()
 
     def in_label_units(self, outputs: Tensor) -> Tensor:
@@ -114,7 +116,9 @@ def open_run(folder: Path, code: Collection[str] = (), seat: int | None = None) 
     unscaled = config.data.standardise is True and inputs.standardised is None and inputs.kind.scaling is None
     sentence = f"{folder} is of a node without data, and data.standardise is true, so each node has a scale of its own"
     require(not unscaled, f"{sentence}; use the run folder of a client")
-    model = build_model(config.model, Likeness(inputs.kind, str(folder)).blank(), config.seed)
+    model = build_model(
+        config.model, Likeness(inputs.kind, str(folder)).blank(), config.seed, noised=not config.privacy.plain
+    )
     return TrainedModel(folder, config, inputs, model, read_weights(model, *weights_of(folder, config, seat)))
 
 
@@ -175,9 +179,11 @@ def read_weights(model: Model, path: Path, prefix: str = "") -> Tensor:
     try:
         with safe_open(path, "pt") as file:
             there = {name.removeprefix(prefix) for name in file.keys() if name.startswith(prefix)}  # noqa: SIM118 - `file` cannot be iterated
-            odd = sorted(there ^ {entry.name for entry in layout.entries})
+            odd = sorted((there ^ {entry.name for entry in layout.entries}) - may_lack(model.module))
             require(not odd, f"{path} and the model of the course differ in {', '.join(odd[:3])}; {_MEND}")
             for entry, view in zip(layout.entries, layout.views(flat), strict=True):
+                if entry.name not in there:
+                    continue
                 found = file.get_tensor(prefix + entry.name)
                 shape = tuple(found.shape)
                 differs = f"{path}: {entry.name} has shape {shape}, but the model needs {entry.shape}"

@@ -61,7 +61,7 @@ def evaluate(params: Tensor, model: Model, shard: Shard, batch_size: int = 512, 
     kept: list[tuple[Any, Tensor]] = []
     losses: list[Tensor] = []  # read at the end, so that no batch waits for an accelerator
     counts: list[Tensor] = []  # of each batch: its weight, its correct classes, and its targets that are classes
-    with model.using(params, training=False), torch.no_grad():
+    with model.using(params, training=False, seed=0), torch.no_grad():
         for rows in torch.split(shard.indices, batch_size) if len(shard) else ():
             x, y = shard.dataset.batch(rows)
             outputs = model.module(x)
@@ -97,7 +97,7 @@ def _of_language(params: Tensor, model: Model, shard: Shard, batch_size: int, ow
     if "perplexity" in own and usual.loss < math.log(sys.float_info.max):
         found["perplexity"] = math.exp(usual.loss)
     if set(own) & set(OF_ANSWERS):
-        with model.using(params, training=False), torch.no_grad():
+        with model.using(params, training=False, seed=0), torch.no_grad():
             found |= measure_answers(own, model.module, shard, batch_size)
     return replace(usual, own=found)
 

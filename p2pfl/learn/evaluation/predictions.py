@@ -76,7 +76,7 @@ def predictions_of(params: Tensor, model: Model, shard: Shard) -> Predictions:
     """
     shard = shard.shifted()
     dataset, rows, classes = shard.dataset, len(shard), len(shard.dataset.classes)
-    with model.using(params, training=False), torch.no_grad():
+    with model.using(params, training=False, seed=0), torch.no_grad():
         parts = [model.module(dataset.batch(some)[0]) for some in torch.split(shard.indices, _BATCH)]
     y = shard.labels
     if all(isinstance(part, Tensor) and part.dim() for part in parts):

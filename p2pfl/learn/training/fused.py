@@ -74,6 +74,7 @@ def fit_fused(work: Fit) -> FitResult:
                 loss = objective(work.model.module(x), y)
                 with _noting(layers, loss):
                     gradients = gradients_of(loss, weights)
+                work.model.gather()
                 for part, gradient in zip(parts, gradients, strict=True):
                     if gradient is not None:
                         descent.by_gradient(part, gradient.unsqueeze(0))

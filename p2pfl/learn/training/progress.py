@@ -134,7 +134,7 @@ class TrainingProgress:
         arrays["sizes"] = torch.tensor(self.sizes)
         if self.losses:
             arrays["losses"] = torch.stack(self.losses)
-        if self._work.model.draws:
+        if self._work.model.may_draw:
             arrays |= _generators()
             plain["generators"] = msgspec.json.encode(_python_generators()).decode()
         return {"steps": self.steps, **plain, **{name: array.detach().cpu() for name, array in arrays.items()}}

@@ -35,5 +35,6 @@ def climb(weights: Sequence[Tensor], gradients: Sequence[Tensor], rho: float, *,
 
 def norm(tensors: Sequence[Tensor]) -> Tensor:
     """The L2 norm of all tensors together, a scalar."""
-    length: Tensor = torch.linalg.vector_norm(torch.stack([torch.linalg.vector_norm(tensor) for tensor in tensors]))
+    dense = (tensor.coalesce().values() if tensor.is_sparse else tensor for tensor in tensors)
+    length: Tensor = torch.linalg.vector_norm(torch.stack([torch.linalg.vector_norm(tensor) for tensor in dense]))
     return length

@@ -138,7 +138,7 @@ def fit_plainly(work: Fit) -> FitResult:
     with model.using(flat, training=True, seed=work.seed) as weights:
         slope = _Slope(
             model, weights, training_loss(model, spec), flat.device.type if spec.precision != "float32" else "",
-            bool(model.graph.function) or accumulates(model.module),
+            bool(model.graph.function) or accumulates(model.module), _takes_sparse(work),
         )  # fmt: skip
         stepper = _stepper(_Run(flat, start, weights, model, work.drift, work.memory), spec, work.lr)
         tensors = {"weights": flat, **({"start": start} if spec.follow else {}), **stepper.tensors}
@@ -158,6 +158,14 @@ def fit_plainly(work: Fit) -> FitResult:
             done.add(found, [size for _, _, size in group])
         memory = stepper.memory()
     return FitResult(flat, len(work.shard), mean_loss(done.losses, done.sizes), done.steps, memory)
+
+
+def _takes_sparse(work: Fit) -> bool:
+    """Whether the optimizer can use the sparse gradients of an embedding. Torch's cannot with any dense term added."""
+    spec = work.spec
+    if spec.optimizer in ("SGD", "Adagrad"):
+        return not (spec.weight_decay or spec.proximal or work.drift is not None)
+    return spec.optimizer in ("sgd", "SparseAdam")
 
 
 def training_loss(model: Model, spec: TrainSpec) -> Loss:
@@ -228,6 +236,7 @@ class _Slope:
     loss: Loss
     mixed: str  # the device on which torch.autocast computes; empty without mixed precision
     accumulates: bool  # whether torch has to store gradients in `grad` of the weights
+    sparse: bool  # whether the step takes sparse gradients as they are
     idle: set[int] = field(default_factory=set)
     """The weights that the latest loss does not depend on. As with torch's optimizers, no step changes them."""
 
@@ -250,9 +259,10 @@ class _Slope:
         with torch.autocast(self.mixed, torch.bfloat16) if self.mixed else nullcontext():
             loss = self.loss(self.model.module(x), y)
         gradients = self._accumulated(loss) if self.accumulates else self._given(loss)
+        self.model.gather()
         self.idle.intersection_update(at for at, gradient in enumerate(gradients) if gradient is None)
         complete = (torch.zeros_like(w) if g is None else g for w, g in zip(self.weights, gradients, strict=True))
-        return tuple(complete), loss.detach()
+        return tuple(complete if self.sparse else (each.to_dense() for each in complete)), loss.detach()
 
     def _given(self, loss: Tensor) -> tuple[Tensor | None, ...]:
         return gradients_of(loss, self.weights)

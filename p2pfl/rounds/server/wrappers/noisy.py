@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.data.dataset import Shard
-from p2pfl.errors import PrivacySpent, RemoteProtocolError, require
+from p2pfl.errors import ConfigError, PrivacySpent, RemoteProtocolError, require
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
 from p2pfl.privacy.account import Account
@@ -66,11 +66,12 @@ def noised(strategy: Strategy, context: SeatContext) -> Strategy:
 def check_model(model: Model, mode: str) -> None:
     """Raise ConfigError if noise would break the model."""
     layout = model.layout
-    require(
-        layout.trainable == len(layout.entries),
-        f"privacy.mode is {mode!r}, and the model has running statistics, which noise would break and which may not go "
-        "without; take one with group or layer normalisation",
-    )
+    if averaged := [entry.name for entry in layout.entries[layout.trainable :]]:
+        raise ConfigError(
+            f"privacy.mode is {mode!r}, and the model has running statistics, such as {averaged[0]!r}, which noise "
+            "would break and which may not be sent without it; replace batch normalisation by group or layer "
+            "normalisation, and register other buffers with persistent=False"
+        )
 
 
 class _Shape:

@@ -1,0 +1,231 @@
+"""Decides what a course does with each tensor of a module, and checks that the module keeps to it.
+
+| kind | which tensors | what happens |
+|---|---|---|
+| trained | parameters with `requires_grad` | in the vector; optimizers change them |
+| averaged | float buffers; flags, counters and frozen parameters that the forward writes | in the vector |
+| local | buffers with `persistent=False`; `num_batches_tracked` | never sent |
+| constant | other frozen parameters and integer buffers; buffers that are not finite | never sent; must not change |
+
+What the forward writes is known only after `watched` has seen it run. Its decisions are stored in the layers, so they
+hold for all copies of the module, and for modules around it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, nullcontext
+from itertools import chain
+from typing import Literal, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.parameter import is_lazy
+
+from p2pfl.errors import ConfigError
+from p2pfl.learn.module_state import ModuleState, Writes, memory_of
+
+__all__ = ["Constants", "Kind", "ModelTensor", "carry_kinds", "exchanged", "tensors_of", "watched"]
+
+Kind = Literal["trained", "averaged", "local", "constant"]
+
+_DECIDED = "_p2pfl_kinds"  # the attribute of a layer with the kinds of its tensors, by key
+_SAMPLE = 4096  # elements of a constant that are compared, at least
+_EXACT = 2**24  # float32 has all integers up to this one
+
+
+class ModelTensor(NamedTuple):
+    """A parameter or buffer of a module."""
+
+    name: str
+    tensor: Tensor
+    kind: Kind
+    layer: nn.Module
+    key: str  # its name in the layer
+    is_parameter: bool
+
+    @property
+    def present(self) -> Tensor | None:
+        """The tensor that the layer has under this name now. `module.to(...)` and assignments replace buffers."""
+        found: Tensor | None = getattr(self.layer, self.key, None)
+        return found
+
+
+def tensors_of(module: nn.Module, course: Collection[str] | None = None) -> list[ModelTensor]:
+    """All parameters, then all buffers. A tensor that several layers share appears once, under its first name.
+
+    `course`: the names that a course exchanges, if the module must follow it.
+    """
+    places: dict[int, tuple[nn.Module, str]] = {}
+    for layer in module.modules():
+        for key, tensor in chain(layer._parameters.items(), layer._buffers.items()):
+            places.setdefault(id(tensor), (layer, key))
+    found = []
+    for is_parameter, named in ((True, module.named_parameters()), (False, module.named_buffers())):
+        for name, tensor in named:
+            each = ModelTensor(name, tensor, "constant", *places[id(tensor)], is_parameter)
+            found.append(each._replace(kind=_kind(each)))
+    buffers = any(not each.is_parameter for each in found)
+    lasting = module.state_dict(keep_vars=True) if buffers else {}
+    found = [each if each.is_parameter or each.name in lasting else each._replace(kind="local") for each in found]
+    return found if course is None else [each._replace(kind=_kind_in(course, each)) for each in found]
+
+
+def exchanged(tensors: Collection[ModelTensor]) -> list[ModelTensor]:
+    """Those of the tensors that are in the vector, in its order."""
+    return [each for kind in ("trained", "averaged") for each in tensors if each.kind == kind]
+
+
+def _kind(each: ModelTensor) -> Kind:
+    tensor, layer = each.tensor, each.layer
+    if each.is_parameter and tensor.requires_grad:
+        return "trained"
+    decided: Kind | None = vars(layer).get(_DECIDED, {}).get(each.key)
+    if decided is not None:
+        return decided
+    if each.is_parameter:
+        return "constant"
+    if each.key == "num_batches_tracked" and (isinstance(layer, _NormBase) or hasattr(layer, "running_mean")):
+        return "local"
+    if tensor.is_floating_point():
+        return "constant" if _is_plain(tensor) and not tensor.isfinite().all() else "averaged"
+    return "averaged" if tensor.numel() == 1 and _fits(tensor) else "constant"  # a flag or a counter
+
+
+def _kind_in(course: Collection[str], each: ModelTensor) -> Kind:
+    """The kind of a tensor in a module that follows a course. A trained one that the course lacks is left to refuse."""
+    if each.kind == "trained":
+        return "trained"
+    if each.name in course:
+        return "averaged"
+    return "constant" if each.is_parameter or (each.tensor.is_floating_point() and each.kind != "local") else "local"
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    """Whether the elements of a tensor can be read."""
+    return tensor.layout is torch.strided and not (is_lazy(tensor) or tensor.is_meta or tensor.is_quantized)
+
+
+def _fits(tensor: Tensor) -> bool:
+    """Whether a vector of finite float32 can hold the tensor."""
+    if not _is_plain(tensor) or tensor.is_complex():
+        return False
+    if tensor.is_floating_point():
+        return tensor.dtype == torch.float32 and bool(tensor.isfinite().all())
+    return bool((tensor.float().abs() < _EXACT).all())
+
+
+def _renormalised(each: ModelTensor) -> bool:
+    """Whether torch shortens rows of a frozen embedding when they are read. The outputs do not depend on when."""
+    return isinstance(each.layer, (nn.Embedding, nn.EmbeddingBag)) and each.layer.max_norm is not None
+
+
+@contextmanager
+def watched(module: nn.Module, *, noised: bool = False) -> Iterator[ModuleState]:
+    """Decide the kinds of a module's tensors by what the block does to them, and undo all its changes to the module.
+
+    `noised`: noise is added to the vector, so float buffers that the block leaves alone are kept out of it.
+    """
+    state, tensors = ModuleState(module), [each for each in tensors_of(module) if _is_plain(each.tensor)]
+    memory = {each.name: each.tensor.detach() for each in tensors}
+    # Frozen parameters may be very large, so `writes` copies them, and only before they are written to.
+    first = {e.name: memory[e.name].clone() for e in tensors if e.kind == "trained" or not e.is_parameter}
+    doubtful = [each for each in tensors if _is_doubtful(each, noised)]
+    writes = Writes(*(memory[each.name] for each in doubtful), keep=True)
+    with state.kept(0):
+        with writes if doubtful else nullcontext():
+            yield state
+        found = {each.name: _observed(each, memory[each.name], first.get(each.name), writes) for each in doubtful}
+    writes.undo()
+    for each in tensors:
+        kind, before = found.get(each.name, each.kind), memory[each.name]
+        if each.name in found or kind == "averaged":  # then it stays so, whatever its values become
+            vars(each.layer).setdefault(_DECIDED, {})[each.key] = kind
+        if each.name in first and not _same(before, first[each.name]):
+            before.copy_(first[each.name])
+        if each.name in first or kind == "averaged":
+            each.tensor.data = before
+        if kind == "trained":
+            each.tensor.requires_grad_()  # a forward may freeze a part for some time
+
+
+def _observed(each: ModelTensor, memory: Tensor, first: Tensor | None, writes: Writes) -> Kind:
+    """The kind of a tensor that was in `memory` before the forward. `first`: a copy from then, if there is one."""
+    present = each.present
+    if present is None or present.shape != memory.shape:  # a cache
+        return each.kind if memory.is_floating_point() else "local"
+    # Batch normalisation does not declare that it writes, so values are compared too.
+    written = memory_of(present) != memory_of(memory) or writes.wrote(memory)
+    changed = written or (first is not None and not _same(present, first))
+    return "averaged" if changed and _fits(memory if first is None else first) else "constant"
+
+
+def _is_doubtful(each: ModelTensor, noised: bool) -> bool:
+    """Whether the kind of a tensor depends on what the forward does to it."""
+    if each.kind in ("trained", "local") or each.key in vars(each.layer).get(_DECIDED, {}):
+        return False
+    if each.is_parameter:
+        return each.tensor.dtype == torch.float32 and not _renormalised(each)
+    return noised or each.kind == "constant" or not each.tensor.is_floating_point()
+
+
+def carry_kinds(module: nn.Module, twin: nn.Module) -> None:
+    """Give the decisions of `watched` to a deep copy of the module. Scripted layers do not copy their attributes."""
+    for layer, other in zip(module.modules(), twin.modules(), strict=True):
+        if _DECIDED in vars(layer):
+            vars(other)[_DECIDED] = dict(vars(layer)[_DECIDED])
+
+
+class Constants:
+    """The constant tensors of a module, as they are when this object is made.
+
+    A large tensor is compared at some thousand evenly spread elements, so a check costs little with any model.
+    """
+
+    def __init__(self, tensors: Collection[ModelTensor], leave_trainable: str) -> None:
+        """`leave_trainable`: tells the user how to build a layer that is frozen only for some time."""
+        constants = (each for each in tensors if each.kind == "constant" and not _renormalised(each))
+        self._first = [(each, each.tensor.shape, _sample(each.tensor)) for each in constants if _is_plain(each.tensor)]
+        self._advice = leave_trainable
+
+    def check(self) -> None:
+        """Raise ConfigError, with the name of the tensor, if one has changed or has begun to train."""
+        for at, (each, shape, first) in enumerate(self._first):
+            present = each.present
+            if present is None or (present.shape != shape and not each.is_parameter):  # a cache that has grown
+                continue
+            if each.is_parameter and present.requires_grad:
+                raise ConfigError(
+                    f"model tensor {each.name!r} was frozen at first, so the course does not send it, but now it "
+                    f"trains; {self._advice}"
+                )
+            sample = _sample(present)
+            if sample.dtype != first.dtype:  # the module was converted, which may round
+                self._first[at] = each, shape, sample
+            elif not _same(sample, first.to(sample.device)):
+                raise ConfigError(
+                    f"model tensor {each.name!r} has changed, but the course takes it for a constant and does not "
+                    f"send it; {_cure(each, first)}"
+                )
+
+
+def _cure(each: ModelTensor, first: Tensor) -> str:
+    if each.is_parameter:
+        return "leave its requires_grad on, so that it is averaged: only a gradient would train it"
+    local = "register it with persistent=False, so that it stays at each site"
+    if first.dtype == torch.float32 and _fits(first):  # only noise keeps such a buffer out of the vector
+        return f"{local}: noise for privacy would break it"
+    return f"make it a float32 buffer of finite numbers, so that it is averaged, or {local}"
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    step = (tensor.numel() // _SAMPLE - 1) | 1 if tensor.numel() > _SAMPLE else 1  # odd, so that it meets all columns
+    return tensor.detach().reshape(-1)[::step].clone(memory_format=torch.contiguous_format)
+
+
+def _same(one: Tensor, other: Tensor) -> bool:
+    """Whether two tensors have the same elements. NaN equals NaN."""
+    if one.shape != other.shape or one.dtype != other.dtype:
+        return False
+    return torch.equal(one, other) or bool(((one == other) | (one.isnan() & other.isnan())).all())

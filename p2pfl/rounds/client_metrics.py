@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import re
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -19,6 +21,9 @@ UNSEEN = "unseen_"
 """Prefix of a metric that was measured by clients that never train."""
 BY_CLIENTS = (CLIENT, UNSEEN)
 
+_MAX_FURTHER = 32  # metrics that the course does not name
+_PLAIN = re.compile(r"[A-Za-z][A-Za-z0-9_./-]{0,47}")  # the name of such a metric
+
 
 @dataclass(frozen=True, slots=True)
 class ClientsEvaluated(Event):
@@ -32,7 +37,11 @@ class ClientsEvaluated(Event):
 
 
 class ClientScores:
-    """Collects the scores of clients. Ignores unknown metrics and values that are not finite."""
+    """Collects the scores of clients. Ignores values that are not finite.
+
+    A client's own code may measure more than the course names. A limited number of such metrics count, if their names
+    are plain. Those that most clients report come first, so that one client cannot displace them.
+    """
 
     def __init__(self, spec: MetricsSpec) -> None:
         self._spec = spec
@@ -57,7 +66,8 @@ class ClientScores:
     @property
     def by_client(self) -> dict[int, dict[str, float]]:
         """The metrics of each client by seat. Empty unless the settings ask for more than means."""
-        return {seat: self._known(rating) for seat, rating in sorted(self._clients.items())}
+        names = self._names()
+        return {seat: _finite(rating, names) for seat, rating in sorted(self._clients.items())}
 
     def figures(self, prefix: str) -> dict[str, float]:
         """The means, weighted by the number of examples, and the summaries that the settings ask for."""
@@ -65,16 +75,24 @@ class ClientScores:
         return {f"{prefix}{name}": value for name, value in found.items()}
 
     def _means(self) -> dict[str, float]:
-        known = [(self._known(rating), rating.num_examples) for rating in self._answers]
-        means = {name: weighted_mean((found.get(name), count) for found, count in known) for name in self._spec.names}
+        names = self._names()
+        known = [(_finite(rating, names), rating.num_examples) for rating in self._answers]
+        means = {name: weighted_mean((found.get(name), count) for found, count in known) for name in names}
         return {name: value for name, value in means.items() if value is not None}
 
-    def _known(self, rating: Rating) -> dict[str, float]:
-        found = {name: number(rating.metrics.get(name)) for name in self._spec.names}
-        return {name: value for name, value in found.items() if value is not None}
+    def _names(self) -> tuple[str, ...]:
+        named = self._spec.names
+        counts = Counter(name for rating in self._answers for name in rating.metrics if name not in named)
+        further = sorted(filter(_PLAIN.fullmatch, counts), key=lambda name: (-counts[name], name))
+        return (*named, *sorted(further[:_MAX_FURTHER]))
 
     def __repr__(self) -> str:
         return f"<Scores of {len(self._answers)}>"
+
+
+def _finite(rating: Rating, names: Iterable[str]) -> dict[str, float]:
+    found = {name: number(rating.metrics.get(name)) for name in names}
+    return {name: value for name, value in found.items() if value is not None}
 
 
 def weighted_mean(weighted: Iterable[tuple[float | None, int]]) -> float | None:

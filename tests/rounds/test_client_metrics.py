@@ -28,12 +28,18 @@ def test_the_mean_is_weighted_by_examples_and_others_are_told_beside_it():
     assert scores(score(1, loss=1.0), score(3, loss=5.0), wanted=()).figures(CLIENT) == {"client_loss": 4.0}
 
 
-def test_what_is_no_known_metric_or_no_number_does_not_count():
-    odd = score(1, loss=float("inf"), f1=0.5, made_up=7.0)
+def test_odd_names_and_values_that_are_no_numbers_do_not_count():
+    odd = score(1, loss=float("inf"), f1=0.5, **{"<made up>": 7.0, "x" * 49: 1.0})
     assert scores(odd, score(2, loss=2.0), own=("m:f1",)).figures(CLIENT) == {
         "client_loss": 2.0, "client_f1": 0.5, "client_loss_mean": 2.0, "client_f1_mean": 0.5,
     }  # fmt: skip
-    assert scores(odd).figures(CLIENT) == {}
+    assert scores(odd, wanted=()).figures(CLIENT) == {"client_f1": 0.5}
+
+
+def test_one_client_cannot_displace_the_further_metrics_of_others():
+    flood = score(1, **{f"a{number}": 0.0 for number in range(100)})
+    found = scores(flood, score(1, test_auc=0.5), score(3, test_auc=1.0), wanted=()).figures(CLIENT)
+    assert (len(found), found["client_test_auc"]) == (32, 0.875)
 
 
 def test_who_speaks_for_several_gives_each():

@@ -32,6 +32,7 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.specs import ModelSpec, TrainSpec
+from p2pfl.learn.state_entries import StateEntry
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.node.node import Node
 from p2pfl.rounds.offload import offload
@@ -52,6 +53,8 @@ class JoinedCourse:
     """The whole course, as nested tables."""
     folder: Path
     """The run folder."""
+    state: tuple[StateEntry, ...] = ()
+    """The state dict of the course's model; empty if it has just the arrays of the vector."""
 
 
 class ArrayClient:
@@ -178,7 +181,7 @@ class ArrayClient:
             self._display.line(f"WARNING: {note}")
         if self._entered is not None:
             seat = kept.mark.seat
-            self._entered(JoinedCourse(seat, trains[seat], tables, kept.folder.path))
+            self._entered(JoinedCourse(seat, trains[seat], tables, kept.folder.path, course.state))
         role = Bfloat16ArrayTrainer if tables["model"].get("wire") == "bfloat16" else ArrayTrainer
         trainer = role(self._fit, layout, trains, seed=tables["seed"], score=self._score, journal=kept.journal)
         settings, terms = tables["course"], Terms(tables)

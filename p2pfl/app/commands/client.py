@@ -39,6 +39,9 @@ class FlowerOptions:
     node_config: tuple[str, ...] = ()
     """Settings of this node for the Flower app, such as partition-id=0. By default, partition-id and num-partitions
     follow from the seat."""
+    message_config: tuple[str, ...] = ()
+    """Settings that the app's own strategy would send with each message, such as momentum=0.9. The value ROUND stands
+    for the number of the round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +73,8 @@ def client_command(arguments: list[str]) -> int:
     options = parse(ClientOptions, arguments, "p2pfl client", usual, _HELP)
     options.check()
     if options.flower.flower:
-        app = FlowerApp(options.flower.flower, options.flower.run_config, options.flower.node_config)
+        flower = options.flower
+        app = FlowerApp(flower.flower, flower.run_config, flower.node_config, flower.message_config)
         make = partial(ArrayClient, fit=app.fit, score=app.score, entered=_entering(app))
     else:
         score = load_callable("--score", options.score) if options.score else None
@@ -88,6 +92,7 @@ def _entering(app: FlowerApp) -> Callable[[JoinedCourse], None]:
 
     def entered(entry: JoinedCourse) -> None:
         topology = entry.course["topology"]
-        app.enter(entry.seat, (loads(topology["text"]).schedule.n if topology["text"] else topology["n"]) - 1)
+        nodes = loads(topology["text"]).schedule.n if topology["text"] else topology["n"]
+        app.enter(entry.seat, nodes - 1, entry.state)
 
     return entered

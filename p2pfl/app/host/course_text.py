@@ -19,6 +19,7 @@ from p2pfl.data.schema import DataKind
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.params import frozen_hash, model_hash
+from p2pfl.learn.state_entries import entries_of
 
 __all__ = ["check_model", "draft_of", "likeness_of", "read_course", "text_of"]
 
@@ -43,6 +44,8 @@ def text_of(setup: Setup, hub: str, run: str, kind: DataKind) -> CourseText:
     """The complete course for other nodes, with this description of the data. It takes long for a large model."""
     unsent = _unsent(setup, started=bool(setup.config.model.start))
     course = replace(draft_of(setup.config, hub, run), layout=setup.plain_layout, frozen=unsent, draft=False)
+    if course.layout:
+        course = replace(course, state=entries_of(setup.model.module, [name for name, _, _ in course.layout]))
     if setup.parts:
         return course
     return replace(course.describing(kind), shape=setup.model.layout.digest)

@@ -13,6 +13,7 @@ from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import Laid
+from p2pfl.learn.state_entries import StateEntry
 from p2pfl.node.events import Trouble
 from p2pfl.node.membership import Grant, Membership
 from p2pfl.node.peer import Peer
@@ -59,6 +60,9 @@ class CourseText(Message, reveals=Reveals.COURSE):
     signature: str = ""
     """The hub's signature of all other fields, so that any node can pass the course on. Empty from an older
     p2pfl, and where ids prove nothing."""
+    state: tuple[StateEntry, ...] = ()
+    """The model's state dict, for clients that load a whole one. Empty if it has just the arrays of `layout`, in that
+    order."""
 
     def for_peer(self, *, placeholders: bool) -> CourseText:
         """This course. Raises CourseError if it has placeholders or common figures, and the peer is too old."""

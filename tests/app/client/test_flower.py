@@ -7,6 +7,7 @@ import sys
 from asyncio.subprocess import PIPE
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -14,10 +15,11 @@ from torch import nn
 
 from p2pfl.app.client.flower.client_app import FlowerApp
 from p2pfl.app.commands.main import main
-from p2pfl.errors import ComputeError, ConfigError
+from p2pfl.errors import ComputeError, ConfigError, CourseError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.params import Layout, flatten
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.state_entries import StateDict, StateEntry, entries_of
 from tests.end_to_end.process import Running, launch, places
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click:DeprecationWarning")  # by packages that flwr imports
@@ -37,39 +39,91 @@ lr = 0.5
 """
 
 
-def app(tmp_path: Path, text: str, *settings: str) -> FlowerApp:
+def app(tmp_path: Path, text: str, *settings: str, entries=(), config=()) -> FlowerApp:
     (tmp_path / "app.py").write_text("from flwr.app import *\nfrom flwr.client import *\n" + text)
-    found = FlowerApp(f"{tmp_path / 'app.py'}:app", settings)
-    found.enter(1, 2)
+    found = FlowerApp(f"{tmp_path / 'app.py'}:app", settings, config=config)
+    found.enter(1, 2, entries)
     return found
 
 
-def test_weights_come_in_the_order_of_a_state_dict(tmp_path: Path) -> None:
-    """A network with running statistics loads them strictly, as Flower apps do."""
-    text = """
-import torch
-from torch import nn
+class Tangled(nn.Module):
+    """Its state dict differs from its vector in every way, and equal shapes would hide a swap."""
 
-def network():
-    return nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)))
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("centre", torch.full((3,), 5.0))
+        self.register_buffer("order", torch.tensor([2, 0, 1]))
+        self.first, self.norm, self.second = nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 3)
+        self.second.weight = self.first.weight
 
+    def train_once(self) -> None:
+        x = torch.arange(12.0).reshape(4, 3).sin()
+        self.second(self.norm(self.first(x[:, self.order] - self.centre))).square().sum().backward()
+        torch.optim.SGD(self.parameters(), lr=0.1).step()
+
+
+AS_LIST = """
 class Mine(NumPyClient):
     def fit(self, parameters, config):
-        net = network()
-        net.load_state_dict(dict(zip(net.state_dict(), map(torch.tensor, parameters), strict=True)), strict=True)
-        net(torch.ones(4, 2))
-        return [value.numpy() for value in net.state_dict().values()], 4, {"loss": 1.0}
+        net = Tangled()
+        net.load_state_dict(dict(zip(net.state_dict(), map(torch.tensor, parameters), strict=True)))
+        net.train_once()
+        return [value.numpy() for value in net.state_dict().values()], 4, {"loss": 1.0, "epsilon": 2.5}
 
 app = ClientApp(client_fn=lambda context: Mine().to_client())
 """
-    net = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)))
+BY_NAME = """
+app = ClientApp()
+
+@app.train()
+def train(message, context):
+    net = Tangled()
+    net.load_state_dict(message.content["arrays"].to_torch_state_dict())
+    net.train_once()
+    state = dict(sorted(net.state_dict().items()))
+    # changes
+    metrics = MetricRecord({"num-examples": 4, "train_loss": 1.0, "epsilon": 2.5})
+    return Message(RecordDict({"arrays": ArrayRecord(state), "metrics": metrics}), reply_to=message)
+"""
+
+
+def trained_by(text: str, net: nn.Module, tmp_path: Path):
     layout, start = ArrayLayout(Layout.of(net).schema), flatten(net).numpy().copy()
-    trained, count, loss = app(tmp_path, text).fit(layout.views(start), TrainSpec(), 0)
-    net(torch.ones(4, 2))
-    after = flatten(net).numpy().copy()
-    layout.write(found := np.empty_like(start), trained)
-    np.testing.assert_array_equal(found, after)
-    assert (count, loss) == (4, 1.0)
+    entries = msgspec.json.decode(msgspec.json.encode(entries_of(net, [*layout.shapes])), type=tuple[StateEntry, ...])
+    found = app(tmp_path, f"import torch\nfrom {__name__} import Tangled\n{text}", entries=entries)
+    trained, *told = found.fit(layout.views(start), TrainSpec(), 0)
+    layout.write(vector := np.empty_like(start), trained)
+    return vector, told
+
+
+@pytest.mark.parametrize("text", [AS_LIST, BY_NAME], ids=["list", "names"])
+def test_an_app_gets_and_returns_the_whole_state_dict(text: str, tmp_path: Path) -> None:
+    vector, told = trained_by(text, net := Tangled(), tmp_path)
+    net.train_once()
+    np.testing.assert_array_equal(vector, flatten(net).numpy())
+    assert told == [4, {"loss": 1.0, "epsilon": 2.5}]
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ("del state['first.bias']", "first.bias"),
+        ("state['third.bias'] = torch.ones(3)", "third.bias"),
+        ("state['second.weight'] = torch.ones(3, 3)", "second.weight"),
+    ],
+)
+def test_an_array_that_does_not_fit_is_named(change: str, named: str, tmp_path: Path) -> None:
+    with pytest.raises(ComputeError, match=named):
+        trained_by(BY_NAME.replace("# changes", change), Tangled(), tmp_path)
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [StateEntry("b", "other"), StateEntry("b", values="AAAA"), StateEntry("b", shape=(2**40,), values="AAAA")],
+)
+def test_a_state_dict_of_a_peer_is_checked(entry: StateEntry) -> None:
+    with pytest.raises(CourseError):
+        StateDict([StateEntry("w", "w"), entry], ["w"])
 
 
 def test_settings_of_the_project_and_of_the_command_line(tmp_path: Path) -> None:
@@ -85,17 +139,18 @@ app = ClientApp()
 def evaluate(message, context):
     config, told = context.run_config, dict(message.content["config"])
     assert config == {"local-epochs": 3, "name": "a b", "deep.x": 1} and FOUND, config
+    assert [told[name] for name in ("server-round", "batch_size", "step", "mu")] == [3, 8, 3, 0.5], told
     assert context.node_config == {"partition-id": 0, "num-partitions": 2}
     return Message(RecordDict({"m": MetricRecord({"num-examples": 5, "accuracy": 0.5, "f1": 0.25})}), reply_to=message)
 """
-    found = app(tmp_path, text, "local-epochs=3 name='a b'")
-    assert found.score({"w": np.zeros(1, np.float32)}) == (5, {"accuracy": 0.5, "f1": 0.25})
+    found = app(tmp_path, text, "local-epochs=3 name='a b'", config=["step=ROUND mu=0.5"])
+    assert found.score({"w": np.zeros(1, np.float32)}, TrainSpec(batch_size=8), 2) == (5, {"accuracy": 0.5, "f1": 0.25})
 
 
 @pytest.mark.parametrize(
     ("fit", "sentence"),
     [
-        ("return parameters[:1], 1, {}", "returned 1 arrays, and the course's model has 2 "),
+        ("return parameters[:1], 1, {}", "1 arrays.* sends 2 "),
         ("return parameters, 1", "local training|did not return a tuple"),
     ],
 )

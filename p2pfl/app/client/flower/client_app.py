@@ -7,77 +7,85 @@ messages, `fitins` and `evaluateins` for a NumPyClient.
 
 from __future__ import annotations
 
-import re
 import sys
 import time
-import tomllib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-import numpy as np
-
-from p2pfl.errors import ComputeError, ConfigError, MissingPackage, pip_install
+from p2pfl.app.client.flower.project import app_table, flat, import_flower, read_settings
+from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.arrays import Floats
 from p2pfl.learn.import_path import load_callable
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.state_entries import StateDict, StateEntry
 
-__all__ = ["FlowerApp", "read_settings"]
+__all__ = ["FlowerApp"]
 
-_SETTING = re.compile(r"""([\w.-]+)\s*=\s*("[^"]*"|'[^']*'|[^\s"']+)""")
-_COUNTER = "num_batches_tracked"  # which a course leaves out, but the state dict of a torch model has
 _EXAMPLES = ("num-examples", "num_examples")
 _LOSS = ("train_loss", "train-loss", "eval_loss", "eval-loss", "loss")
 _ACCURACY = ("eval_acc", "eval-acc", "eval_accuracy", "eval-accuracy", "accuracy", "acc")
+_ROUND = "ROUND"  # as the value of a setting: the number of the round
+_SAME_MODEL = "name the app's own model in the course file, as model.name = './task.py:Net'"
 
 
 class FlowerApp:
     """A Flower app as the two functions that an ArrayTrainer calls, `fit` and `score`."""
 
-    def __init__(self, path: str, run_config: Sequence[str] = (), node_config: Sequence[str] = ()) -> None:
+    def __init__(
+        self, path: str, run_config: Sequence[str] = (), node_config: Sequence[str] = (), config: Sequence[str] = ()
+    ) -> None:
         """`path`: a ClientApp or a client_fn, as ./app.py:name or package.module:name. `run_config`, `node_config`:
-        lines of settings for the app's context, such as "local-epochs=3".
+        lines of settings for the app's context, such as "local-epochs=3". `config`: settings for each message.
 
         Raises ConfigError if there is no such app, MissingPackage without flwr.
         """
-        try:
-            from flwr.app import Context, RecordDict  # noqa: PLC0415 - an optional package
-            from flwr.clientapp import ClientApp  # noqa: PLC0415
-        except ImportError as error:
-            raise MissingPackage("--flower", pip_install("flwr>=1.40")) from error
+        import_flower("--flower")
+        from flwr.app import Context, RecordDict  # noqa: PLC0415 - an optional package
+        from flwr.clientapp import ClientApp  # noqa: PLC0415
+
         own, node = read_settings("--run-config", run_config), read_settings("--node-config", node_config)
+        self._config = read_settings("--message-config", config)
         project, settings = _project(Path(path.rpartition(":")[0]))
         if str(project) not in sys.path:
             sys.path.insert(0, str(project))  # the app imports its own modules, as it does with Flower
         found = load_callable("--flower", path)
         self._app: Callable[..., Any] = found if isinstance(found, ClientApp) else _with_client(found, path)
         self._context = Context(0, 0, node, RecordDict(), {**settings, **own})
-        self._counters: dict[str, Any] = {}
+        self._entries: Sequence[StateEntry] = ()
+        self._state: StateDict | None = None
 
-    def enter(self, seat: int, clients: int) -> None:
-        """Tell the app its place among the clients, from 0, unless its user has chosen one."""
+    def enter(self, seat: int, clients: int, entries: Sequence[StateEntry] = ()) -> None:
+        """Tell the app its place among the clients, from 0, unless its user has chosen one.
+
+        `entries`: the state dict of the course's model, if it differs from the arrays of the vector.
+        """
         place = {"partition-id": seat - 1, "num-partitions": clients}
         self._context.node_id = seat
         self._context.node_config = {**place, **self._context.node_config}
+        self._entries = entries
 
-    def fit(self, weights: dict[str, Floats], spec: TrainSpec, round: int) -> tuple[dict[str, Any], int, float | None]:
+    def fit(
+        self, weights: dict[str, Floats], spec: TrainSpec, round: int
+    ) -> tuple[dict[str, Any], int, dict[str, float]]:
         """Train a client for one round. See ArrayTrainer."""
         content, told = self._ask("train", weights, spec, round)
-        records = list(content.array_records.values())
+        records, state = list(content.array_records.values()), self._state_of(weights)
         if len(records) != 1:
             raise ComputeError(f"the Flower app returned {len(records)} records of arrays; it must return one")
-        trained = _named(_in_state_order(weights), records[0].to_numpy_ndarrays())
-        self._counters = {name: trained.pop(name) for name in list(trained) if name not in weights}
-        return trained, int(_first(told, _EXAMPLES, "number of examples")), _first(told, _LOSS)
+        try:
+            trained = state.weights(_named(state, {name: array.numpy() for name, array in records[0].items()}))
+        except ValueError as error:
+            raise ComputeError(f"the Flower app returned another model: {error}; {_SAME_MODEL}") from error
+        return trained, *_measured(told)
 
-    def score(self, weights: dict[str, Floats]) -> tuple[int, dict[str, float]]:
+    def score(self, weights: dict[str, Floats], spec: TrainSpec, round: int) -> tuple[int, dict[str, float]]:
         """Evaluate a model on the client's data. See ArrayTrainer."""
-        _, told = self._ask("evaluate", weights, TrainSpec(), 0)
-        count = int(_first(told, _EXAMPLES, "number of examples"))
-        usual = {"loss": _first(told, _LOSS), "accuracy": _first(told, _ACCURACY)}
-        known = {*_LOSS, *_ACCURACY, *_EXAMPLES, "code", "message"}
-        others = {name: value for name, value in told.items() if name not in known and isinstance(value, (int, float))}
-        return count, others | {name: value for name, value in usual.items() if value is not None}
+        return _measured(self._ask("evaluate", weights, spec, round)[1])
+
+    def _state_of(self, weights: Mapping[str, Floats]) -> StateDict:
+        self._state = self._state or StateDict(self._entries, weights)
+        return self._state
 
     def _ask(self, kind: str, weights: dict[str, Floats], spec: TrainSpec, round: int) -> tuple[Any, dict[str, Any]]:
         """Send the app a message. Returns the content of its reply, and the numbers in it by name."""
@@ -91,15 +99,12 @@ class FlowerApp:
             RecordDict,
         )
 
-        arrays = ArrayRecord(
-            {
-                name: Array(np.ascontiguousarray(weights[name]) if name in weights else self._counter(name))
-                for name in _in_state_order(weights)
-            }
-        )
-        settings = {"server_round": round + 1, "local_epochs": spec.epochs, "batch_size": spec.batch_size}
+        arrays = ArrayRecord({name: Array(array) for name, array in self._state_of(weights).of(weights).items()})
+        settings = {"local_epochs": spec.epochs, "batch_size": spec.batch_size}
+        settings |= {"server_round": round + 1, "current_round": round + 1}
         newer = {name.replace("_", "-"): value for name, value in settings.items()}
-        config = ConfigRecord({**settings, **newer, "lr": spec.lr})
+        own = {name: round + 1 if value == _ROUND else value for name, value in self._config.items()}
+        config = ConfigRecord({**settings, **newer, "lr": spec.lr, **own})
         content = RecordDict({"arrays": arrays, "config": config})
         for older in ("fitins", "evaluateins"):
             content[f"{older}.parameters"], content[f"{older}.config"] = arrays, config
@@ -114,46 +119,14 @@ class FlowerApp:
             raise ComputeError(f"the Flower app does not {kind}: {told.get('message')}")
         return reply.content, told
 
-    def _counter(self, name: str) -> Any:
-        return self._counters.get(name, np.zeros((), np.int64))
-
-
-def read_settings(option: str, lines: Sequence[str]) -> dict[str, Any]:
-    """Read settings as Flower's command line has them. Raises ConfigError.
-
-    >>> read_settings("--run-config", ["local-epochs=3 data='a b.csv'", "debug=true"])
-    {'local-epochs': 3, 'data': 'a b.csv', 'debug': True}
-    """
-    found = {}
-    for line in lines:
-        if _SETTING.sub("", line).strip():
-            raise ConfigError(f"{option} is {line!r}; write settings as name=value, with quotes around spaces")
-        for name, value in _SETTING.findall(line):
-            try:
-                found[name] = tomllib.loads(f"value = {value}")["value"]
-            except tomllib.TOMLDecodeError:
-                found[name] = value
-    return found
-
 
 def _project(module: Path) -> tuple[Path, dict[str, Any]]:
     """The folder of a Flower project, and the settings of the app in its pyproject.toml, if there is one."""
     folder = module.absolute().parent if module.suffix == ".py" else Path.cwd()
     for project in (folder, folder.parent, Path.cwd()):
-        if (project / "pyproject.toml").is_file():
-            tables = tomllib.loads((project / "pyproject.toml").read_text("utf-8"))
-            app = tables.get("tool", {}).get("flwr", {}).get("app", {})
-            if app:
-                return project, dict(_flat(app.get("config", {})))
+        if app := app_table(project):
+            return project, dict(flat(app.get("config", {})))
     return folder, {}
-
-
-def _flat(tables: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for name, value in tables.items():
-        if isinstance(value, Mapping):
-            yield from _flat(value, f"{prefix}{name}.")
-        else:
-            yield f"{prefix}{name}", value
 
 
 def _with_client(client_fn: Callable[..., Any], path: str) -> Callable[..., Any]:
@@ -168,36 +141,29 @@ def _with_client(client_fn: Callable[..., Any], path: str) -> Callable[..., Any]
         ) from error
 
 
-def _in_state_order(weights: Mapping[str, object]) -> list[str]:
-    """The names of the arrays in the order of a torch state dict.
+def _named(state: StateDict, arrays: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The arrays of a reply by their names in the state dict. Raises ValueError.
 
-    A course has the running statistics of all layers at the end. A state dict has them after the layer's weights, with
-    a counter.
-
-    >>> _in_state_order(dict.fromkeys(["a.weight", "b.weight", "a.running_mean", "a.running_var"]))
-    ['a.weight', 'a.running_mean', 'a.running_var', 'a.num_batches_tracked', 'b.weight']
+    Only an app that uses none of these names, such as a NumPyClient, has read a list. It returns one in that order.
     """
-    layers: dict[str, list[str]] = {}
-    for name in weights:
-        layers.setdefault(name.rpartition(".")[0], []).append(name)
-    for layer, names in layers.items():
-        if names[-1].endswith(".running_var"):
-            names.append(f"{layer}.{_COUNTER}")
-    return [name for names in layers.values() for name in names]
-
-
-def _named(names: Sequence[str], arrays: Sequence[Any]) -> dict[str, Any]:
+    names = state.names
+    if not arrays.keys().isdisjoint(names):
+        return arrays
     if len(names) != len(arrays):
-        raise ComputeError(
-            f"the Flower app returned {len(arrays)} arrays, and the course's model has {len(names)} "
-            f"({', '.join(names)}); name the app's own model in the course file, as model.name = './task.py:Net'"
+        unsent = (
+            f", besides {len(state.unsent)} that no course sends, such as {state.unsent[0]!r}" if state.unsent else ""
         )
-    return dict(zip(names, arrays, strict=True))
+        raise ValueError(f"it has {len(arrays)} arrays, and the course sends {len(names)} ({', '.join(names)}){unsent}")
+    return dict(zip(names, arrays.values(), strict=True))
 
 
-def _first(told: Mapping[str, Any], names: Sequence[str], needed: str = "") -> Any:
-    """The value with the first of these names that there is. `needed`: what it is, if the app must tell it."""
-    found = next((told[name] for name in names if name in told), None)
-    if found is None and needed:
-        raise ComputeError(f"the Flower app returned no {needed}; add {names[0]!r} to its metrics")
-    return found
+def _measured(told: Mapping[str, Any]) -> tuple[int, dict[str, float]]:
+    """The number of examples in a reply, and its metrics. Loss and accuracy get these names."""
+    metrics = {name: value for name, value in told.items() if isinstance(value, (int, float)) and name != "code"}
+    counts = [metrics.pop(name) for name in _EXAMPLES if name in metrics]
+    if not counts:
+        raise ComputeError(f"the Flower app returned no number of examples; add {_EXAMPLES[0]!r} to its metrics")
+    for usual, names in (("loss", _LOSS), ("accuracy", _ACCURACY)):
+        if (name := next((name for name in names if name in metrics), None)) is not None:
+            metrics[usual] = metrics.pop(name)
+    return int(counts[0]), metrics

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import queue
 import threading
 from collections.abc import Callable
@@ -9,7 +10,7 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
-__all__ = ["Daemons"]
+__all__ = ["Daemons", "allow_children"]
 
 ResultT = TypeVar("ResultT")
 P = ParamSpec("P")
@@ -63,3 +64,8 @@ class Daemons(Executor):
             else:
                 future.set_result(result)
         return True
+
+
+def allow_children() -> None:
+    """Let a worker process start processes, such as those of a DataLoader. Its parent still ends it as a daemon."""
+    multiprocessing.current_process().daemon = False

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.compute.cohort import CohortCompute
+from p2pfl.compute.daemons import allow_children
 from p2pfl.compute.job import EvaluateJob, FitJob, Job
 from p2pfl.compute.shared_memory import SharedMemoryPool
 from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, WorkerLost
@@ -319,6 +320,7 @@ def settle() -> None:
     signal.set_wakeup_fd(-1)  # it would wake the event loop of the parent
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal sends it to all processes; the parent ends this one
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    allow_children()
     gc.freeze()  # garbage collection would write to all objects of the parent, and so copy their pages
     make_reproducible()
 

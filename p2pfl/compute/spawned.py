@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
-from p2pfl.compute.daemons import Daemons
+from p2pfl.compute.daemons import Daemons, allow_children
 from p2pfl.compute.job import Job, alone
 from p2pfl.compute.remote import (
     DeviceShare,
@@ -32,7 +32,7 @@ from p2pfl.compute.remote import (
 from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, WorkerLost, WorkerPool
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ComputeError
-from p2pfl.learn.import_path import USER_MODULE, load_file
+from p2pfl.learn.import_path import load_file, named_files
 from p2pfl.learn.model import Model
 from p2pfl.learn.training.accelerator import DeviceUsage
 
@@ -127,7 +127,7 @@ class _Spawned:
         if thing not in self._numbers:
             number = len(self._numbers)
             if isinstance(thing, Model):
-                files = [each.__file__ for each in users_modules(thing) if each.__name__.startswith(USER_MODULE)]
+                files = named_files(users_modules(thing))
                 self._call(_load_code, sys.path, files)
                 self._call(RemoteWorker.know_model, number, packed_model(thing, dataset))
             else:
@@ -188,6 +188,8 @@ def _load_code(_: RemoteWorker, path: list[str], files: Sequence[str]) -> None:
 
 def _serve(pipe: Connection[Any, Any], share: DeviceShare) -> None:
     """Answer calls until the parent is gone."""
+    allow_children()
+    multiprocessing.set_start_method(None, force=True)  # the platform's, as in the user's own program
     worker = RemoteWorker(share)
     with suppress(ConnectionError):
         while True:

@@ -74,12 +74,17 @@ class Exchange:
         self._round.done(num_examples, metrics)
         return self._next()
 
+    def load_result(self) -> None:
+        """If the course is over, give the model the final weights, whatever has been trained since."""
+        if self._rounds is not None and self._rounds.is_over:
+            self._rounds.load_result()
+
     def end(self, error: BaseException | None = None) -> None:
-        """Leave the course. If it is over, the model gets the final weights, whatever has been trained since."""
+        """Leave the course. If it is over, the model gets the final weights."""
+        if error is None:
+            self.load_result()
         rounds, self._rounds, self._round = self._rounds, None, None
         if rounds is not None:
-            if error is None and rounds.is_over:
-                rounds.load_result()
             rounds.__exit__(None if error is None else type(error), error, None)
 
     def _next(self) -> bool:

@@ -26,6 +26,7 @@ __all__ = ["FederatedCallback"]
 class FederatedCallback(Callback):
     """Exchanges the model's weights with a course after each epoch, or after every so many steps.
 
+    The exchange comes before the epoch's validation, so scores and checkpoints are both those of the common weights.
     The optimizer and its schedule go on. The training ends with the course, and the model has the final weights.
     """
 
@@ -44,6 +45,7 @@ class FederatedCallback(Callback):
         self._exchange = Exchange(peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options)
         self._step = 0  # the one of the last exchange
         self._examples = 0  # trained on since then
+        self._owes = False  # whether this epoch still needs its exchange
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._step, self._examples = trainer.global_step, 0
@@ -60,21 +62,33 @@ class FederatedCallback(Callback):
     ) -> None:
         self._examples += extract_batch_size(batch)
         every = self._exchange.every_steps
+        self._owes = every is None
         if every is not None and trainer.global_step - self._step >= every:
             self._swap(trainer)
 
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if trainer.is_last_batch:
+            self.on_train_epoch_end(trainer, pl_module)
+
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self._exchange.every_steps is None:
+        if self._owes:
             self._swap(trainer)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._exchange.end()
+        self._exchange.load_result()
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._exchange.end()  # after `on_train_end`, in which callbacks that average put their own weights in
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._exchange.end(exception)
 
     def _swap(self, trainer: Trainer) -> None:
-        metrics = {name: value.item() for name, value in trainer.callback_metrics.items()}
+        found = dict(trainer.callback_metrics)
+        if trainer.validating:  # Lightning publishes the means of the epoch only after the validation
+            found |= trainer.fit_loop.epoch_loop._results.metrics(on_step=False)["callback"]
+        metrics = {name: value.item() for name, value in found.items()}
+        self._owes = False
         going_on = self._exchange.exchange(self._examples, metrics)
         trainer.should_stop = trainer.should_stop or not going_on
         self._step, self._examples = trainer.global_step, 0

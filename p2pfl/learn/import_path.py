@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import importlib
 import importlib.util
 import inspect
+import os
 import sys
 import traceback
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
@@ -18,11 +21,16 @@ from typing import Any, TypeVar
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "USER_MODULE", "failure", "failure_of", "load_callable", "load_file", "load_instance", "source_hash", "taken",
+    "USER_MODULE", "ended_by", "failure", "failure_of", "load_callable", "load_file", "load_instance", "named_files",
+    "source_hash", "taken",
 ]  # fmt: skip
 
 USER_MODULE = "p2pfl_user_"
 """The beginning of the names of modules that were loaded from a user's file."""
+
+_NAMED = "_p2pfl_named_files"  # of a top-level module: the files through which it was loaded
+_SOURCE = "_p2pfl_source"  # of a module in a package: the text that it was run with
+_PARSERS = frozenset({"absl", "argparse", "click", "docopt", "fire", "hydra", "optparse", "typer", "tyro"})
 
 KindT = TypeVar("KindT")
 
@@ -114,6 +122,8 @@ def _load_module(field: str, dotted: str) -> ModuleType:
         raise ConfigError(
             f"{field}: module {dotted!r} cannot be imported ({error}); install it, or give its file as ./file.py:Name"
         ) from error
+    except SystemExit as error:
+        raise ended_by(f"{field}: importing {dotted}", error) from None
 
 
 def load_file(field: str, path: Path) -> ModuleType:
@@ -125,21 +135,93 @@ def load_file(field: str, path: Path) -> ModuleType:
         return _executed(file, path.read_bytes())
     except Exception as error:
         raise ConfigError(f"{field}: {path} cannot be imported: {failure(error, file)}") from error
+    except SystemExit as error:
+        raise ended_by(f"{field}: importing {path}", error) from None
+
+
+def ended_by(action: str, error: SystemExit) -> ConfigError:
+    """The error for code of the user that tries to end the process. `action` begins its sentence."""
+    stack = [*traceback.walk_tb(error.__traceback__)]
+    packages = [frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in stack]
+    parser = next((at for at, package in enumerate(packages) if package in _PARSERS), None)
+    frame, line = stack[-1 if parser is None else parser - 1]
+    cause = "ends the program" if parser is None else "parses the command line, which has the options of p2pfl,"
+    return ConfigError(
+        f"{action} {cause} at {frame.f_code.co_filename}, line {line}; move that under "
+        '`if __name__ == "__main__":`, or move the code that the course names to a file of its own'
+    )
+
+
+def named_files(modules: Iterable[ModuleType]) -> list[str]:
+    """The files that another process must give to `load_file`, so that it has these modules under the same names."""
+    tops = (sys.modules.get(module.__name__.partition(".")[0]) for module in modules)
+    return sorted({file for top in tops for file in getattr(top, _NAMED, ())})
 
 
 @lru_cache(maxsize=64)
 def _executed(file: str, source: bytes) -> ModuleType:
     """Run a user's file. It runs once, until its `source` changes, so that all parts in it belong to one module.
 
-    As in a program of the user's own, it can import the modules beside it. Those that are installed come first.
+    As in a program of the user's own, it can import the modules beside it. Those that are installed come first. A file
+    with relative imports is loaded as a part of its package.
     """
-    if (folder := str(Path(file).parent)) not in sys.path:
-        sys.path.append(folder)
-    name = f"{USER_MODULE}{Path(file).stem}_{hashlib.blake2b(file.encode(), digest_size=4).hexdigest()}"
-    spec = importlib.util.spec_from_file_location(name, file)
+    path = Path(os.path.normpath(file))
+    _search(Path(file).parent)
+    imports = (each for each in ast.walk(ast.parse(source, file)) if isinstance(each, ast.ImportFrom))
+    levels = max((each.level for each in imports), default=0)
+    if not levels:
+        module = _run(_name_for(Path(file)), Path(file))
+    else:
+        package = _package_of(path.parent, levels)
+        # importing the package may have run the file
+        name = package if path.stem == "__init__" else f"{package}.{path.stem.replace('.', '_')}"
+        if getattr(sys.modules.get(name), _SOURCE, source) != source or name not in sys.modules:
+            _run(name, path)
+        module = sys.modules[name]
+        setattr(module, _SOURCE, source)
+    vars(sys.modules[module.__name__.partition(".")[0]]).setdefault(_NAMED, set()).add(file)
+    return module
+
+
+def _package_of(folder: Path, levels: int) -> str:
+    """Import the package of a folder, and return its name. `levels`: the most dots in a relative import from there."""
+    top = folder.parents[min(levels - 2, len(folder.parents) - 1)] if levels > 1 else folder
+    while (top.parent / "__init__.py").is_file() and top.parent != top:
+        top = top.parent
+    first, name = top / "__init__.py", _name_for(top)
+    if first.is_file():
+        _search(top.parent)  # the package may also import itself by name
+        with suppress(ImportError, ValueError):
+            found = importlib.util.find_spec(top.name) if top.name.isidentifier() else None
+            name = top.name if found is not None and found.origin and first.samefile(found.origin) else name
+    if name != top.name and name not in sys.modules:
+        if first.is_file():
+            _run(name, first)
+        else:
+            sys.modules[name] = importlib.util.module_from_spec(ModuleSpec(name, None, is_package=True))
+            sys.modules[name].__path__.append(str(top))
+    return importlib.import_module(".".join((name, *folder.relative_to(top).parts))).__name__
+
+
+def _search(folder: Path) -> None:
+    if str(folder) not in sys.path:
+        sys.path.append(str(folder))
+
+
+def _name_for(path: Path) -> str:
+    stem = path.stem.replace(".", "_")
+    return f"{USER_MODULE}{stem}_{hashlib.blake2b(str(path).encode(), digest_size=4).hexdigest()}"
+
+
+def _run(name: str, path: Path) -> ModuleType:
+    spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None, "the name ends in .py"
     assert spec.loader is not None, "a file has a loader"
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module  # dataclasses in the file look up their own module
-    spec.loader.exec_module(module)
+    try:
+        spec.loader.exec_module(module)
+    except BaseException:
+        sys.modules.pop(name, None)
+        raise
     return module

@@ -22,7 +22,7 @@ from torch.nn import functional
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError, UserError, require, unknown
 from p2pfl.learn.gradients import Graph, carry_hooks
-from p2pfl.learn.import_path import failure, load_callable
+from p2pfl.learn.import_path import ended_by, failure, load_callable
 from p2pfl.learn.memory import file_backed
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.module_state import ModuleState, Writes, computed
@@ -368,6 +368,8 @@ def _made(name: str, constructor: Callable[..., Any], keywords: Mapping[str, obj
         return constructor(**keywords)
     except UserError:
         raise
+    except SystemExit as error:
+        raise ended_by(f"model.name: making {name}", error) from None
     except Exception as error:
         within = traceback.extract_tb(error.__traceback__)[1:]
         if not within:  # the call itself failed, not the constructor's code

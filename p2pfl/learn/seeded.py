@@ -5,7 +5,9 @@ If the process has not loaded torch, as a client that trains with numpy only, to
 
 from __future__ import annotations
 
+import gc
 import hashlib
+import multiprocessing
 import random
 import sys
 import threading
@@ -15,7 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-__all__ = ["SecretSeed", "drawn_from", "reseed", "secret_seed", "seeded", "seeded_if_free"]
+__all__ = ["SecretSeed", "drawn_from", "reseed", "restart_loaders", "secret_seed", "seeded", "seeded_if_free"]
 
 # A thread that has seeded the generators blocks all others until it has restored them. It may seed them again.
 _generators = threading.RLock()
@@ -86,11 +88,29 @@ def seeded_if_free(seed: int, drew: Callable[[], None]) -> Iterator[None]:
 
 def reseed(seed: int) -> None:
     """Seed the default generators of Python and numpy and, if it is loaded, of torch on all devices."""
+    restart_loaders()
     random.seed(seed)
     np.random.seed(_words(seed))
     if _torch() is not None:
         _torch().manual_seed(seed)
         _widen(seed)
+
+
+def restart_loaders() -> None:
+    """Make each DataLoader with persistent workers start new ones for its next pass. Call it before a seeded round.
+
+    A loader seeds its workers only when it starts them, with a number that it draws. So a round would depend on
+    whether the process has trained the rounds before. A pass that has begun goes on with its workers.
+    """
+    data = sys.modules.get("torch.utils.data")
+    if data is None or not multiprocessing.active_children():  # the search takes some milliseconds
+        return
+    kinds = [data.DataLoader]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    for found in gc.get_referrers(*kinds):
+        if type(found) in kinds and getattr(found, "persistent_workers", False):
+            found._iterator = None  # its workers end with the last reference to it
 
 
 def _widen(seed: int) -> None:

@@ -30,7 +30,18 @@ from p2pfl.wire.codec import Body, Incoming, MismatchError, unpack
 from p2pfl.wire.message import Message
 from p2pfl.wire.packet import Packet
 from p2pfl.wire.reveals import Reveals
-from p2pfl.wire.session import Asked, Cancelled, Credited, Failed, Farewell, Pinged, Ponged, Replied, Session
+from p2pfl.wire.session import (
+    MAX_PAUSE_SECONDS,
+    Asked,
+    Cancelled,
+    Credited,
+    Failed,
+    Farewell,
+    Pinged,
+    Ponged,
+    Replied,
+    Session,
+)
 
 __all__ = ["LINK_LOST", "Connection", "Sink"]
 
@@ -457,6 +468,10 @@ class Connection:
             self.link.send(beat.packet)
         self._due = max(beat.next_at, now + silence / 100)  # a rounding error must not make this loop without a pause
         self._pulse = self.loop.call_at(self._due, self._heartbeat)
+
+    def announce_pauses(self) -> None:
+        """Ask the peer not to end this link when this node is silent."""
+        self.link.send(self.session.pause(MAX_PAUSE_SECONDS))
 
     def say_goodbye(self, reason: str) -> None:
         """Announce that no more requests and statements will follow. Requests of the peer are still answered."""

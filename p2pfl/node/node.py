@@ -106,6 +106,7 @@ class Node:
         self.relay = Relay(self)
         self.relations = 0  # number of changes of links and seats so far
         self.home = Home()
+        self.pauses = False  # see `announce_pauses`
         self.members.authenticate(self.transport.signer)
         self.members.bind(self._gossip.reseated, self._gossip.spread)
         self._waits = Waits(self, self._peers)
@@ -155,6 +156,17 @@ class Node:
         if isinstance(self.transport, Bounded):
             self.transport.check_size(max(map(schema_bytes, schemas), default=0))
         self.dispatch.schemas.update(schemas)
+
+    def announce_pauses(self) -> None:
+        """Tell all peers that this process may be silent for up to an hour, as when native code holds the GIL.
+
+        They then rely on TCP to notice that this host is gone, which takes about 30 s instead of 5.
+        """
+        if not self.pauses:
+            self.pauses = True
+            for peer in self._peers:
+                for connection in peer.connections:
+                    connection.announce_pauses()
 
     async def start(self) -> Self:
         """Start the node without `async with`, for example in a notebook. End it with `stop`."""

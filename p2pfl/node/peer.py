@@ -238,6 +238,8 @@ class Peer:
         self._connections.append(new)
         self._choose(new if old is None or _outdoes(link, old.link) else old)
         new.start()
+        if self.node.pauses:
+            new.announce_pauses()
 
     # -- for its connections ---------------------------------------------------------------------------------------
 

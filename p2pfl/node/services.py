@@ -34,6 +34,7 @@ class Services(Protocol):
     """The functions of a node that its parts use. `Node` describes each of them."""
 
     relations: int
+    pauses: bool
 
     @property
     def id(self) -> str: ...

@@ -35,8 +35,8 @@ from p2pfl.wire.codec import Body, Incoming, pack, unpack
 from p2pfl.wire.packet import Packet
 
 __all__ = [
-    "Asked", "Cancelled", "Credited", "Failed", "Farewell", "Heartbeat", "Pinged", "Ponged", "Replied", "Session",
-    "SessionLimits",
+    "MAX_PAUSE_SECONDS", "Asked", "Cancelled", "Credited", "Failed", "Farewell", "Heartbeat", "Pinged", "Ponged",
+    "Replied", "Session", "SessionLimits",
 ]  # fmt: skip
 
 
@@ -91,6 +91,9 @@ _CAUSES: dict[str, type[RemoteError]] = {
     "unready": RemoteUnready, "unknown": UnknownRequest, "mismatch": MessageMismatch,
 }  # fmt: skip
 
+MAX_PAUSE_SECONDS = 3600
+"""The longest silence that a peer can announce."""
+
 _PINGS = 32  # a peer may send this many at once, because those sent while it was blocked arrive together ...
 _PINGS_PER_SECOND = 10.0  # ... and this many per second; the default of 5 s of silence needs one every 1.25 s
 
@@ -117,7 +120,7 @@ class Session:
 
     __slots__ = (
         "_alive_at", "_arriving", "_cancelled", "_handled", "_heard_at", "_last_out", "_open_in", "_open_out",
-        "_ping_at", "_pinged_at", "_pings", "_tells_open", "asks_left", "limits", "said_bye", "tells_left",
+        "_pause", "_ping_at", "_pinged_at", "_pings", "_tells_open", "asks_left", "limits", "said_bye", "tells_left",
     )  # fmt: skip
 
     def __init__(self, now: float, limits: SessionLimits | None = None) -> None:
@@ -137,6 +140,7 @@ class Session:
         self._alive_at = now  # time of the last bytes, even of an incomplete packet
         self._arriving = 0  # known bytes since the last packet
         self._pinged_at: float | None = None
+        self._pause = 0  # seconds for which the peer has said that it may be silent
 
     @property
     def idle(self) -> bool:
@@ -207,6 +211,10 @@ class Session:
         self.said_bye = True
         return pack("bye", 0, reason=_printable(reason))
 
+    def pause(self, seconds: int) -> Packet:
+        """Announce that this end may be silent for so long, at any time."""
+        return pack("pause", seconds)
+
     # -- receiving -------------------------------------------------------------------------------------------------
 
     def receive(self, packet: Packet, now: float) -> Event:
@@ -247,6 +255,8 @@ class Session:
             case "pong":
                 sent, self._pinged_at = self._pinged_at, None
                 return None if sent is None else Ponged(now - sent)
+            case "pause":
+                self._pause = max(self._pause, min(number, MAX_PAUSE_SECONDS))
             case "bye":
                 return Farewell(_text(content, "reason"))
         return None  # a later version of the protocol may have more kinds
@@ -290,6 +300,11 @@ class Session:
         silence = self.limits.silence_seconds
         if arriving > self._arriving:
             self._alive_at, self._arriving = now, arriving
+        if silence <= now - self._alive_at < self._pause:
+            # The peer's operating system still acknowledges bytes. If the host is gone, TCP ends the link for them.
+            # They are no pings, because the peer would get too many of those at once.
+            self._pinged_at = None
+            return Heartbeat(self.pause(0), now + silence)
         if now - self._alive_at >= silence:
             raise LinkSilent(f"nothing was heard for {now - self._alive_at:.1f} s")
         if now - self._heard_at < silence / 4:

@@ -331,3 +331,16 @@ async def test_a_virtual_clock_stands_while_workers_compute():
 
 def test_repr():
     assert repr(Processes(3)) == "<Processes 3>"
+
+
+async def test_a_training_function_may_start_the_workers_of_a_data_loader(tmp_path: Path):
+    (tmp_path / "mine.py").write_text(
+        "from torch.utils.data import DataLoader\n"
+        "def fit(params):\n    return params, sum(map(len, DataLoader(range(7), 2, num_workers=1))), 1.0\n"
+    )
+    compute = Processes(1)
+    try:
+        found = await compute.run(replace(fit_job(), spec=TrainSpec(function=f"{tmp_path}/mine.py:fit")))
+    finally:
+        await compute.close()
+    assert found.num_examples == 7

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from p2pfl.errors import ConfigError
-from tests.app.client.test_training_loop import hub, mine
+from tests.app.client.test_training_loop import COURSE, hub, mine
 
 pytestmark = [
     pytest.mark.sockets,
@@ -120,3 +120,49 @@ async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: 
 def test_mistakes(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="every_steps is 0; it must be at least 1, or None to exchange after each"):
         transformers_trainer("hub:7700", tmp_path, 2, every_steps=0)
+
+
+@pytest.mark.parametrize("averaging", [False, True])
+async def test_lightning_scores_the_weights_that_it_keeps(averaging: bool, tmp_path: Path) -> None:
+    """The server moves each update further, so the common weights are not the site's own."""
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
+
+    from p2pfl.integrations.lightning import FederatedCallback
+
+    losses: list[float] = []
+
+    class Module(LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.net = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+
+        def training_step(self, x: Tensor, at: int) -> Tensor:
+            loss = (self.net(x) - 1).square().mean()
+            losses.append(loss.item())
+            self.log("loss", loss, on_step=False, on_epoch=True)
+            return loss
+
+        def validation_step(self, x: Tensor, at: int) -> None:
+            self.log("score", self.net[1].bias.mean())
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    module, loader = Module(), DataLoader(torch.ones(8, 64) / 8, batch_size=4)
+    kept = ModelCheckpoint(tmp_path / "kept", monitor="score", save_top_k=-1)
+    async with hub(tmp_path, COURSE.replace('"fedavg"', '"fedavgm"')) as (address, run):
+        callbacks = [FederatedCallback(address, **mine(tmp_path)), kept, *[WeightAveraging()] * averaging]
+        trainer = Trainer(
+            accelerator="cpu", max_epochs=9, logger=False, enable_progress_bar=False, enable_model_summary=False,
+            callbacks=callbacks,
+        )  # fmt: skip
+        await asyncio.to_thread(trainer.fit, module, loader, loader)
+        told = await run
+    assert len(kept.best_k_models) == 3
+    for file, score in kept.best_k_models.items():
+        torch.testing.assert_close(Module.load_from_checkpoint(file).net[1].bias.mean(), score)
+    assert np.array_equal(load_file(told.path / "model.safetensors")["1.bias"], module.net[1].bias.detach().numpy())
+    [folder] = (tmp_path / "runs").iterdir()
+    sent = [json.loads(line)["metrics"]["loss"] for line in (folder / "metrics.jsonl").read_text().splitlines()]
+    assert sent == pytest.approx(np.reshape(losses, (3, 2)).mean(1), rel=1e-3)

@@ -1,5 +1,6 @@
 """Equal seeds give equal draws from every default generator, and callers find these unchanged afterwards."""
 
+import multiprocessing
 import random
 
 import numpy as np
@@ -94,3 +95,26 @@ def test_torch_uses_all_bits_of_a_secret_seed() -> None:
 
     assert drawn(7) == drawn(7 + 2**32), "torch's own seeding"
     assert drawn(7) != drawn(SecretSeed(7)) != drawn(SecretSeed(7 + 2**32))
+
+
+class Augmented(torch.utils.data.Dataset):
+    def __len__(self) -> int:
+        return 6
+
+    def __getitem__(self, at: int) -> Tensor:
+        return at + torch.rand(())
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_round_with_persistent_workers_does_not_depend_on_the_rounds_before() -> None:
+    class Loader(torch.utils.data.DataLoader):
+        pass
+
+    before = set(multiprocessing.active_children())
+    loader, passes = Loader(Augmented(), 6, shuffle=True, num_workers=1, persistent_workers=True), []
+    for seed in (2, 1, 2):
+        reseed(seed)
+        passes.append([batch.tolist() for _ in range(2) for batch in loader])
+    assert passes[0] == passes[2] != passes[1]
+    reseed(0)
+    assert set(multiprocessing.active_children()) <= before

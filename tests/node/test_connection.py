@@ -545,6 +545,30 @@ async def test_silence_ends_the_link_after_five_seconds() -> None:
         network.heal("a", "b")
 
 
+@pytest.mark.parametrize("linked_again", [False, True])
+async def test_a_node_that_announces_pauses_is_kept_for_an_hour(linked_again: bool) -> None:
+    """Its event loop is blocked, so it neither reads nor ends the link itself."""
+    network = MemoryNetwork()
+    async with linked(far=(Echo(),), network=network) as (a, b):
+        b.announce_pauses()
+        if linked_again:
+            b.peer("a").active.link.abort(LinkClosed("for the test"))
+        await asyncio.sleep(60)
+        log, blocked = Log(a), b.peer("a").active
+        for seconds, kept in ((3500, True), (3610, False)):
+            blocked._pulse.cancel()
+            network.partition("a", "b")
+            sent = a.peer("b").statistics().messages_sent
+            asking = asyncio.create_task(a.peer("b").ask(Ping(1)))
+            await asyncio.sleep(seconds)
+            assert a.peer("b").statistics().messages_sent - sent > 600, "bytes by which TCP notices a lost host"
+            network.heal("a", "b")
+            await asyncio.wait([asking])
+            assert (not log.of(PeerLost)) == kept == (asking.exception() is None)
+            await asyncio.sleep(10)
+        assert b.statistics().violations == 0
+
+
 async def test_an_ask_in_silence_ends() -> None:
     network = MemoryNetwork()
     far = Gated()

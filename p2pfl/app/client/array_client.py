@@ -84,6 +84,7 @@ class ArrayClient:
         self._check = check
         self._entered = entered
         self._process = NodeProcess(options, bar=False)  # the user's functions may print
+        self.node.announce_pauses()  # they may hold the GIL
         self._display = self._process.display
         self._vetting = Vetting(self.node, options, self._display, self._process.board.sent)
 

@@ -143,6 +143,8 @@ class TrainerNode:
         said = (*code_notes(config), *exposed, *attack_notes(config), *compression_notes(config), *data_notes(setup))
         for note in said:
             self._display.line(f"note: {note}")
+        if config.train.function and seat in setup.shards:
+            self.node.announce_pauses()
         compute = self._attempts.on(seat, self._meter.on(self._compute))
         if seconds := self._checkpoint_seconds(config, seat):
             plan = Checkpoints(str(kept.folder.path), seconds)

@@ -10,7 +10,6 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import ref
@@ -27,7 +26,7 @@ from p2pfl.learn.memory import file_backed
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.module_state import ModuleState, Writes, computed
 from p2pfl.learn.params import Layout, attach, flatten, is_finite, own_buffers
-from p2pfl.learn.seeded import drawn_from, seeded, seeded_if_free
+from p2pfl.learn.seeded import drawn_from, seeded, seeded_in_case
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.learn.start import load_start
 from p2pfl.learn.tensor_kinds import Constants, ModelTensor, carry_kinds, tensors_of, watched
@@ -75,7 +74,7 @@ class Model:
     _places: list[ModelTensor] = field(init=False)  # of `_tensors`
     _constants: Constants = field(init=False)
     _addresses: list[tuple[int, Tensor]] = field(init=False)  # where each of `_tensors` is bound, and its view
-    _drew: set[bool] = field(default_factory=set, kw_only=True)  # values of `training` in which a use has drawn
+    _drew: dict[bool, bool] = field(default_factory=dict, kw_only=True)  # by `training`: whether a use has drawn
     _lock: threading.Lock = field(default_factory=threading.Lock)
     # Vectors that were found to be finite: address and length, then storage and version.
     _sound: dict[tuple[int, int], tuple[ref[UntypedStorage], int]] = field(default_factory=dict)
@@ -240,12 +239,16 @@ class Model:
         return self.draws or self._held.has_own_code or self.loss not in LOSSES.values()
 
     def _seeded(self, seed: int | None, training: bool) -> AbstractContextManager[None]:
-        """Seeds a use of the module. Threads take turns only with a module that is known to draw."""
-        if (self.draws if training else self.samples) or training in self._drew:
+        """Seeds a use of the module. Threads take turns until one use has ended, and then only if one has drawn."""
+        if self.draws if training else self.samples:
             return seeded(seed or 0)
         if seed is None or not self.may_draw:
             return nullcontext()
-        return seeded_if_free(seed, partial(self._drew.add, training))
+
+        def note(drew: bool) -> None:
+            self._drew[training] = drew or self._drew.get(training, False)
+
+        return seeded_in_case(seed, note, wait=self._drew.get(training, True))
 
     def gather(self) -> None:
         """Bring tensors back into the vector that a forward has moved out of it: `self.weight.data = ...`.

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-__all__ = ["SecretSeed", "drawn_from", "reseed", "restart_loaders", "secret_seed", "seeded", "seeded_if_free"]
+__all__ = ["SecretSeed", "drawn_from", "reseed", "restart_loaders", "secret_seed", "seeded", "seeded_in_case"]
 
 # A thread that has seeded the generators blocks all others until it has restored them. It may seed them again.
 _generators = threading.RLock()
@@ -69,21 +69,21 @@ def seeded(seed: int) -> Iterator[None]:
 
 
 @contextmanager
-def seeded_if_free(seed: int, drew: Callable[[], None]) -> Iterator[None]:
-    """Like `seeded`, for a block that is not expected to draw: it waits for no other thread. Calls `drew` if it did.
+def seeded_in_case(seed: int, note: Callable[[bool], None], *, wait: bool) -> Iterator[None]:
+    """Like `seeded`, for a block that is not expected to draw. If it was seeded, `note` learns whether it drew.
 
-    Within a seeded block it does nothing, so that the numbers of that block go on.
+    Without `wait`, the block is not seeded while another thread has the generators. Within a seeded block, the numbers
+    of that block go on.
     """
-    if getattr(_seeding, "depth", 0) or not _generators.acquire(blocking=False):
+    if getattr(_seeding, "depth", 0) or not _generators.acquire(blocking=wait):
         yield
         return
     try:
         with seeded(seed), drawn_from() as drawn:
             yield
+        note(drawn[0])
     finally:
         _generators.release()
-    if drawn[0]:
-        drew()
 
 
 def reseed(seed: int) -> None:

@@ -13,7 +13,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.params import Layout, typed_as
 from p2pfl.learn.tensor_kinds import tensors_of
 
-__all__ = ["load_start", "may_lack"]
+__all__ = ["load_start", "unsettled"]
 
 _OF_A_RUN = "model.safetensors"
 
@@ -32,7 +32,7 @@ def load_start(module: nn.Module, start: str) -> None:
             f"model.start: {path} {what}; name the folder of a finished run, or a file made by "
             "safetensors.torch.save_model"
         ) from error
-    layout, optional = Layout.of(module), may_lack(module)
+    layout, optional = Layout.of(module), unsettled(module)
     own = "; to load only a part, make a model of your own that does this in its constructor"
     with torch.no_grad():
         for entry, tensor in zip(layout.entries, layout.tensors(module), strict=True):
@@ -47,7 +47,13 @@ def load_start(module: nn.Module, start: str) -> None:
             tensor.copy_(typed_as(tensor, found[entry.name].float()))
 
 
-def may_lack(module: nn.Module) -> set[str]:
-    """The averaged tensors that files of older releases do not have: flags, counters and frozen parameters."""
-    averaged = (each for each in tensors_of(module) if each.kind == "averaged")
-    return {each.name for each in averaged if each.is_parameter or not each.tensor.is_floating_point()}
+def unsettled(module: nn.Module) -> set[str]:
+    """The tensors in which files of older releases may differ from the vector.
+
+    They lack flags, counters and frozen parameters that are averaged, and may have buffers that are constant.
+    """
+    return {
+        each.name
+        for each in tensors_of(module)
+        if each.kind == ("averaged" if each.is_parameter or not each.tensor.is_floating_point() else "constant")
+    }

@@ -32,6 +32,7 @@ Kind = Literal["trained", "averaged", "local", "constant"]
 
 _DECIDED = "_p2pfl_kinds"  # the attribute of a layer with the kinds of its tensors, by key
 _SAMPLE = 4096  # elements of a constant that are compared, at least
+_HUGE = 1e37  # counts as infinite: sums of a mask with `torch.finfo().min` overflow
 _EXACT = 2**24  # float32 has all integers up to this one
 
 
@@ -89,7 +90,7 @@ def _kind(each: ModelTensor) -> Kind:
     if each.key == "num_batches_tracked" and (isinstance(layer, _NormBase) or hasattr(layer, "running_mean")):
         return "local"
     if tensor.is_floating_point():
-        return "constant" if _is_plain(tensor) and not tensor.isfinite().all() else "averaged"
+        return "constant" if _is_plain(tensor) and not _is_bounded(tensor) else "averaged"
     return "averaged" if tensor.numel() == 1 and _fits(tensor) else "constant"  # a flag or a counter
 
 
@@ -107,12 +108,16 @@ def _is_plain(tensor: Tensor) -> bool:
     return tensor.layout is torch.strided and not (is_lazy(tensor) or tensor.is_meta or tensor.is_quantized)
 
 
+def _is_bounded(tensor: Tensor) -> bool:
+    return bool((tensor.float().abs() < _HUGE).all())
+
+
 def _fits(tensor: Tensor) -> bool:
     """Whether a vector of finite float32 can hold the tensor."""
     if not _is_plain(tensor) or tensor.is_complex():
         return False
     if tensor.is_floating_point():
-        return tensor.dtype == torch.float32 and bool(tensor.isfinite().all())
+        return tensor.dtype == torch.float32 and _is_bounded(tensor)
     return bool((tensor.float().abs() < _EXACT).all())
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import random
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -159,6 +161,12 @@ def test_a_constant_that_changes_later_is_named(name: str) -> None:
         trained(model, model.initial)
 
 
+def test_a_mask_of_the_lowest_float_is_constant_too() -> None:
+    module = Net()
+    module.mask[1] = torch.finfo().min
+    assert kinds(model_of(module).module)["mask"] == "constant"
+
+
 def test_a_frozen_embedding_may_shorten_its_rows() -> None:
     module = nn.Sequential(nn.Embedding.from_pretrained(X, max_norm=0.5), nn.Linear(4, 3))
     model = Model.of(module, functional.cross_entropy, torch.arange(2), torch.arange(2))
@@ -200,11 +208,14 @@ def test_the_cure_for_a_complex_parameter_works() -> None:
 def test_draws_that_the_trial_batch_does_not_show_are_seeded(draw: Any) -> None:
     class Late(nn.Linear):
         def forward(self, x: Tensor) -> Tensor:
+            time.sleep(0.001)  # lets other threads run
             return super().forward(x) * (draw() if len(x) > 2 else 1)
 
     model = model_of(Late(4, 3))
     assert not model.draws
-    assert torch.equal(trained(model, model.initial), trained(model, model.initial))
+    with ThreadPoolExecutor(3) as threads:
+        found = [*threads.map(lambda twin: trained(twin, twin.initial), [model.copy() for _ in range(6)])]
+    assert all(torch.equal(each, trained(model, model.initial)) for each in found)
     assert evaluate(model.initial, model, DATA.train).loss == evaluate(model.initial, model, DATA.train).loss
 
 

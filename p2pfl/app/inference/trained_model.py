@@ -35,7 +35,7 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.params import attach
-from p2pfl.learn.start import may_lack
+from p2pfl.learn.start import unsettled
 
 __all__ = ["TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part"]
 
@@ -179,7 +179,7 @@ def read_weights(model: Model, path: Path, prefix: str = "") -> Tensor:
     try:
         with safe_open(path, "pt") as file:
             there = {name.removeprefix(prefix) for name in file.keys() if name.startswith(prefix)}  # noqa: SIM118 - `file` cannot be iterated
-            odd = sorted((there ^ {entry.name for entry in layout.entries}) - may_lack(model.module))
+            odd = sorted((there ^ {entry.name for entry in layout.entries}) - unsettled(model.module))
             require(not odd, f"{path} and the model of the course differ in {', '.join(odd[:3])}; {_MEND}")
             for entry, view in zip(layout.entries, layout.views(flat), strict=True):
                 if entry.name not in there:

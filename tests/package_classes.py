@@ -10,8 +10,8 @@ import p2pfl
 
 __all__ = ["package_classes"]
 
-# Commands, and callbacks that import an optional framework, which takes many seconds.
-_SKIPPED = (".__main__", ".integrations.lightning", ".integrations.transformers")
+# Commands, and modules that import an optional framework, which takes many seconds.
+_SKIPPED = (".__main__", ".integrations.lightning", ".integrations.transformers", ".flower.grid")
 
 
 @cache

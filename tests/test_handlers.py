@@ -18,6 +18,7 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.hierarchical import Edge
+from p2pfl.app.client.flower.roles import AppClient
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.inquiry import Inquiry
@@ -65,6 +66,7 @@ from tests.package_classes import package_classes
 
 OF_EVERY_HOST = (Membership, Relay, Introductions, Probed, TwinGuard, DiskReports, CourseServer)
 OF_THE_HUB = (Registrar, SourceServer, Inquiry)
+OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
     Reveals.UPDATE,
     Reveals.OWN_MODEL,
@@ -347,7 +349,8 @@ def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
     plain = [prepare(from_mapping(tables_of(name))) for name in ALGORITHMS]
     protected = [setup for name in ("fedavg", "dpsgd", *VARIANTS) for setup in setups(name)]
-    covered = handlers({SumDesk, MetricsPool, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
+    roles = {SumDesk, MetricsPool, *OF_A_FLOWER_APP}
+    covered = handlers({*roles, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
     assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
 
 

@@ -217,7 +217,7 @@ class RoundAsked(Event):
     rounds: int
 
     def __str__(self) -> str:
-        return f"training for round {self.round} of {self.rounds}"
+        return f"training for round {self.round}" + f" of {self.rounds}" * bool(self.rounds)
 
 
 @dataclass(frozen=True, slots=True)

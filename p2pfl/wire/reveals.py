@@ -44,3 +44,5 @@ class Reveals(Enum):
     RESIDUALS = "residuals of rows, encrypted"
     COLUMN_SUMS = "sums over columns, encrypted or masked"
     ROW_VALUES = "a score or a side for each row"
+
+    APP_MESSAGE = "a message of a Flower app"

@@ -13,7 +13,7 @@ from unittest import mock
 
 import tyro
 
-from p2pfl.app.commands import host, join
+from p2pfl.app.commands import flower, host, join
 from p2pfl.app.commands.client import ClientOptions
 from p2pfl.app.commands.main import COMMANDS, main
 from p2pfl.app.commands.simulate import SimulateOptions
@@ -37,6 +37,11 @@ DATACLASSES: dict[str, type] = {
 """The commands that parse into a dataclass. All others have an argparse parser."""
 OF_NODE = {"host": host._HELP, "join": join._HELP}
 """The commands that are `node` with other defaults."""
+OF_FLOWER = {
+    "flower simulate": flower.FlowerSimulateOptions,
+    "flower host": flower.FlowerHostOptions,
+    "flower join": flower.FlowerJoinOptions,
+}
 SHARED: dict[str, tuple[type, str]] = {
     "Compute options": (ComputeOptions, "compute."),
     "Link options": (IdentityOptions, ""),
@@ -50,6 +55,9 @@ def parsers() -> Iterator[tuple[str, type | HelpPage | argparse.ArgumentParser]]
     for name in COMMANDS:
         if name in DATACLASSES:
             yield name, DATACLASSES[name]
+            continue
+        if name == "flower":
+            yield from OF_FLOWER.items()
             continue
         if name in OF_NODE:
             yield name, OF_NODE[name]

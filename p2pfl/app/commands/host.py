@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2pfl.app.course.options import last_value, wants_help
 from p2pfl.app.host.options import Preset
-from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, HUB_PORT, hub_key
+from p2pfl.app.host.service.network_access import hub_key, hub_options
 from p2pfl.app.host.trainer_node import run_host
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.errors import require
@@ -39,5 +39,5 @@ def hub_preset(arguments: list[str]) -> tuple[list[str], Preset]:
         course = "digits"  # the options of fedavg
     if not (wants_help(rest) or last_value("--network-key", rest)):
         hub_key()
-    values = {"listen": (f"0.0.0.0:{HUB_PORT}",), "identity": HUB_IDENTITY, "network_key": HUB_KEY, "invite": True}
+    values = {**hub_options(), "invite": True}
     return rest, Preset(program, _HELP, course, values)

@@ -55,6 +55,11 @@ COMMANDS = {
     "client": Command("commands.client:client_command", forms={
         "--peers ADDRESS --fit F": "join a course with your own numpy function, without torch",
     }),
+    "flower": Command("commands.flower:flower_command", forms={
+        "simulate APP": "run a whole Flower app in one process, without Ray",
+        "host APP": "run its ServerApp, and show the others how to join",
+        "join INVITATION APP": "run its ClientApp at this site",
+    }),
     "status": Command("commands.status:status_command", forms={
         "[ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
     }),

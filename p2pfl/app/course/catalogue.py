@@ -14,7 +14,7 @@ from p2pfl.learn.import_path import load_instance
 if TYPE_CHECKING:
     from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["ALGORITHMS", "CATALOGUE", "COURSES", "AlgorithmEntry", "entry_of"]
+__all__ = ["ALGORITHMS", "CATALOGUE", "COURSES", "FLOWER", "AlgorithmEntry", "entry_of"]
 
 
 class AlgorithmEntry(NamedTuple):
@@ -88,6 +88,10 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "vertical-logistic": AlgorithmEntry("vertical", "logistic"),
     "vertical-boost": AlgorithmEntry("vertical", "boosting"),
 }
+
+
+FLOWER = "flower"
+"""The name in the course of a whole Flower app. Its ServerApp is the algorithm."""
 
 
 def entry_of(name: str) -> AlgorithmEntry:

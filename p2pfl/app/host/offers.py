@@ -13,12 +13,13 @@ from typing import Any
 import msgspec
 import orjson
 
+from p2pfl.app.course.catalogue import FLOWER
 from p2pfl.app.course.identity import agreed_hash, check_names
 from p2pfl.app.host.joining import fetch_course, fetch_from_hub
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.resume import StoredRun, begun
 from p2pfl.app.host.service.process import ProcessOptions
-from p2pfl.errors import CourseError
+from p2pfl.errors import ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 
@@ -28,14 +29,27 @@ _JOINED = "joined"  # the journal entry with the course that this node has accep
 
 
 async def course_to_play(
-    node: Node, options: ProcessOptions, say: Callable[[str], None], left: StoredRun | None, *, drafts: bool = False
+    node: Node,
+    options: ProcessOptions,
+    say: Callable[[str], None],
+    left: StoredRun | None,
+    *,
+    drafts: bool = False,
+    flower: bool = False,
 ) -> CourseText:
     """Wait until a peer offers a course. `left`: this node's unfinished run; `drafts`: see `fetch_course`.
 
-    The offer of a run that this node has begun only shows that the run goes on. Raises CourseError.
+    The offer of a run that this node has begun only shows that the run goes on. Raises CourseError. Raises
+    ConfigError if the course is a whole Flower app and `flower` is not set, or the other way round.
     """
     known = None if left is None else (left.mark.run, left.mark.course)
     offered = await fetch_course(node, say, options.peers, known, drafts=drafts)
+    if _is_flower_app(offered) != flower:
+        raise ConfigError(
+            "the hub runs a course of p2pfl, not a whole Flower app; join with p2pfl join, or p2pfl client --flower"
+            if flower
+            else "the hub runs a Flower app; get its folder, and join with p2pfl flower join INVITATION APP"
+        )
     before = begun(options, node.id, run=offered.run)
     if before is None:
         return await vouched(node, offered, offered.registrar, drafts=drafts)
@@ -46,6 +60,13 @@ async def course_to_play(
     if grant is None:
         return replace(offered, draft=False)
     return await vouched(node, offered, grant.registrar, drafts=drafts)
+
+
+def _is_flower_app(course: CourseText) -> bool:
+    try:
+        return bool(orjson.loads(course.text)["course"]["name"] == FLOWER)
+    except (orjson.JSONDecodeError, KeyError, TypeError):  # whoever reads the course reports that
+        return False
 
 
 async def vouched(node: Node, offered: CourseText, hub: str, *, drafts: bool = False) -> CourseText:

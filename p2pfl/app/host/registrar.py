@@ -179,6 +179,7 @@ class Registrar:
     run_name: str = ""
     signer: Signer | None = None  # None: seats are not signed
     linked: Callable[[str], bool] = lambda peer_id: False
+    when_full: str = ""  # the advice for a node that finds no free seat, if the hub has no course file
 
     def __post_init__(self) -> None:
         kept = {} if self.journal is None else self.journal.kept(_SEATS) or {}
@@ -199,8 +200,8 @@ class Registrar:
             )
         seat = self._seat_for(request, peer.id)
         if seat is None:
-            hint = self._hint(request.name)
-            return _refused(f"all {self.n} seats are taken; raise topology.n, or use the --name of a member{hint}")
+            usual = f"raise topology.n, or use the --name of a member{self._hint(request.name)}"
+            return _refused(f"all {self.n} seats are taken; {self.when_full or usual}")
         if not 0 <= seat < self.n:
             return _refused(f"--seat is {seat}; the course has seats 0 to {self.n - 1}")
         if refusal := self._why_not(seat, request.name, peer.id):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
+from p2pfl.app.course.catalogue import FLOWER
 from p2pfl.app.site.terms import Terms
 from p2pfl.privacy.policy import Policy
 from p2pfl.wire.reveals import Reveals
@@ -101,6 +102,10 @@ def _plain_sums(terms: Terms) -> str:
 
 def _category_names(terms: Terms) -> str:
     return "yes" if terms.family == "tables" else ""
+
+
+def _app(terms: Terms) -> str:
+    return "yes" if terms.algorithm == FLOWER else ""
 
 
 def _any_sums(terms: Terms) -> str:
@@ -199,6 +204,9 @@ DISCLOSURES = (
         "the parties with that column and with the labels",
         (Reveals.RESIDUALS, Reveals.COLUMN_SUMS),
         _of_columns,
+    ),
+    Disclosure(
+        "Whatever a Flower app puts into its messages", "node", "the other end of the app", (Reveals.APP_MESSAGE,), _app
     ),
     Disclosure("The course, and hashes of its code", "hub", "every node", (Reveals.COURSE, Reveals.SOURCES), _always),
     Disclosure(

@@ -8,7 +8,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct
 
-from p2pfl.app.course.catalogue import entry_of
+from p2pfl.app.course.catalogue import FLOWER, entry_of
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.policy import MIN_ROWS
@@ -45,8 +45,9 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
     name, sums, mode = course.get("name", ""), course.get("privacy", "plain"), noise.get("mode", "plain")
     if view == "none":
         return PrivacyAnswer()
-    if ":" in name:
-        return PrivacyAnswer(detail="The course has an algorithm of its own, whose code decides what is sent.")
+    if ":" in name or name == FLOWER:
+        code = "runs a Flower app" if name == FLOWER else "has an algorithm of its own"
+        return PrivacyAnswer(detail=f"The course {code}, whose code decides what is sent.")
     if entry_of(name).kind == "vertical":
         return PrivacyAnswer(
             "The other parties, in part",

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.catalogue import entry_of
+from p2pfl.app.course.catalogue import FLOWER, entry_of
 from p2pfl.app.site.readers import Viewpoint
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class CourseFacts:
     def only_models(self) -> bool:
         """Whether the algorithm is known to send only models and metrics. The user's own may send anything."""
         name: str = self.setting("name", "")
-        return ":" not in name and entry_of(name).kind != "vertical"
+        return ":" not in name and name != FLOWER and entry_of(name).kind != "vertical"
 
     @property
     def partners(self) -> Sequence[int]:

@@ -22,8 +22,9 @@ MAX_MEMBERS = 2000
 """The most members in a status. Later seats have no history."""
 _MAX_RANGES = 50
 _ROUNDS_AHEAD = 64
-_ASKS = ("Train", "Enlist", "Weigh", "Grow")  # tags, because most of these types need torch
-_UPDATES = ("Update", "Masked", "Weighed", "Tallied")
+_ASKS = ("Train", "Enlist", "Weigh", "Grow", "Deliver")  # tags, because most of these types need torch
+_UPDATES = ("Update", "Masked", "Weighed", "Tallied", "Delivered")
+_MAX_ROUNDS = 2**31  # of a Flower app that does not tell their number
 
 
 @dataclass(slots=True)
@@ -80,7 +81,7 @@ class RoundTracker:
 
     def expected_end(self) -> float | None:
         """When the last round ends, at the pace of the latest ones."""
-        if not self._starts or self._starts[0][0] >= self.round:
+        if not (self._starts and self.facts.rounds) or self._starts[0][0] >= self.round:
             return None
         (first, began), (last, latest) = self._starts[0], self._starts[-1]
         each = (latest - began) / max(1, last - first)
@@ -132,7 +133,7 @@ class RoundTracker:
     def received(self, seat: int, content: Incoming) -> None:
         """Follow a message from a seat."""
         facts, said = self.facts, content.fields.get("round")
-        round = said + 1 if isinstance(said, int) and 0 <= said < facts.rounds else None
+        round = said + 1 if isinstance(said, int) and 0 <= said < (facts.rounds or _MAX_ROUNDS) else None
         if facts.view == "client" and facts.above is None and content.tag in _ASKS:
             facts.follow(seat)  # an elected server asks before this node reports the election
         if seat == facts.above:
@@ -156,6 +157,8 @@ class RoundTracker:
             self.say("the run ended")
         elif round is None:
             return
+        elif content.tag == "Deliver" and round == self.round:  # an app may ask several times in a round
+            self.open = True
         elif content.tag in _ASKS and not (self.open and round == self.round):
             if self.open:
                 self.histories[self.facts.seat].note(self.round, came=False)

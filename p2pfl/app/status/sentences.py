@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from p2pfl.app.status.curve import metric_title
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.status import MemberStatus, NodeStatus, Phrase
-from p2pfl.app.terminal.words import clock, counted, listed, short
+from p2pfl.app.terminal.words import clock, counted, listed, round_of, short
 
 __all__ = ["add_sentences"]
 
@@ -45,7 +45,7 @@ def add_sentences(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberS
             ]
             status.detail = reason
         case "stopped":
-            where = f"in round {status.round} of {status.rounds}" if status.round else "before the first round"
+            where = f"in round {round_of(status.round, status.rounds)}" if status.round else "before the first round"
             status.sentence, status.detail = [Phrase(f"Stopped at {clock(status.time)}, {where}")], reason
 
 
@@ -79,8 +79,8 @@ def _going(status: NodeStatus, facts: CourseFacts) -> str:
     """The current round. A node that is not asked in every round knows only the latest of its own."""
     sampled = status.view == "client" and (facts.setting("fraction", 1) < 1 or not facts.in_step)
     if (sampled and _between_rounds(status)) or (facts.rotates and not status.simulated):
-        return f"Last asked in round {status.round} of {status.rounds}. "
-    return f"Round {status.round} of {status.rounds} is going on. "
+        return f"Last asked in round {round_of(status.round, status.rounds)}. "
+    return f"Round {round_of(status.round, status.rounds)} is going on. "
 
 
 def _between_rounds(status: NodeStatus) -> bool:
@@ -124,7 +124,7 @@ def _progress(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatu
 
 
 def _need(status: NodeStatus, facts: CourseFacts) -> str:
-    round = f"Round {status.round} of {status.rounds}"
+    round = f"Round {round_of(status.round, status.rounds)}"
     if status.coordinator is not None and status.coordinator.link == "none":
         return f"{round} was the last that this node heard of. It goes on by itself when it has a server again."
     if status.view == "gossip":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pfl.app.status.status import MemberStatus, NodeStatus
-from p2pfl.app.terminal.words import clock, short, size, span
+from p2pfl.app.terminal.words import clock, round_of, short, size, span
 from p2pfl.text import one_line
 
 __all__ = ["status_text"]
@@ -33,7 +33,7 @@ def _troubles(status: NodeStatus) -> Iterator[str]:
 
 def _figures(status: NodeStatus) -> Iterator[tuple[str, ...]]:
     machine, privacy, ended = status.machine, status.privacy, status.last_round_ended
-    yield "round", f"{status.round} of {status.rounds}" if status.rounds else _UNKNOWN
+    yield "round", round_of(status.round, status.rounds) if status.rounds or status.round else _UNKNOWN
     if ended is not None:
         ago = "" if status.state in ("finished", "stopped") else f", {span(status.time - ended)} ago"
         yield "last round ended", f"{clock(ended, status.utc_offset_seconds)}{ago}"

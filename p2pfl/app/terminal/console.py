@@ -57,7 +57,7 @@ class Display:
     @property
     def is_terminal(self) -> bool:
         """Whether people see the text on a terminal, so that nothing stores it."""
-        return self._live
+        return self._console.is_terminal and self._human
 
     def line(self, text: str) -> None:
         """Print one line of text for people."""

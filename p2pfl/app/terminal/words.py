@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from p2pfl.learn.evaluation.fairness import spread_names
 from p2pfl.text import plain
 
-__all__ = ["clock", "command_line", "counted", "listed", "measured", "short", "size", "span"]
+__all__ = ["clock", "command_line", "counted", "listed", "measured", "round_of", "short", "size", "span"]
 
 _NAME_CHARACTERS = 24
 _TODAY_SECONDS = 12 * 3600
@@ -89,3 +89,12 @@ def counted(count: int, noun: str) -> str:
     ('1 node', '1,000 nodes')
     """
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def round_of(round: int, rounds: int | None) -> str:
+    """The number of a round, with that of all rounds if it is known.
+
+    >>> round_of(2, 5), round_of(2, None)
+    ('2 of 5', '2')
+    """
+    return f"{round} of {rounds}" if rounds else str(round)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from p2pfl.app.client.flower.project import app_table, flat, import_flower, read_settings
+from p2pfl.app.client.flower.rounds import measured, values_of
 from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.arrays import Floats
 from p2pfl.learn.import_path import load_callable
@@ -22,9 +23,6 @@ from p2pfl.learn.state_entries import StateDict, StateEntry
 
 __all__ = ["FlowerApp"]
 
-_EXAMPLES = ("num-examples", "num_examples")
-_LOSS = ("train_loss", "train-loss", "eval_loss", "eval-loss", "loss")
-_ACCURACY = ("eval_acc", "eval-acc", "eval_accuracy", "eval-accuracy", "accuracy", "acc")
 _ROUND = "ROUND"  # as the value of a setting: the number of the round
 _SAME_MODEL = "name the app's own model in the course file, as model.name = './task.py:Net'"
 
@@ -113,8 +111,7 @@ class FlowerApp:
         reply = self._app(cast("Any", Message)(content=content, metadata=metadata), self._context)
         if reply.has_error():
             raise ComputeError(f"the Flower app failed: {reply.error.reason}")
-        records = (*reply.content.config_records.values(), *reply.content.metric_records.values())
-        told = {name: value for record in records for name, value in record.items()}
+        told = values_of(reply.content)
         if told.get("code", 0) != 0:  # of a NumPyClient without this method
             raise ComputeError(f"the Flower app does not {kind}: {told.get('message')}")
         return reply.content, told
@@ -158,12 +155,8 @@ def _named(state: StateDict, arrays: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _measured(told: Mapping[str, Any]) -> tuple[int, dict[str, float]]:
-    """The number of examples in a reply, and its metrics. Loss and accuracy get these names."""
-    metrics = {name: value for name, value in told.items() if isinstance(value, (int, float)) and name != "code"}
-    counts = [metrics.pop(name) for name in _EXAMPLES if name in metrics]
-    if not counts:
-        raise ComputeError(f"the Flower app returned no number of examples; add {_EXAMPLES[0]!r} to its metrics")
-    for usual, names in (("loss", _LOSS), ("accuracy", _ACCURACY)):
-        if (name := next((name for name in names if name in metrics), None)) is not None:
-            metrics[usual] = metrics.pop(name)
-    return int(counts[0]), metrics
+    """The number of examples in a reply, which a course needs, and its metrics."""
+    count, metrics = measured(told)
+    if count is None:
+        raise ComputeError("the Flower app returned no number of examples; add 'num-examples' to its metrics")
+    return count, metrics

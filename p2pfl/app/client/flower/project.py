@@ -2,18 +2,86 @@
 
 from __future__ import annotations
 
+import importlib
+import json
 import os
 import re
+import sys
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-from p2pfl.errors import ConfigError, MissingPackage, pip_install
+from p2pfl.errors import ConfigError, MissingPackage, pip_install, require, unknown
+from p2pfl.learn.import_path import failure
+from p2pfl.text import decode_text
 
-__all__ = ["app_table", "flat", "import_flower", "read_settings"]
+__all__ = ["FlowerProject", "Setting", "app_table", "arguments_of", "flat", "import_flower", "read_settings"]
 
-_SETTING = re.compile(r"""([\w.-]+)\s*=\s*("[^"]*"|'[^']*'|[^\s"']+)""")
+Setting = bool | int | float | str
+"""A value in the run_config or node_config of an app."""
+
+_FILE = "pyproject.toml"
+_SETTING = re.compile(r"""([\w.-]+)\s*=\s*("(?:[^"\\]|\\.)*"|"[^"]*"|'[^']*'|[^\s"']+)""")
+
+
+@dataclass(frozen=True, slots=True)
+class FlowerProject:
+    """A Flower app in a folder of this host."""
+
+    folder: Path
+    name: str
+    version: str
+    components: Mapping[str, Any]
+    defaults: Mapping[str, Setting]
+    overrides: Mapping[str, Setting]
+    """The settings of --run-config."""
+
+    @classmethod
+    def read(cls, folder: Path, run_config: Sequence[str] = ()) -> FlowerProject:
+        """Read the folder's pyproject.toml. `run_config`: settings that replace its own. Raises ConfigError."""
+        app, file = app_table(folder), folder / _FILE
+        require(bool(app), f"APP is {str(folder)!r}, which has no {_FILE} with [tool.flwr.app]; name the app's folder")
+        about, components, config = _tables(folder).get("project", {}), app.get("components", {}), app.get("config", {})
+        for name, table in {"project": about, "components": components, "config": config}.items():
+            require(isinstance(table, Mapping), f"{file}: {name} is no table; write it as Flower's examples do")
+        defaults, overrides = dict(flat(config)), read_settings("--run-config", run_config)
+        for name, value in (defaults | overrides).items():
+            if name not in defaults:
+                raise unknown("--run-config", name, defaults)
+            require(isinstance(value, Setting), f"{name} is {value!r}; give a number, a text, true or false")
+        name = str(about.get("name", folder.resolve().name))
+        return cls(folder, name, str(about.get("version", "")), components, defaults, overrides)
+
+    @property
+    def run_config(self) -> dict[str, Setting]:
+        """The settings of the app."""
+        return {**self.defaults, **self.overrides}
+
+    def load(self, component: Literal["serverapp", "clientapp"]) -> Callable[..., Any]:
+        """Import the ServerApp or the ClientApp. Raises ConfigError, and MissingPackage without flwr."""
+        import_flower("p2pfl flower")
+        from flwr.clientapp import ClientApp  # noqa: PLC0415 - an optional package
+        from flwr.serverapp import ServerApp  # noqa: PLC0415
+
+        field, kind = f"{self.folder / _FILE}: {component}", ServerApp if component == "serverapp" else ClientApp
+        module, _, name = str(self.components.get(component, "")).partition(":")
+        example = f'write {component} = "package.module:app" in [tool.flwr.app.components]'
+        require(bool(module and name), f"{field} is missing; {example}")
+        if (folder := str(self.folder.resolve())) not in sys.path:
+            sys.path.insert(0, folder)
+        try:
+            found: Callable[..., Any] = attrgetter(name)(importlib.import_module(module))
+        except Exception as error:  # the user's own code may raise anything
+            files = (frame.filename for frame in reversed(traceback.extract_tb(error.__traceback__)))
+            cause = failure(error, next((file for file in files if file.startswith(folder)), ""))
+            mend = "install the app's dependencies" if isinstance(error, ImportError) else "correct the app"
+            raise ConfigError(f"{field} cannot be imported: {cause}; {mend}") from error
+        require(isinstance(found, kind), f"{field} is no {kind.__name__}; {example}")
+        return found
 
 
 def import_flower(needed_by: str) -> None:
@@ -45,13 +113,29 @@ def read_settings(option: str, lines: Sequence[str]) -> dict[str, Any]:
     return found
 
 
+def arguments_of(settings: Mapping[str, Setting]) -> list[str]:
+    """The arguments that give these settings as the run_config.
+
+    >>> arguments_of({"data": "a b.csv", "debug": True}), arguments_of({})
+    (['--run-config', 'data="a b.csv"', 'debug=true'], [])
+    """
+    given = [f"{name}={json.dumps(value)}" for name, value in settings.items()]
+    return ["--run-config", *given] if given else []
+
+
 def app_table(folder: Path) -> dict[str, Any]:
     """The table [tool.flwr.app] of the folder's pyproject.toml; empty if there is none. Raises ConfigError."""
-    file = folder / "pyproject.toml"
+    table: object = _tables(folder)
+    for name in ("tool", "flwr", "app"):
+        table = table.get(name) if isinstance(table, dict) else None
+    return table if isinstance(table, dict) else {}
+
+
+def _tables(folder: Path) -> dict[str, Any]:
+    file = folder / _FILE
     try:
-        tables = tomllib.loads(file.read_text("utf-8")) if file.is_file() else {}
-        return dict(tables.get("tool", {}).get("flwr", {}).get("app", {}))
-    except (OSError, ValueError, AttributeError, TypeError) as error:
+        return tomllib.loads(decode_text(file.read_bytes())) if file.is_file() else {}
+    except (OSError, ValueError) as error:
         raise ConfigError(f"{file} cannot be read ({error}); correct it") from error
 
 

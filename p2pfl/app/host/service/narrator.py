@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 from p2pfl.app.host.service.logs import Patience
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.terminal.words import measured
+from p2pfl.app.terminal.words import measured, round_of
 from p2pfl.errors import LinkClosed
 from p2pfl.node import events
 from p2pfl.node.introductions import PeerRouted
@@ -106,7 +106,7 @@ class Narrator:
 
     def _round(self, round: int, verb: str, metrics: dict[str, float]) -> None:
         total = self._rounds()
-        if verb or round < total:
+        if verb or round < total or not total:
             self._tell_goodbyes()
-        self._display.progress(f"{verb}round {round} of {total}  {measured(metrics)}".rstrip())
+        self._display.progress(f"{verb}round {round_of(round, total)}  {measured(metrics)}".rstrip())
         self._display.step(round, f"{verb}round {round}  {measured(metrics, 2)}".rstrip(), total)

@@ -19,14 +19,15 @@ from p2pfl.app.host.service.invitation import Invitation, is_invitation
 from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.crypto.keyfile import read_secret, write_secret
-from p2pfl.errors import IdentityError, require
+from p2pfl.errors import ConfigError, IdentityError, require
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.interfaces import own_host
 from p2pfl.text import decode_text
 
 __all__ = [
     "HUB_IDENTITY", "HUB_KEY", "HUB_PORT", "accept", "accepted_last", "address_for_others", "as_arguments",
-    "by_ip_address", "directions", "find_invitation", "hub_key", "new_invitation", "offer", "offered",
+    "by_ip_address", "directions", "find_invitation", "hub_key", "hub_options", "invited", "leading_words",
+    "new_invitation", "offer", "offered",
 ]  # fmt: skip
 
 HUB_IDENTITY = Path(".p2pfl/hub.key")
@@ -77,6 +78,45 @@ def find_invitation(given: str) -> Invitation:
     return Invitation.parse(given)
 
 
+def invited(given: str) -> dict[str, Any]:
+    """Accept the invitation that a command line gives; see `find_invitation` and `accept`. Raises UserError.
+
+    Without one, this takes the invitation that was accepted last, or asks for one.
+    """
+    if given == "-" and sys.stdin.isatty():
+        return accept(_asked())
+    return accept(find_invitation(given) if given else accepted_last() or _asked())
+
+
+def _asked() -> Invitation:
+    """Ask the user to paste the invitation. So it gets neither into the shell's history nor into the process list."""
+    if not sys.stdin.isatty():
+        raise ConfigError("the invitation is missing; name a file that has it, or - to read it from standard input")
+    sys.stderr.write("Paste the invitation, and press Enter: ")
+    sys.stderr.flush()
+    text = ""
+    while True:
+        line = sys.stdin.readline()
+        text += line
+        try:
+            return Invitation.parse(text)
+        except ConfigError:
+            if not line.strip():  # an empty line ends an incomplete invitation
+                raise
+
+
+def leading_words(arguments: list[str]) -> tuple[list[str], list[str]]:
+    """Split a command line before its first option. A part of an invitation may begin with one hyphen."""
+    options = (place for place, each in enumerate(arguments) if each.startswith("--") or each in ("-h", "-v"))
+    count = next(options, len(arguments))
+    return arguments[:count], arguments[count:]
+
+
+def hub_options() -> dict[str, Any]:
+    """The usual options of this folder's hub, by their names in ProcessOptions."""
+    return {"listen": (f"0.0.0.0:{HUB_PORT}",), "identity": HUB_IDENTITY, "network_key": HUB_KEY}
+
+
 def hub_key() -> NetworkKey:
     """The network key of this folder's hub. It is made if it does not exist. Raises IdentityError."""
     if not HUB_KEY.exists():
@@ -99,12 +139,12 @@ def offer(options: IdentityOptions, hub: str, addresses: Sequence[str]) -> Invit
     return invitation
 
 
-def directions(invitation: Invitation, options: Sequence[str]) -> list[str]:
+def directions(invitation: Invitation, options: Sequence[str], command: str = "p2pfl join") -> list[str]:
     """Lines for a terminal that tell how others join. `options`: those that they need besides the invitation."""
     lines = ["others join with the following line. Whoever has it can join, so send it in a safe way."]
     if is_loopback(parse_address(invitation.address).host):
         lines = ["this node listens on this host only. Others join here with the following line."]
-    return [*lines, shlex.join(("p2pfl", "join", invitation.text, *options))]
+    return [*lines, f"{command} {shlex.join((invitation.text, *options))}"]
 
 
 def by_ip_address(address: str) -> str:

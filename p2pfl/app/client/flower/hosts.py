@@ -1,0 +1,226 @@
+"""The hub and the sites of a Flower app, as processes on hosts."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+import msgspec
+import orjson
+
+from p2pfl.app.client.flower.course import AppCourse, app_breaches, run_id_of
+from p2pfl.app.client.flower.project import FlowerProject, Setting, arguments_of
+from p2pfl.app.client.flower.roles import AppClient, AppServer
+from p2pfl.app.client.flower.simulation import tell_result
+from p2pfl.app.course.identity import agreed_hash, differences
+from p2pfl.app.host.joining import take_seat
+from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course
+from p2pfl.app.host.play import Played, play
+from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
+from p2pfl.app.host.resume import OpenRun, begin, begun, resume_run
+from p2pfl.app.host.service.network_access import directions, offer
+from p2pfl.app.host.service.process import NodeProcess, ProcessOptions, SiteOptions
+from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.runs.run_folder import RunFolder, RunMark
+from p2pfl.app.runs.tracker_processes import tracked
+from p2pfl.app.site.rules import refuse
+from p2pfl.app.status.facts import CourseFacts
+from p2pfl.app.terminal.exit_codes import at_last
+from p2pfl.compute.daemons import Daemons
+from p2pfl.errors import CourseError
+from p2pfl.node.node import Node
+from p2pfl.node.records import Grant
+from p2pfl.wire.reveals import Reveals
+
+__all__ = ["AppHub", "AppSite", "Quorum"]
+
+_SENT = (Reveals.NOTHING, Reveals.NODE, Reveals.REFUSAL, Reveals.FAILURE, Reveals.COURSE, Reveals.APP_MESSAGE)
+_BARRED = frozenset({*Reveals, None}.difference(_SENT))
+_TERMS = (
+    "Whatever the ClientApp puts into its replies leaves this site, and the hub can read it.",
+    "The policy cannot see into these messages. sent.jsonl records their times and sizes.",
+    "Other nodes learn this node's name, addresses and software. The hub learns the kind of an error, not its text.",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Quorum:
+    """The clients that a hub waits for."""
+
+    nodes: int
+    at_start: int
+    rejoin_seconds: float
+
+
+class AppHub:
+    """One run of a hub, which runs the ServerApp. Its state is in the app's own variables, so it cannot resume."""
+
+    def __init__(self, options: ProcessOptions, project: FlowerProject, quorum: Quorum) -> None:
+        """Raises UserError for an app that cannot be imported, and for invalid keys and trust policies."""
+        self._app = project.load("serverapp")
+        self._options, self._project, self._quorum = replace(options, fresh=True), project, quorum
+        self._course = AppCourse.of(project, quorum.nodes)
+        self._process = NodeProcess(self._options, bar=False)  # the app prints
+        self._display = self._process.display
+
+    @property
+    def node(self) -> Node:
+        """The node that runs the app."""
+        return self._process.node
+
+    async def run(self) -> RunFolder:
+        """Run the app to its end. Returns the run folder. Raises CourseError if the app fails."""
+        tables, nodes, run = self._course.tables, self._quorum.nodes, secrets.token_hex(8)
+        async with self._process.up() as node:
+            signer = node.transport.signer
+            assert signer is not None, "a host has a key"
+            course = CourseText(orjson.dumps(tables).decode(), agreed_hash(tables), node.id, run).signed(signer)
+            grant = Grant.signed(signer, next_number(), run=run, seat=0, holder=node.id)
+            kept = begin(self._options, RunMark(run, course.hash, node.id, 0, grant=grant), tables)
+            with kept.folder, tracked(kept.folder.path, self._options.track, self._display.line):
+                registrar = Registrar(course.hash, nodes + 1, 0, {}, node.members, run_name=run, signer=signer)
+                registrar.when_full = "start the hub again, which frees all seats; a higher --nodes adds more"
+                node.dispatch.barred = _BARRED
+                facts = replace(_facts(self._course, 0), view="server", above=None, below=range(1, nodes + 1))
+                self._process.board.begin(facts, kept.folder)
+                self._invite()
+                self._display.row("course", hash=course.hash, run=run, course=tables)
+                server = _Serving(self._app, self._quorum, run_id_of(run), self._project.run_config)
+                played = await play(node, kept, self._display, (CourseServer(course), registrar, server))
+                _report(kept, self._process, played)
+        return kept.folder
+
+    def _invite(self) -> None:
+        self._process.board.command = "p2pfl flower join INVITATION APP"
+        invitation = offer(self._options, self.node.id, self.node.given_addresses)
+        needed = (self._project.folder.resolve().name, *arguments_of(self._course.needs_consent))
+        lines = ["others join with `p2pfl flower join` and the invitation that `p2pfl invite` prints in this folder"]
+        if self._display.is_terminal:  # other output may be stored, and the invitation has the network's key
+            lines = directions(invitation, needed, command="p2pfl flower join")
+        for line in lines:
+            self._display.line(line)
+
+
+@dataclass(frozen=True, slots=True)
+class _Serving:
+    """The role that waits for the clients, and runs the ServerApp."""
+
+    app: Callable[..., Any]
+    quorum: Quorum
+    run_id: int
+    run_config: Mapping[str, Setting]
+
+    async def run(self, node: Node) -> None:
+        from p2pfl.app.client.flower.grid import serve  # noqa: PLC0415 - needs flwr
+
+        await node.meet(range(1, self.quorum.nodes + 1), self.quorum.at_start)
+        server = AppServer(node, self.quorum.nodes, self.quorum.rejoin_seconds)
+        await serve(self.app, server, self.run_id, self.run_config)
+
+
+class AppSite:
+    """One run of a site, which runs the ClientApp of its own folder."""
+
+    def __init__(self, options: SiteOptions, project: FlowerProject, node_config: Mapping[str, Setting]) -> None:
+        """Raises UserError for an app that cannot be imported, and for invalid keys and trust policies."""
+        self._app = project.load("clientapp")
+        self._options, self._project, self._node_config = options, project, node_config
+        self._process = NodeProcess(options, bar=False)  # the app prints
+        self._display = self._process.display
+        self._vetting = Vetting(self.node, options, self._display, self._process.board.sent)
+        self.node.dispatch.barred = _BARRED
+
+    @property
+    def node(self) -> Node:
+        """The node that runs the app."""
+        return self._process.node
+
+    async def preview(self) -> None:
+        """Print the terms of the course, without joining it. Raises UserError if this site would refuse it."""
+        async with self._process.up():
+            _, course = await self._offer()
+        for line in _TERMS:
+            self._display.line(line)
+        self._display.row("terms", text="\n".join(_TERMS), breaches=list(map(asdict, app_breaches(self._options))))
+        self._accept(course)
+
+    async def run(self) -> RunFolder:
+        """Answer the ServerApp until it ends. Returns the run folder. Raises CourseError if either app has failed."""
+        from p2pfl.app.client.flower.grid import ClientRunner  # noqa: PLC0415 - needs flwr
+
+        async with self._process.up() as node:
+            text, course = await self._offer()
+            kept, run_config = await self._join(text, course)
+            seat, thread = kept.mark.seat, Daemons(1)
+            context = {"run_config": run_config, "node_config": course.node_config(seat, self._node_config)}
+            runner = ClientRunner(self._app, run_id_of(text.run), seat, context)
+            runner.identify()
+            try:
+                with kept.folder:
+                    client = AppClient(runner, thread, kept.journal)
+                    self._display.line(f"seat {seat}")
+                    self._process.board.begin(_facts(course, seat), kept.folder)
+                    played = await play(node, kept, self._display, (CourseServer(text), client))
+                    _check_end(client, kept.folder)
+                    _report(kept, self._process, played)
+            finally:
+                thread.shutdown(wait=False)
+        return kept.folder
+
+    async def _offer(self) -> tuple[CourseText, AppCourse]:
+        left = begun(self._options, self.node.id)
+        text = await course_to_play(self.node, self._options, self._display.line, left, flower=True)
+        with readable():
+            course = msgspec.convert(checked_tables(text)["course"], AppCourse)
+        self._display.line(f"Flower app {course.app[:100]!r} {text.hash[:8]}, with {course.nodes} nodes")
+        self._display.row("course", hash=text.hash, run=text.run, course=course.tables)
+        return text, course
+
+    def _accept(self, course: AppCourse) -> dict[str, Setting]:
+        """Check the course against the policy and the project. Returns the run_config."""
+        found, project = app_breaches(self._options), self._project
+        refuse(found)
+        run_config, warnings = course.run_config_at(project), [breach.sentence for breach in found]
+        if course.version != project.version:
+            warnings.append(f"the hub has version {course.version[:40]!r} of the app, this site {project.version!r}")
+        for sentence in warnings:
+            self._display.line(f"WARNING: {sentence}")
+            self._display.row("warning", text=sentence)
+        if changed := differences(run_config, project.run_config):
+            self._display.line(f"the hub sets {changed}")
+        return run_config
+
+    async def _join(self, text: CourseText, course: AppCourse) -> tuple[OpenRun, dict[str, Setting]]:
+        """Ask the hub for a seat. A restarted site keeps its seat and its folder."""
+        node, options = self.node, self._options
+        before = begun(options, node.id, run=text.run)
+        async with self._vetting.declining(text.registrar, new=before is None):
+            run_config = self._accept(course)
+        if before is not None:
+            return resume_run(self._display, before), run_config
+        own = await take_seat(node, text.registrar, text.run, Join(text.hash, node.name, options.seat))
+        kept = begin(options, RunMark(text.run, text.hash, node.id, own.seat, grant=own.grant), course.tables)
+        await store_course(kept.journal, text)
+        return kept, run_config
+
+
+def _facts(course: AppCourse, seat: int) -> CourseFacts:
+    return CourseFacts.of_client(course.tables, seat)
+
+
+def _check_end(client: AppClient, folder: RunFolder) -> None:
+    if client.end is None:
+        raise CourseError("this node stopped before the app had ended; start it again")
+    if client.failure is not None or client.end.failed:
+        at_last(folder.end)
+        cause = "the ServerApp failed; the hub's log has the details"
+        raise CourseError(cause if client.failure is None else f"no message succeeded on this node: {client.failure}")
+
+
+def _report(kept: OpenRun, process: NodeProcess, played: Played) -> None:
+    mark = kept.mark
+    results = {"course": mark.course, "run": mark.run, "seat": mark.seat, "peer_id": mark.peer}
+    measures = {"metrics": played.metrics, "seconds": played.seconds, **asdict(played.statistics)}
+    tell_result(kept.folder, process.display, results | measures)

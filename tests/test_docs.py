@@ -30,7 +30,7 @@ from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.rules import SiteFacts, breaches
-from tests.reference.commands import parsers
+from tests.reference.commands import OF_FLOWER, parsers
 from tests.reference.fields import BLOCK
 from tests.reference.pages import described, written
 
@@ -62,6 +62,7 @@ PARSERS: dict[str, Callable[[list[str]], object]] = {
     "host": lambda arguments: host_command(["--course", EXAMPLE, "--listen", ":1", *options(arguments)]),
     "join": lambda arguments: host_command(["--peers", ":1", *options(arguments)]),
     "client": lambda arguments: parse(ClientOptions, arguments, "p2pfl client"),
+    "flower": lambda arguments: parse(OF_FLOWER[f"flower {arguments[0]}"], options(arguments), "p2pfl flower"),
 }
 
 
@@ -198,7 +199,7 @@ def test_the_api_page_has_every_export_and_the_commands_page_every_command() -> 
     api, listed = ((ROOT / "docs" / page).read_text("utf-8") for page in ("api.md", "commands.md"))
     names = set(re.findall(r"^\| `(?:class |async )?(\w+)", api, re.MULTILINE))
     assert {*p2pfl.__all__, *algorithms.__all__} <= names
-    assert re.findall(r"^## p2pfl (\w+)", listed, re.MULTILINE) == [name for name, _ in parsers()]
+    assert re.findall(r"^## p2pfl (.+)", listed, re.MULTILINE) == [name for name, _ in parsers()]
 
 
 def test_every_algorithm_is_described() -> None:

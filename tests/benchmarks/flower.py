@@ -32,7 +32,9 @@ from flwr.simulation import run_simulation
 from tests.benchmarks.flower_app import client, server
 backend = {
     "client_resources": {"num_cpus": 1, "num_gpus": 0},
-    "init_args": {"include_dashboard": False, "log_to_driver": False, "object_store_memory": 200 * 2**20},
+    "init_args": dict(
+        num_cpus=2, num_gpus=0, include_dashboard=False, log_to_driver=False, object_store_memory=200 * 2**20
+    ),
 }
 run_simulation(server, client, num_supernodes=int(sys.argv[1]), backend_config=backend)
 """
@@ -77,9 +79,7 @@ def main() -> None:
     for name, (round, whole, _) in (("Flower, with Ray", theirs), ("`p2pfl flower simulate`", ours)):
         print(f"| {name} | {1000 * round:.0f} ms | {whole:.1f} s |")
     difference = max(abs(one - other) for one, other in zip(ours[2], theirs[2], strict=True))
-    print(
-        f"\nA round takes {ours[0] / theirs[0]:.3f} of Flower's time. The weights differ by at most {difference:.1g}."
-    )
+    print(f"\nA round takes {ours[0] / theirs[0]:.3f} of Flower's time. Weights differ by at most {difference:.1g}.")
     if difference > 1e-9:
         sys.exit("the two engines have not trained the same model")
 

@@ -206,6 +206,21 @@ def main(grid, context):
 """
 
 
+UNNUMBERED = """
+@server.main()
+def main(grid, context):
+    for _ in range(3):
+        grid.send_and_receive([ask(node, "") for node in grid.get_node_ids()])
+        grid.push_messages([ask(node, "", "query.refuse") for node in grid.get_node_ids()])
+"""
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_rounds_of_an_app_that_does_not_number_them(nodes, project):
+    assert simulate(project(BY_HAND + UNNUMBERED), nodes) == 0
+    assert [(row["round"], row["participants"]) for row in rounds()] == [(1, nodes), (2, nodes), (3, nodes)]
+
+
 def test_the_methods_of_the_grid(project):
     assert simulate(project(BY_HAND), 2) == 0
 

@@ -87,7 +87,7 @@ class LinkGrid(Grid):
             kind, group, packed = metadata.message_type, metadata.group_id, as_tensors(last[1])
             with self._lock:
                 size = len(messages) if isinstance(messages, Sequence) else 1
-                round = self.rounds.sending(kind, group, values_of(content), size, busy=bool(ids or self._sent))
+                round = self.rounds.sending(metadata, values_of(content), size, first=not ids)
                 request = Deliver(metadata.message_id, kind, group, round - 1, float(metadata.ttl), packed)
                 reply = self._submit(self._server.ask, metadata.dst_node_id - node_id(0), request)
                 self._sent[metadata.message_id] = _Sent(metadata, round, reply)

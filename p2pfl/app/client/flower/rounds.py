@@ -47,22 +47,30 @@ class AppRounds:
         """The last error, as long as no client has answered."""
         self._emit = emit
         self._answered = False
+        self._opening = ""  # the type of message that begins a round
+        self._asked: set[int] = set()  # the nodes that have got it in this round
         self._replied: set[int] = set()
         self._scores: dict[str, ClientScores] = {}
 
-    def sending(self, kind: str, group: str, values: Mapping[str, Any], size: int, *, busy: bool) -> int:
-        """The round of a message, from 1; 0 before the first. `size`: the number of messages that leave with it.
+    def sending(self, metadata: Any, values: Mapping[str, Any], together: int, *, first: bool) -> int:
+        """The round of a message, from 1; 0 before the first. It leaves `together` with so many, as the `first` or not.
 
-        Flower's strategies name the round in `server-round`, or as the group. Otherwise a message to train or to query
-        begins a round, unless the server is still `busy` with others.
+        Flower's strategies name the round in `server-round`, or as the group. Otherwise the first type of message that
+        trains or queries begins a round each time: when it goes to several nodes, or to the same node again.
         """
+        kind, group, node = metadata.message_type, metadata.group_id, metadata.dst_node_id
+        if not self._opening and kind.partition(".")[0] in ("train", "query"):
+            self._opening = kind
         stated = values.get("server-round", int(group) if group.isdecimal() else None)
         if not isinstance(stated, int):
-            stated = self.round + (kind.partition(".")[0] in ("train", "query") and not busy)
+            again = not self.round or together > 1 or node in self._asked
+            stated = self.round + (first and kind == self._opening and again)
         if stated > self.round:
             self.close()
             self.round = stated
-            self._emit(RoundStarted(stated, size))
+            self._emit(RoundStarted(stated, together))
+        if kind == self._opening:
+            self._asked.add(node)
         return self.round
 
     def received(self, node: int, kind: str, values: Mapping[str, Any]) -> None:
@@ -85,4 +93,4 @@ class AppRounds:
             means = (scores.figures(prefix) for prefix, scores in self._scores.items())
             metrics = {name: value for found in means for name, value in found.items()}
             self._emit(RoundEnded(self.round, len(self._replied), metrics))
-        self._replied, self._scores = set(), {}
+        self._asked, self._replied, self._scores = set(), set(), {}

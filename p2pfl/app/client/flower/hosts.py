@@ -37,7 +37,6 @@ from p2pfl.wire.reveals import Reveals
 __all__ = ["AppHub", "AppSite", "Quorum"]
 
 _SENT = (Reveals.NOTHING, Reveals.NODE, Reveals.REFUSAL, Reveals.FAILURE, Reveals.COURSE, Reveals.APP_MESSAGE)
-_BARRED = frozenset({*Reveals, None}.difference(_SENT))
 _TERMS = (
     "Whatever the ClientApp puts into its replies leaves this site, and the hub can read it.",
     "The policy cannot see into these messages. sent.jsonl records their times and sizes.",
@@ -82,7 +81,7 @@ class AppHub:
             with kept.folder, tracked(kept.folder.path, self._options.track, self._display.line):
                 registrar = Registrar(course.hash, nodes + 1, 0, {}, node.members, run_name=run, signer=signer)
                 registrar.when_full = "start the hub again, which frees all seats; a higher --nodes adds more"
-                node.dispatch.barred = _BARRED
+                node.dispatch.barred = _barred()
                 facts = replace(_facts(self._course, 0), view="server", above=None, below=range(1, nodes + 1))
                 self._process.board.begin(facts, kept.folder)
                 self._invite()
@@ -130,7 +129,7 @@ class AppSite:
         self._process = NodeProcess(options, bar=False)  # the app prints
         self._display = self._process.display
         self._vetting = Vetting(self.node, options, self._display, self._process.board.sent)
-        self.node.dispatch.barred = _BARRED
+        self.node.dispatch.barred = _barred()
 
     @property
     def node(self) -> Node:
@@ -204,6 +203,10 @@ class AppSite:
         kept = begin(options, RunMark(text.run, text.hash, node.id, own.seat, grant=own.grant), course.tables)
         await store_course(kept.journal, text)
         return kept, run_config
+
+
+def _barred() -> set[Reveals | None]:
+    return {*Reveals, None}.difference(_SENT)
 
 
 def _facts(course: AppCourse, seat: int) -> CourseFacts:

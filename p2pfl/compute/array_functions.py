@@ -37,7 +37,7 @@ from p2pfl.compute.daemons import Daemons
 from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.import_path import taken
-from p2pfl.learn.seeded import seeded
+from p2pfl.learn.seeded import restart_loaders, seeded
 from p2pfl.learn.specs import TrainSpec
 
 __all__ = ["ArrayFunctions", "ArrayJob", "ArrayResult", "Correction", "further_parameters"]
@@ -142,6 +142,7 @@ class ArrayFunctions:
         self, function: Callable[..., Any], seed: int, arguments: tuple[Any, ...], keywords: dict[str, Any]
     ) -> Any:
         def blocking() -> Any:
+            restart_loaders()
             with seeded(seed):
                 return function(*arguments, **keywords)
 

@@ -21,7 +21,7 @@ __all__ = ["SecretSeed", "drawn_from", "reseed", "restart_loaders", "secret_seed
 
 # A thread that has seeded the generators blocks all others until it has restored them. It may seed them again.
 _generators = threading.RLock()
-_seeding = threading.local()  # `depth`: the number of seeded blocks that this thread is in
+_blocks: list[int] = []  # the seeds of the blocks that this thread is in
 _TWISTER = slice(24, 24 + 8 * 624)  # in the state of torch's generator: its 624 words, of 8 bytes each
 
 
@@ -55,11 +55,11 @@ def seeded(seed: int) -> Iterator[None]:
             _widen(seed)
         for device in devices:
             device.seed(seed)
-        _seeding.depth = getattr(_seeding, "depth", 0) + 1
+        _blocks.append(seed)
         try:
             yield
         finally:
-            _seeding.depth -= 1
+            _blocks.pop()
             random.setstate(python)
             np.random.set_state(legacy)
             if default is not None:
@@ -75,10 +75,13 @@ def seeded_in_case(seed: int, note: Callable[[bool], None], *, wait: bool) -> It
     Without `wait`, the block is not seeded while another thread has the generators. Within a seeded block, the numbers
     of that block go on.
     """
-    if getattr(_seeding, "depth", 0) or not _generators.acquire(blocking=wait):
+    if not _generators.acquire(blocking=wait):
         yield
         return
     try:
+        if _blocks:
+            yield
+            return
         with seeded(seed), drawn_from() as drawn:
             yield
         note(drawn[0])

@@ -61,6 +61,8 @@ class Node:
     policy, logging handlers or torch's threads. Any number of nodes can run in one loop.
     """
 
+    pauses = False  # see `announce_pauses`
+
     def __init__(  # noqa: PLR0913 - options, each given by its name
         self,
         *roles: object,
@@ -106,7 +108,6 @@ class Node:
         self.relay = Relay(self)
         self.relations = 0  # number of changes of links and seats so far
         self.home = Home()
-        self.pauses = False  # see `announce_pauses`
         self.members.authenticate(self.transport.signer)
         self.members.bind(self._gossip.reseated, self._gossip.spread)
         self._waits = Waits(self, self._peers)

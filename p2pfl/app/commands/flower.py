@@ -135,6 +135,7 @@ def _join(words: list[str], rest: list[str]) -> int:
     require(not is_invitation(folder), f"APP is missing; write {_USAGES['join']}")
     site = SiteOptions(**read_policy(last_value("--policy", rest)), **invited(" ".join(invitation)))
     options: FlowerJoinOptions = parse(FlowerJoinOptions, rest, "p2pfl flower join", FlowerJoinOptions(node=site), page)
+    require(not options.node.track, "--track needs metrics, which only the hub of a Flower app has; omit it")
     project = FlowerProject.read(Path(folder), options.run_config)
     node_config = read_settings("--node-config", options.node_config)
 

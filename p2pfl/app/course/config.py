@@ -16,7 +16,7 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 import tyro
 
-from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
+from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, FLOWER
 from p2pfl.app.course.identity import agreed_hash, as_released, is_local_source, own_table
 from p2pfl.app.course.references import (
     advice_for_programs,
@@ -227,6 +227,7 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
             raise ConfigError(f"{meant[0]} is not known; did you mean course?")
         raise ConfigError(f'course.name is missing; write [course] and name = "..." (one of {", ".join(ALGORITHMS)})')
     name = course["name"]
+    require(name != FLOWER, f"course.name is {name!r}: a Flower app has its own model and data; use p2pfl flower")
     if name not in ALGORITHMS:
         raise ConfigError(f"course.name is {name!r}, which is not an algorithm{_nearest(name, ALGORITHMS)}")
     reader = _Reader({})

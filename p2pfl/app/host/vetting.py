@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field
 
 import orjson
 
+from p2pfl.app.course.catalogue import FLOWER
 from p2pfl.app.host.joining import ask_registrar
 from p2pfl.app.host.registrar import CourseText, Decline
 from p2pfl.app.host.resume import interrupted
@@ -64,6 +65,8 @@ class Vetting:
         if left is None or (left.mark.run, left.mark.course) == (course.run, course.hash):
             return []
         before = left.course
+        if Terms(before).algorithm == FLOWER:  # no protection of such an app is known
+            return []
         weaker = terms.weaker_than(Terms(before), self.options.rows) if before else ["a course that cannot be read"]
         sentence = (
             f"the hub has begun a run that protects less than {left.path}, because of {', '.join(weaker)}; to join it "

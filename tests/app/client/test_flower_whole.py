@@ -19,6 +19,9 @@ from p2pfl.app.client.flower.course import AppCourse, app_breaches
 from p2pfl.app.client.flower.project import FlowerProject, arguments_of
 from p2pfl.app.client.flower.roles import AppClient, AppServer, Deliver, Delivered, Handled, as_bytes, as_tensors
 from p2pfl.app.commands.main import main
+from p2pfl.app.host.offers import course_to_play
+from p2pfl.app.host.registrar import CourseServer, CourseText
+from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.status.board import saved_status
 from p2pfl.compute.daemons import Daemons
 from p2pfl.errors import ConfigError, RemoteError, RemoteProtocolError
@@ -278,6 +281,18 @@ def test_a_site_refuses_another_app_and_settings_of_another_kind(change, named, 
         msgspec.structs.replace(AppCourse.of(site, 2), **change).run_config_at(site)
 
 
+@pytest.mark.parametrize(
+    ("name", "flower", "named"), [("flower", False, "flower join"), ("fedavg", True, "p2pfl join")]
+)
+async def test_the_wrong_command_for_a_hub_names_the_right_one(name, flower, named):
+    network, course = MemoryNetwork(), CourseText(json.dumps({"course": {"name": name}}), "", "", "run")
+    async with node_in(0, network, CourseServer(course)) as hub:
+        options = ProcessOptions(peers=hub.addresses)
+        async with Node(transport=network.transport("seat0000001"), peers=hub.addresses) as node:
+            with pytest.raises(ConfigError, match=named):
+                await course_to_play(node, options, print, None, flower=flower)
+
+
 def test_a_hub_keeps_the_texts_of_its_file_to_itself(project):
     assert AppCourse.of(FlowerProject.read(Path(project())), 2).run_config == {"num-server-rounds": 3, "step": 1.0}
 
@@ -365,6 +380,7 @@ async def test_hosts_with_a_site_that_dies_and_one_that_refuses(project, tmp_pat
         await hub.row("event", "require", event="SiteDeclined")
         frail = await start("frail", "flower", "join", app)
         assert [await each.end() for each in (hub, steady, frail)] == [0, 0, 0], hub.stderr
+        assert "Traceback" not in hub.stderr + steady.stderr + frail.stderr
     np.testing.assert_allclose(model("hub"), [[3 * 2 * 5 / 3] * 2])
     assert [(row["participants"], row["metrics"]["train_calls"]) for row in rounds("hub")] == [(2, 1), (2, 2), (2, 3)]
     sent = rounds("frail", "sent.jsonl")

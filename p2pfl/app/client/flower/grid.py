@@ -21,7 +21,7 @@ from flwr.proto.recorddict_pb2 import RecordDict as ProtoRecordDict
 from flwr.serverapp import Grid
 from flwr.supercore.run import Run, RunNotRunningException
 from flwr.supercore.task_identity import TaskIdentity
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError  # type: ignore[import-untyped]  # its stubs are another package
 
 from p2pfl.app.client.flower.roles import AppServer, Deliver, Delivered, Handled, as_bytes, as_tensors
 from p2pfl.app.client.flower.rounds import AppRounds, values_of

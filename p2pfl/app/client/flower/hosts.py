@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -72,13 +73,16 @@ class AppHub:
     async def run(self) -> RunFolder:
         """Run the app to its end. Returns the run folder. Raises CourseError if the app fails."""
         tables, nodes, run = self._course.tables, self._quorum.nodes, secrets.token_hex(8)
-        async with self._process.up() as node:
-            signer = node.transport.signer
-            assert signer is not None, "a host has a key"
-            course = CourseText(orjson.dumps(tables).decode(), agreed_hash(tables), node.id, run).signed(signer)
-            grant = Grant.signed(signer, next_number(), run=run, seat=0, holder=node.id)
-            kept = begin(self._options, RunMark(run, course.hash, node.id, 0, grant=grant), tables)
-            with kept.folder, tracked(kept.folder.path, self._options.track, self._display.line):
+        with ExitStack() as held:  # the node writes to the folder until it has stopped
+            async with self._process.up() as node:
+                signer = node.transport.signer
+                assert signer is not None, "a host has a key"
+                course = CourseText(orjson.dumps(tables).decode(), agreed_hash(tables), node.id, run).signed(signer)
+                grant = Grant.signed(signer, next_number(), run=run, seat=0, holder=node.id)
+                never_resumed = RunMark(run, course.hash, node.id, 0, ended=True, grant=grant)
+                kept = begin(self._options, never_resumed, tables)
+                held.enter_context(kept.folder)
+                held.enter_context(tracked(kept.folder.path, self._options.track, self._display.line))
                 registrar = Registrar(course.hash, nodes + 1, 0, {}, node.members, run_name=run, signer=signer)
                 registrar.when_full = "start the hub again, which frees all seats; a higher --nodes adds more"
                 node.dispatch.barred = _barred()
@@ -88,7 +92,7 @@ class AppHub:
                 self._display.row("course", hash=course.hash, run=run, course=tables)
                 server = _Serving(self._app, self._quorum, run_id_of(run), self._project.run_config)
                 played = await play(node, kept, self._display, (CourseServer(course), registrar, server))
-                _report(kept, self._process, played)
+            _report(kept, self._process, played)
         return kept.folder
 
     def _invite(self) -> None:
@@ -149,23 +153,22 @@ class AppSite:
         """Answer the ServerApp until it ends. Returns the run folder. Raises CourseError if either app has failed."""
         from p2pfl.app.client.flower.grid import ClientRunner  # noqa: PLC0415 - needs flwr
 
-        async with self._process.up() as node:
-            text, course = await self._offer()
-            kept, run_config = await self._join(text, course)
-            seat, thread = kept.mark.seat, Daemons(1)
-            context = {"run_config": run_config, "node_config": course.node_config(seat, self._node_config)}
-            runner = ClientRunner(self._app, run_id_of(text.run), seat, context)
-            runner.identify()
-            try:
-                with kept.folder:
-                    client = AppClient(runner, thread, kept.journal)
-                    self._display.line(f"seat {seat}")
-                    self._process.board.begin(_facts(course, seat), kept.folder)
-                    played = await play(node, kept, self._display, (CourseServer(text), client))
-                    _check_end(client, kept.folder)
-                    _report(kept, self._process, played)
-            finally:
-                thread.shutdown(wait=False)
+        with ExitStack() as held:  # the node writes to the folder until it has stopped
+            async with self._process.up() as node:
+                text, course = await self._offer()
+                kept, run_config = await self._join(text, course)
+                held.enter_context(kept.folder)
+                seat, thread = kept.mark.seat, Daemons(1)
+                held.callback(thread.shutdown, wait=False)
+                context = {"run_config": run_config, "node_config": course.node_config(seat, self._node_config)}
+                runner = ClientRunner(self._app, run_id_of(text.run), seat, context)
+                runner.identify()
+                client = AppClient(runner, thread, kept.journal)
+                self._display.line(f"seat {seat}")
+                self._process.board.begin(_facts(course, seat), kept.folder)
+                played = await play(node, kept, self._display, (CourseServer(text), client))
+                _check_end(client, kept.folder)
+            _report(kept, self._process, played)
         return kept.folder
 
     async def _offer(self) -> tuple[CourseText, AppCourse]:

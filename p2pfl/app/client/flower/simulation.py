@@ -60,7 +60,7 @@ async def simulate_app(
     tell_result(folder, display, {"metrics": recording.metrics, "seconds": time.monotonic() - began})
 
 
-def tell_result(folder: RunFolder, display: Display, results: Mapping[str, object]) -> None:
+def tell_result(folder: RunFolder, display: Display, results: dict[str, object]) -> None:
     """Write report.json, and print it. The app saves its model itself."""
     folder.report(results)
     display.row("report", **results, folder=str(folder.path))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from p2pfl.app.client.training_loop import join
+    from p2pfl.app.client.training_node import TrainingNode
     from p2pfl.app.course.build import prepare
     from p2pfl.app.course.config import load_config
     from p2pfl.app.inference.trained_model import load_run
@@ -72,12 +73,14 @@ __all__ = [
     "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings", "P2pflError", "Peer",
     "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached", "PolicyError",
     "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Stream",
-    "TensorSpec", "Tensors", "Topology", "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError",
-    "Vocabulary", "Waiting", "WebSocketTransport", "join", "load_config", "load_run", "mount", "prepare", "simulate",
+    "TensorSpec", "Tensors", "Topology", "TrainingNode", "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing",
+    "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "join", "load_config", "load_run", "mount", "prepare",
+    "simulate",
 ]  # fmt: skip
 
 _HOMES = {
     "app.client.training_loop": "join",
+    "app.client.training_node": "TrainingNode",
     "app.course.build": "prepare",
     "app.course.config": "load_config",
     "app.inference.trained_model": "load_run",

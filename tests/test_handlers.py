@@ -6,6 +6,7 @@ REFUSALS or CHARGES, which calls them. Nodes here bar no kind of message, so a h
 
 from __future__ import annotations
 
+from p2pfl.app.host.own_code import FirstModelServer
 import asyncio
 import inspect
 from collections import Counter
@@ -65,7 +66,7 @@ from tests.node.kit import until
 from tests.package_classes import package_classes
 
 OF_EVERY_HOST = (Membership, Relay, Introductions, Probed, TwinGuard, DiskReports, CourseServer)
-OF_THE_HUB = (Registrar, SourceServer, Inquiry)
+OF_THE_HUB = (Registrar, SourceServer, Inquiry, FirstModelServer)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
     Reveals.UPDATE,
@@ -117,8 +118,8 @@ def setups(name):
 
 
 def accepts_own_code(setup):
-    """Whether a client with training code of its own takes a seat in this course."""
-    found = breaches(Policy(), terms_of(setup.config), SiteFacts(own_code=True))
+    """Whether a client without torch takes a seat in this course."""
+    found = breaches(Policy(), terms_of(setup.config), SiteFacts(own_code=True, without_torch=True))
     return not any(breach.binding for breach in found) and bool(setup.plain_layout)
 
 
@@ -362,9 +363,9 @@ def test_every_protection_and_every_proof_is_used():
     assert {handler for setup in chosen for handler in proofs_needed(setup)} == {*REFUSALS, *CHARGES}
 
 
-def test_a_client_with_its_own_code_takes_no_seat_in_a_protected_course():
+def test_a_client_without_torch_takes_no_seat_in_a_protected_course():
     """It can neither mask its update nor add noise, so its handlers must never run there."""
     for setup in setups("fedavg"):
         terms = terms_of(setup.config)
-        refuses = any(each.binding for each in breaches(Policy(), terms, SiteFacts(own_code=True)))
+        refuses = any(each.binding for each in breaches(Policy(), terms, SiteFacts(own_code=True, without_torch=True)))
         assert refuses == (bool(terms.sums) or not terms.noise.plain)

@@ -86,6 +86,7 @@ class EvaluateJob:
     shard: Shard
     own: tuple[str, ...] = ()  # see MetricsSpec
     accelerator: Accelerator | None = None  # evaluates there; None: on the CPU
+    round: int = 0  # after which the model is evaluated; only a site's own code is told
     result_bytes: ClassVar[int] = 0
 
     @property

@@ -31,7 +31,7 @@ from p2pfl.learn.specs import ModelSpec
 from p2pfl.learn.start import load_start
 from p2pfl.learn.tensor_kinds import Constants, ModelTensor, carry_kinds, tensors_of, watched
 
-__all__ = ["LOSSES", "Loss", "Model", "build_model"]
+__all__ = ["LOSSES", "Loss", "Model", "build_model", "build_module"]
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 """Computes the mean loss, a scalar, from the outputs and targets of a batch."""
@@ -325,20 +325,26 @@ def build_model(spec: ModelSpec, dataset: Dataset, seed: int, *, noised: bool = 
     require(loss_name != "bce" or classes <= 2, sentence)
     targets = 1 if classes else math.prod(dataset.y.shape[1:])
     outputs = classes if classes and loss_name not in ("bce", "mse") else targets
-    constructor = _find("model.name", spec.name, MODELS)
     inferred = {"input_shape": dataset.input_shape, "outputs": outputs}
     if dataset.sizes:
         inferred |= {"sizes": dataset.sizes, "mean": dataset.y[dataset.train_indices].mean().item()}
+    module = build_module(spec, inferred, seed)
+    x, y = dataset.batch(dataset.train_indices[:2])
+    if classes:
+        y[-1] = classes - 1  # makes a model with too few outputs fail here
+    model = Model.of(module, _find("model.loss", loss_name, LOSSES), x, y)
+    return model if spec.wire == model.wire else replace(model, wire=spec.wire)
+
+
+def build_module(spec: ModelSpec, inferred: Mapping[str, object], seed: int) -> nn.Module:
+    """The module that `spec` names, without `model.start`. `inferred`: parameters that follow from the data."""
+    constructor = _find("model.name", spec.name, MODELS)
     keywords = _keywords(spec, constructor, inferred)
     with seeded(seed):
         module = _made(spec.name, constructor, keywords)
     if not isinstance(module, nn.Module):
         raise ConfigError(f"model.name {spec.name!r} gives a {type(module).__name__}; it must give a torch.nn.Module")
-    x, y = dataset.batch(dataset.train_indices[:2])
-    if classes:
-        y[-1] = classes - 1  # makes a model with too few outputs fail here
-    model = Model.of(module, _find("model.loss", loss_name, LOSSES), x, y, start=spec.start, noised=noised)
-    return model if spec.wire == model.wire else replace(model, wire=spec.wire)
+    return module
 
 
 def _find(field_name: str, name: str, known: Mapping[str, Callable[..., Any]]) -> Callable[..., Any]:

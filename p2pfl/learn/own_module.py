@@ -76,6 +76,11 @@ class OwnModule:
             for name, array in weights.items():
                 torch.from_numpy(array).copy_(self._present(name, array))
 
+    @property
+    def tensors(self) -> dict[str, Tensor]:
+        """The tensors that are exchanged, by the course's names."""
+        return {name: each.present for name, each in self._tensors.items() if each.present is not None}
+
     def _present(self, name: str, array: Floats) -> Tensor:
         """The tensor that has this name now. Raises ConfigError if the program has removed or resized it."""
         tensor = self._tensors[name].present

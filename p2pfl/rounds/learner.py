@@ -12,6 +12,7 @@ from p2pfl.compute.job import Compute, EvaluateJob, FitJob
 from p2pfl.compute.speed import Speed
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import ComputeError, P2pflError
+from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import model_hash
@@ -45,6 +46,7 @@ class Learner:
     own_test: Shard | None = None  # this seat's share of the test examples, if they are divided among the seats
     metrics: MetricsSpec = field(default_factory=MetricsSpec)
     speed: Speed = field(default_factory=Speed)  # the measured speed of this seat's training
+    round: int = field(default=0, kw_only=True)  # of evaluations by the site's own code; see `at`
     parts: Payload = field(init=False)
     """Converts between a flat vector and the tensors of a message."""
 
@@ -84,6 +86,8 @@ class Learner:
 
     def at(self, round: int) -> Learner:
         """The learner with its examples as they are in this round (from 0), for data that change over time."""
+        if isinstance(self.model, BareModel):
+            return replace(self, round=round)
         parts = (self.shard, self.validation, self.own_test)
         if all(part is None or part.shift is None or part.shift.onset == 0 for part in parts):
             return self
@@ -135,7 +139,8 @@ class Learner:
         Raises ComputeError if the evaluation fails for any reason.
         """
         try:
-            return await self.compute.run(EvaluateJob(params, self.model, shard, self.metrics.own if own else ()))
+            job = EvaluateJob(params, self.model, shard, self.metrics.own if own else (), round=self.round)
+            return await self.compute.run(job)
         except P2pflError:
             raise
         except Exception as error:  # the user's own model and loss may raise anything

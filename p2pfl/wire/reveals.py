@@ -22,6 +22,7 @@ class Reveals(Enum):
     DESCRIPTION = "description of the data"
     SOURCES = "hashes of the course's source files"
 
+    FIRST_MODEL = "the weights with which the course begins"
     COMMON_MODEL = "common model"
     EVALUATED_MODEL = "common model, for evaluation"
     FINAL_MODEL = "final model"

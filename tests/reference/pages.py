@@ -31,6 +31,7 @@ from tests.reference.api import api
 from tests.reference.commands import commands
 from tests.reference.compatibility import compatibility_table
 from tests.reference.fields import BLOCK, ROOT, cell, documents, kind_of, options, titled
+from tests.reference.own_code import own_code_table
 
 
 def additions(kind: str) -> str:
@@ -89,7 +90,7 @@ def tables() -> dict[str, Callable[[], str]]:
     found["what goes together"] = lambda: compatibility_table(ALGORITHMS.values())
     found["course without a server"] = lambda: titled(each for each in options(MixingSettings) if each.name != "name")
     found |= {"api": api, "commands": commands, "deviations": deviations, "profiles": profiles, "status": status}
-    return found | {"policy": policy_rules, "what leaves": what_leaves}
+    return found | {"own code": own_code_table, "policy": policy_rules, "what leaves": what_leaves}
 
 
 def profiles() -> str:

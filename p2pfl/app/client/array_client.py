@@ -1,36 +1,42 @@
-"""A client on this host that trains with a function over numpy arrays. Nothing here needs torch.
+"""A client on this host that trains with a function over numpy arrays, which reads the training data itself.
 
-The client gets the course and its seat from its peers, like any host. The function itself reads the training data.
+The client gets the course from its peers, like any host. If clients only train the model that a server sends, it needs
+no torch. In all other courses it becomes an ordinary node, whose roles hand their trainings to the function.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
-from dataclasses import dataclass, replace
+import importlib.util
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from p2pfl.app.course.identity import differences
-from p2pfl.app.host.joining import offer_data, take_seat
-from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text, vouched
+from p2pfl.app.course.own_code import refuse_own_code
+from p2pfl.app.host.joining import take_seat
+from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text
+from p2pfl.app.host.own_code import OwnCode, complete_draft, has_first
 from p2pfl.app.host.play import play, print_saved_report, report
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join
-from p2pfl.app.host.resume import OpenRun, begin, begun, concluded, resume_run
+from p2pfl.app.host.resume import OpenRun, StoredRun, begin, begun, concluded, resume_run
 from p2pfl.app.host.service.process import NodeProcess, SiteOptions
 from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.app.runs.tracker_processes import tracked
-from p2pfl.app.site.rules import SiteFacts, columns_of
+from p2pfl.app.site.rules import SiteFacts, columns_of, protection_of
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.data.specs import DataSpec
-from p2pfl.errors import ConfigError, CourseError
+from p2pfl.errors import CourseError, require
 from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.state_entries import StateEntry
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
@@ -39,7 +45,10 @@ from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
 
-__all__ = ["ArrayClient", "JoinedCourse"]
+if TYPE_CHECKING:
+    from p2pfl.app.host.trainer_node import TrainerNode
+
+__all__ = ["ArrayClient", "JoinedCourse", "Script"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +62,24 @@ class JoinedCourse:
     """The whole course, as nested tables."""
     folder: Path
     """The run folder."""
+    trainers: Sequence[int]
+    """All seats that train."""
     state: tuple[StateEntry, ...] = ()
     """The state dict of the course's model; empty if it has just the arrays of the vector."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Script:
+    """What a program with `p2pfl.join` has besides its functions."""
+
+    first: Callable[[], FirstModel]
+    hooks: bool
+    """For both, see OwnCode."""
+    has_course: bool = False
+    """Whether it starts a course, or accepts only this one from its peers."""
+    file: Path | None = None
+    nodes: int = 0
+    """For both, see `script_course`."""
 
 
 class ArrayClient:
@@ -69,10 +94,11 @@ class ArrayClient:
         check: Callable[[CourseText], None] | None = None,
         entered: Callable[[JoinedCourse], None] | None = None,
         path: str = "",
+        script: Script | None = None,
     ) -> None:
         """`fit`, `score`: see ArrayTrainer. `check`: called before the client asks for a seat; raises an error if this
         host cannot take part in the course. `entered`: called when the client has a seat. `path`: the import
-        path of `fit`, if it has one.
+        path of `fit`, if it has one. `script`: given by `p2pfl.join`.
 
         Raises UserError for invalid keys and trust policies.
         """
@@ -83,6 +109,9 @@ class ArrayClient:
         self._score = score
         self._check = check
         self._entered = entered
+        self._script = script
+        self._hooks = script is not None and script.hooks
+        self._has_torch = _has_torch()
         self._process = NodeProcess(options, bar=False)  # the user's functions may print
         self.node.announce_pauses()  # they may hold the GIL
         self._display = self._process.display
@@ -96,7 +125,7 @@ class ArrayClient:
     async def preview(self) -> None:
         """Print the terms of the course, without joining it. Raises PolicyError if this site would refuse it."""
         async with self._process.up() as node:
-            course = await course_to_play(node, self._options, self._display.line, begun(self._options, node.id))
+            course = await self._offered(node)
         with readable():
             terms = Terms(checked_tables(course))
             self._vetting.show(terms, self._facts(course, self._options.seat), self._vetting.changes(terms, course))
@@ -104,11 +133,16 @@ class ArrayClient:
     async def run(self) -> RunFolder:
         """Run the course to its end. Returns the run folder."""
         with ExitStack() as held:
-            async with self._process.up() as node:
+            async with AsyncExitStack() as up:
+                node = await up.enter_async_context(self._process.up())
+                left = begun(self._options, node.id)
+                if self._has_course or (self._has_torch and has_first(left)):
+                    return await (await self._with_roles(left)).run(up.pop_all())
                 if (told := print_saved_report(self._options, node.id, self._display)) is not None:
                     return told
-                over = await asyncio.to_thread(self._conclude)
-                course, kept = over or await self._join(node)
+                if (joined := await asyncio.to_thread(self._conclude) or await self._join(node)) is None:
+                    return await (await self._with_roles(left)).run(up.pop_all())
+                course, kept = joined
                 held.enter_context(kept.folder)
                 held.enter_context(tracked(kept.folder.path, self._options.track, self._display.line))
                 trainer = self.trainer = self._trainer(course, kept)
@@ -131,28 +165,75 @@ class ArrayClient:
             return None
         return course, resume_run(self._display, before)
 
-    async def _join(self, node: Node) -> tuple[CourseText, OpenRun]:
-        """Ask a peer for the course, and the hub for a seat. A restarted client keeps its seat."""
-        options = self._options
-        course = await course_to_play(node, options, self._display.line, begun(options, node.id))
+    @property
+    def _has_course(self) -> bool:
+        return self._script is not None and self._script.has_course
+
+    async def _offered(self, node: Node) -> CourseText:
+        left = begun(self._options, node.id)
+        return await course_to_play(node, self._options, self._display.line, left, drafts=True)
+
+    async def _with_roles(self, left: StoredRun | None) -> TrainerNode:
+        """The ordinary node that continues from here. `left`: the unfinished run of this client."""
+        require(self._has_torch, "course needs torch, because this node then has the roles of a hub; install torch")
+        offered = None
+        if self._has_course and self._options.peers:
+            offered = left.mark.course if left and has_first(left) else (await self._offered(self.node)).hash
+        return await asyncio.to_thread(self._trainer_node, offered)
+
+    def _trainer_node(self, offered: str | None) -> TrainerNode:
+        from p2pfl.app.client.script_course import script_course  # noqa: PLC0415 - loads torch
+        from p2pfl.app.host.options import LocalData, NodeOptions  # noqa: PLC0415 - the same
+        from p2pfl.app.host.trainer_node import TrainerNode  # noqa: PLC0415 - the same
+
+        script, options, config = self._script, self._options, None
+        if script is not None and script.has_course:
+            config = script_course(script.file, script.nodes, options.code, offered)
+        code = OwnCode(
+            fit=self._fit,
+            score=self._score,
+            check=self._check or self._show_layout,
+            entered=self._enter,
+            first=None if script is None else script.first,
+            hooks=self._hooks,
+            path=self._path,
+        )
+        given = NodeOptions(**{each.name: getattr(options, each.name) for each in fields(SiteOptions)})
+        return TrainerNode(given, config, LocalData(), code, self._vetting, self._process)
+
+    async def _join(self, node: Node) -> tuple[CourseText, OpenRun] | None:
+        """Ask a peer for the course, and the hub for a seat. A restarted client keeps its seat.
+
+        None if the course needs the ordinary roles.
+        """
+        options, course = self._options, await self._offered(node)
         tables = checked_tables(course)
+        with readable():
+            terms = Terms(tables)
+            is_plain = not protection_of(terms)
+        if self._has_torch and not (is_plain and (course.layout or course.draft)):
+            return None
         self._display.line(f"course {tables['course']['name']} {course.hash[:8]}: {_gist(tables)}")
         self._display.row("course", hash=course.hash, run=course.run, course=tables)
-        before = begun(options, node.id, run=course.run)
+        before, facts = begun(options, node.id, run=course.run), self._facts(course, options.seat)
         async with self._vetting.declining(course.registrar, new=before is None):
             with readable():
-                self._vetting.check_change(Terms(tables), course)
-                self._vetting.check(Terms(tables), self._facts(course, options.seat))
+                self._vetting.check_change(terms, course)
+                self._vetting.check(terms, facts)
+                if not course.layout:
+                    refuse_own_code(tables, hooks=self._hooks)
         if course.draft:  # the hub must not wait for figures of data that p2pfl never sees
             await take_seat(node, course.registrar, course.run, Join(course.hash, node.name, options.seat))
-            course = await vouched(node, await offer_data(node, course, None), course.registrar)
-        if not course.layout:
-            raise ConfigError(
-                f"clients of this {tables['course']['name']} course need torch, because they do more than train the "
-                "model that they receive; install torch and join with python -m p2pfl.node"
-            )
-        if self._check is not None:
-            self._check(course)
+            allow = partial(self._vetting.check, terms, replace(facts, gives_model=True))
+            course = await complete_draft(node, course, None if self._script is None else self._script.first, allow)
+        if not course.layout and self._has_torch:
+            return None
+        require(
+            bool(course.layout),
+            f"clients of this {tables['course']['name']} course need torch, because they do more than train the model "
+            "that they receive; install torch, and start the same program again",
+        )
+        (self._check or self._show_layout)(course)
         if before is not None:  # an earlier release may have stored another hash of the course
             before = before._replace(mark=replace(before.mark, course=course.hash))
             kept = await offload(ArrayLayout(course.layout).numel, resume_run, self._display, before)
@@ -164,34 +245,47 @@ class ArrayClient:
         await store_course(kept.journal, course)
         return course, kept
 
-    def _facts(self, course: CourseText, seat: int | None, rows: int | None = None) -> SiteFacts:
+    def _facts(self, course: CourseText, seat: int | None) -> SiteFacts:
         columns = columns_of(course.columns, self._options)
-        return SiteFacts(seat=seat, own_code=True, rows=rows, columns=columns)
+        return SiteFacts(seat=seat, own_code=True, without_torch=not self._has_torch, columns=columns)
 
-    def _trainer(self, course: CourseText, kept: OpenRun) -> ArrayTrainer:
-        layout, tables = ArrayLayout(course.layout), checked_tables(course)
-        train, nodes = (
-            msgspec.convert(tables["train"], TrainSpec),
-            msgspec.convert(tables["nodes"], dict[str, NodeSpec]),
-        )
-        trains = TrainSpecs.of(train, nodes, tables["metrics"]["groups"])
-        if self._check is None:  # else it has compared them with its own
-            for name, shape in layout.shapes.items():
-                self._display.detail(f"weights {name!r} {shape}")
+    def _show_layout(self, course: CourseText) -> None:
+        for name, shape in ArrayLayout(course.layout).shapes.items():
+            self._display.detail(f"weights {name!r} {shape}")
+
+    def _enter(self, course: CourseText, kept: OpenRun, trainers: Sequence[int]) -> None:
+        tables, seat = checked_tables(course), kept.mark.seat
         for note in _scaling_notes(course, tables["data"].get("standardise")):
             self._display.line(f"WARNING: {note}")
         if self._entered is not None:
-            seat = kept.mark.seat
-            self._entered(JoinedCourse(seat, trains[seat], tables, kept.folder.path, course.state))
+            self._entered(JoinedCourse(seat, _trains(tables)[seat], tables, kept.folder.path, trainers, course.state))
+
+    def _trainer(self, course: CourseText, kept: OpenRun) -> ArrayTrainer:
+        layout, tables = ArrayLayout(course.layout), checked_tables(course)
+        trains, terms = _trains(tables), Terms(tables)
+        self._enter(course, kept, range(not terms.server_trains, terms.seats))
         role = Bfloat16ArrayTrainer if tables["model"].get("wire") == "bfloat16" else ArrayTrainer
         trainer = role(self._fit, layout, trains, seed=tables["seed"], score=self._score, journal=kept.journal)
-        settings, terms = tables["course"], Terms(tables)
-        self._vetting.check(terms, self._facts(course, kept.mark.seat))
-        trainer.check_rows = lambda rows: self._vetting.check(terms, self._facts(course, kept.mark.seat, rows or None))
+        settings = tables["course"]
+        facts = replace(self._facts(course, kept.mark.seat), without_torch=True)  # this role uses none in any case
+        self._vetting.check(terms, facts)
+        trainer.check_rows = lambda rows: self._vetting.check(terms, replace(facts, rows=rows or None))
         trainer.duties = Duties.of(settings["name"], settings["rounds"], settings.get("evaluate", "none"))
         named = bool(self._path) and self._path == trains[kept.mark.seat].function
         trainer.secret = self._vetting.secret(kept.mark, named_by_course=named)
         return trainer
+
+
+def _has_torch() -> bool:
+    try:
+        return importlib.util.find_spec("torch") is not None
+    except ImportError:
+        return False
+
+
+def _trains(tables: Mapping[str, Any]) -> TrainSpecs:
+    train, nodes = msgspec.convert(tables["train"], TrainSpec), msgspec.convert(tables["nodes"], dict[str, NodeSpec])
+    return TrainSpecs.of(train, nodes, tables["metrics"]["groups"])
 
 
 def _scaling_notes(course: CourseText, standardise: object) -> list[str]:

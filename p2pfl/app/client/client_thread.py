@@ -16,11 +16,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from p2pfl.app.client.array_client import ArrayClient, JoinedCourse
+from p2pfl.app.client.array_client import ArrayClient, JoinedCourse, Script
 from p2pfl.app.client.forked_children import withhold
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.service.process import SiteOptions, loop_factory
 from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.compute.array_functions import Correction
 from p2pfl.errors import RunReplaced
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
@@ -40,6 +41,7 @@ class TrainingReply:
 
     num_examples: int
     metrics: dict[str, float]
+    steps: int | None = None  # of the optimizer, if they were counted
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,7 @@ class TrainingRequest:
     round: int
     seed: int
     spec: TrainSpec
+    correction: Correction | None
     weights: dict[str, Floats]
     answer: asyncio.Future[TrainingReply]
 
@@ -83,12 +86,12 @@ Item = JoinedCourse | TrainingRequest | EvaluationRequest | Ended | ClientFailed
 class ClientThread:
     """A client on its own thread. All methods are called by the user's thread."""
 
-    def __init__(self, options: SiteOptions, weights: OwnWeights, *, evaluates: bool) -> None:
+    def __init__(self, options: SiteOptions, weights: OwnWeights, script: Script, *, evaluates: bool) -> None:
         """`weights`: the user's model, which must fit the course; `evaluates`: whether it takes part in evaluations."""
         self._options = options
         self._weights = weights
+        self._script = script
         self._evaluates = evaluates
-        self._client: ArrayClient | None = None
         self._loop: asyncio.AbstractEventLoop
         self._items: asyncio.Queue[Item]
         self._closing: asyncio.Event
@@ -163,8 +166,10 @@ class ClientThread:
         score = self._score if self._evaluates else None
         while True:
             try:
-                self._client = ArrayClient(self._options, self._fit, score, check=self._check, entered=self._enter)
-                item: Item = Ended(await self._client.run())
+                client = ArrayClient(
+                    self._options, self._fit, score, check=self._check, entered=self._enter, script=self._script
+                )
+                item: Item = Ended(await client.run())
             except RunReplaced as replaced:
                 log.warning("%s; this client joins the new run", replaced)
                 self._options = replace(self._options, fresh=False)  # the new run must protect no less
@@ -186,12 +191,12 @@ class ClientThread:
         self._weights.check(ArrayLayout(course.layout).shapes, course.frozen)
 
     async def _fit(
-        self, weights: dict[str, Floats], spec: TrainSpec, round: int, seed: int
-    ) -> tuple[dict[str, Floats], int, Metrics]:
+        self, weights: dict[str, Floats], spec: TrainSpec, round: int, seed: int, correction: Correction | None = None
+    ) -> tuple[dict[str, Floats], int, Metrics, int | None]:
         answer: asyncio.Future[TrainingReply] = asyncio.get_running_loop().create_future()
-        self._items.put_nowait(TrainingRequest(round, seed, spec, weights, answer))
+        self._items.put_nowait(TrainingRequest(round, seed, spec, correction, weights, answer))
         trained = await answer
-        return weights, trained.num_examples, trained.metrics
+        return weights, trained.num_examples, trained.metrics, trained.steps
 
     async def _score(self, weights: dict[str, Floats], round: int, seed: int) -> tuple[int, Metrics]:
         answer: asyncio.Future[tuple[int, Metrics]] = asyncio.get_running_loop().create_future()

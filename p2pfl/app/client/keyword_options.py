@@ -22,8 +22,9 @@ __all__ = ["NodeKeywords", "as_keywords", "process_options"]
 
 
 class NodeKeywords(TypedDict, total=False):
-    """The options of `p2pfl client`, with underscores. `p2pfl client --help` explains them."""
+    """The options of `p2pfl client`, with underscores, and `course`. `p2pfl client --help` explains the options."""
 
+    course: str | Path
     identity: str | Path
     trust: str | Sequence[str]
     allow: str | Sequence[str]
@@ -68,10 +69,12 @@ class NodeKeywords(TypedDict, total=False):
     sessions_per_hour: int
     epsilon_max: float
     epsilon_delta: float
+    privacy_ledgers: str | Path
+    privacy_data: str
 
 
 def process_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> SiteOptions:
-    """Convert the keywords. `peers`: addresses, an invitation, or the path of a file with an invitation.
+    """Convert the keywords, except `course`. `peers`: addresses, an invitation, or the path of a file with one.
 
     Raises ConfigError for an unknown name and for a value of the wrong type, IdentityError if an invitation cannot be
     stored.
@@ -87,6 +90,8 @@ def process_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> Sit
         require(name != "dry_run", "dry_run is no keyword; read the terms with p2pfl join INVITATION --dry-run")
         if name not in NodeKeywords.__annotations__:
             raise unknown("the keyword", name, NodeKeywords.__annotations__)
+        if name == "course":
+            continue
         table, is_list = places[name]
         inner = tables.setdefault(table, {}) if table else tables
         inner[name] = _listed(value) if is_list else value

@@ -6,15 +6,16 @@ import asyncio
 import logging
 import operator
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import TracebackType
+from types import NoneType, TracebackType
 from typing import TYPE_CHECKING, Any, Self, SupportsIndex, Unpack
 
 import numpy as np
 from safetensors.numpy import load_file
 
-from p2pfl.app.client.array_client import JoinedCourse
+from p2pfl.app.client.array_client import JoinedCourse, Script
 from p2pfl.app.client.client_thread import (
     ClientFailed,
     ClientThread,
@@ -25,11 +26,14 @@ from p2pfl.app.client.client_thread import (
     TrainingRequest,
 )
 from p2pfl.app.client.keyword_options import NodeKeywords, as_keywords, process_options
+from p2pfl.app.client.launched import Launched
+from p2pfl.app.client.own_model import OwnModel
+from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.compute.array_functions import further_parameters
 from p2pfl.errors import ConfigError, P2pflError, require
-from p2pfl.learn.own_weights import OwnArrays, OwnWeights
 from p2pfl.learn.seeded import reseed, seeded
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.link.address import parse_address
 
 if TYPE_CHECKING:
     from torch import nn
@@ -43,13 +47,13 @@ Evaluate = Callable[..., tuple[int, Metrics]]
 
 
 def join(
-    peers: str | Sequence[str],
-    model: nn.Module | MutableMapping[str, Any],
+    peers: str | Sequence[str] | None = None,
+    model: nn.Module | MutableMapping[str, Any] | None = None,
     *,
     evaluate: Evaluate | None = None,
     **options: Unpack[NodeKeywords],
 ) -> Rounds:
-    """Make your own training loop a client of a course.
+    """Make your own training loop a node of a course.
 
         with p2pfl.join("hub:7700", model) as rounds:
             for round in rounds:
@@ -62,20 +66,41 @@ def join(
     `model`: a torch module on any device, or a dict of numpy arrays. Each round begins with the course's weights in it.
     `evaluate`: called with the model between rounds, if the course lets clients evaluate; it returns the number of
     examples and the metrics by name. If it has a parameter `round`, it gets the number of the last round, from 1.
-    `options`: those of `p2pfl client`, such as `network_key="network.key"`.
+    `options`: those of `p2pfl client`, such as `network_key="network.key"`. With `course="course.toml"` and `listen`,
+    but no other peers, this script starts the course. With peers, it takes part only in the course of that file.
 
     Raises ConfigError for invalid options. The block raises P2pflError if the client cannot take part or continue.
     """
-    if isinstance(model, MutableMapping):
-        weights: OwnWeights = OwnArrays(model)
-    else:
-        from p2pfl.learn.own_module import OwnModule  # noqa: PLC0415 - a dict of arrays does not need torch
+    if model is None:
+        raise ConfigError("model is missing; give your torch module, as in p2pfl.join(peers, model) or model=model")
+    own, launched, keywords = OwnModel(model), Launched.here(), dict(options)
+    if launched is not None:
+        peers, keywords = launched.peers, keywords | launched.keywords
+    process, course = process_options(peers or (), keywords), keywords.get("course")
+    require(isinstance(course, (str, Path, NoneType)), f"course is {course!r}; give the path of a course file")
+    file = Path(course) if isinstance(course, (str, Path)) else None
+    if file is not None:
+        process = replace(process, peers=tuple(peer for peer in process.peers if not _is_own(peer, process)))
+    has_course = file is not None or (launched is not None and not process.peers)
+    require(
+        bool(process.peers) or has_course,
+        "peers is empty; give the address of a node of the course, such as 'hub:7700', or start one with course=FILE",
+    )
+    require(bool(process.peers or process.listen), "course is given without peers or listen; add listen=':7700'")
+    nodes = 0 if launched is None else launched.size
+    script = Script(first=own.first, hooks=own.hooks, has_course=has_course, file=file, nodes=nodes)
+    client = ClientThread(process, own.weights, script, evaluates=evaluate is not None)
+    return Rounds(client, own, None if evaluate is None else partial(_evaluated, evaluate, model))
 
-        weights = OwnModule(model)
-    process = process_options(peers, options)
-    require(bool(process.peers), "peers is empty; give the address of a node of the course, such as 'hub:7700'")
-    client = ClientThread(process, weights, evaluates=evaluate is not None)
-    return Rounds(client, weights, None if evaluate is None else partial(_evaluated, evaluate, model))
+
+def _is_own(peer: str, options: SiteOptions) -> bool:
+    """Whether an address is one at which this node listens, so that all sites can name the same hub."""
+
+    def place(address: str) -> tuple[str, int]:
+        found = parse_address(f"127.0.0.1{address}" if address.startswith(":") else address)
+        return "127.0.0.1" if found.host == "localhost" else found.host, found.port
+
+    return place(peer) in map(place, (*options.listen, *options.advertise))
 
 
 def _evaluated(evaluate: Evaluate, model: object, round: int) -> object:
@@ -129,9 +154,9 @@ class Rounds:
     it.
     """
 
-    def __init__(self, client: ClientThread, weights: OwnWeights, evaluate: Callable[[int], object] | None):
+    def __init__(self, client: ClientThread, model: OwnModel, evaluate: Callable[[int], object] | None):
         self._client = client
-        self._weights = weights
+        self._model = model
         self._evaluate = evaluate
         self._entry: JoinedCourse | None = None
         self._round: Round | None = None
@@ -162,8 +187,8 @@ class Rounds:
         """Load the final weights of the course into the model, as at the end of the last round."""
         require(self.is_over, "the course is not over yet; use rounds.is_over to check")
         final = load_file(self.folder / "model.safetensors")
-        self._weights.check({name: array.shape for name, array in final.items()}, None)
-        self._weights.load(final)
+        self._model.weights.check({name: array.shape for name, array in final.items()}, None)
+        self._model.load(final)
 
     @property
     def _known(self) -> JoinedCourse:
@@ -247,6 +272,7 @@ class Rounds:
 
     def _leave(self, kind: type[BaseException] | None) -> None:
         self._is_open = False
+        self._model.unhook()
         if kind not in (None, GeneratorExit):  # GeneratorExit: the program has left `for round in p2pfl.join(...)`
             return
         if self._ended is not None:
@@ -268,7 +294,7 @@ class Rounds:
                 return self._begin(item)
             case EvaluationRequest():
                 assert self._evaluate is not None
-                self._weights.load(item.weights)
+                self._model.load(item.weights)
                 with seeded(item.seed):
                     found = self._evaluate(item.round + 1)
                 self._client.answer(item, _rating(found))
@@ -281,15 +307,17 @@ class Rounds:
 
     def _begin(self, training: TrainingRequest) -> Round:
         def done(num_examples: int, metrics: Metrics) -> None:
-            self._weights.save(training.weights)
+            steps = self._model.end_training(num_examples)
+            self._model.weights.save(training.weights)
             if not all(np.isfinite(array).all() for array in training.weights.values()):
                 raise ConfigError(
                     f"the model has NaN or infinite numbers after the training of round {training.round + 1}, so it "
                     "cannot be averaged; lower the learning rate, or clip gradients"
                 )
-            self._client.answer(training, TrainingReply(num_examples, dict(metrics)))
+            self._client.answer(training, TrainingReply(num_examples, dict(metrics), steps))
 
-        self._weights.load(training.weights)
+        self._model.load(training.weights)
+        self._model.begin_training(training.correction)
         reseed(training.seed)
         self._round = Round(training, self._known, done)
         return self._round

@@ -88,11 +88,10 @@ def client_command(arguments: list[str]) -> int:
 
 
 def _entering(app: FlowerApp) -> Callable[[JoinedCourse], None]:
-    """Tells a Flower app its place among the clients. The server has seat 0."""
+    """Tells a Flower app its place among the seats that train."""
 
     def entered(entry: JoinedCourse) -> None:
-        topology = entry.course["topology"]
-        nodes = loads(topology["text"]).schedule.n if topology["text"] else topology["n"]
-        app.enter(entry.seat, nodes - 1, entry.state)
+        place = entry.trainers.index(entry.seat) if entry.seat in entry.trainers else 0
+        app.enter(entry.seat, len(entry.trainers), entry.state, place=place)
 
     return entered

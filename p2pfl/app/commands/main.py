@@ -55,6 +55,9 @@ COMMANDS = {
     "client": Command("commands.client:client_command", forms={
         "--peers ADDRESS --fit F": "join a course with your own numpy function, without torch",
     }),
+    "launch": Command("commands.launch:launch_command", forms={
+        "N SCRIPT.py [ARGUMENTS]": "try a script with p2pfl.join as N processes on this host",
+    }),
     "flower": Command("commands.flower:flower_command", forms={
         "simulate APP": "run a whole Flower app in one process, without Ray",
         "host APP": "run its ServerApp, and show the others how to join",

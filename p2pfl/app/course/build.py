@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, TopologySpec, check_config
+from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.own_data import load_examples
 from p2pfl.app.course.preparation import hides_figures
 from p2pfl.app.course.seat_data import AlreadyRead, SeatData, dealt, of_files
@@ -26,6 +27,7 @@ from p2pfl.data.tables.vertical import deal_columns, read_party
 from p2pfl.errors import ConfigError, P2pflError, pip_install, require
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Laid
+from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.evaluation.answers import check_language_metrics
 from p2pfl.learn.evaluation.metrics import check_metrics
@@ -51,7 +53,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Setup", "attack_notes", "build_topology", "compression_notes", "data_notes", "prepare", "privacy_notes",
-    "scaling_figures", "topology_notes", "training_notes",
+    "scaling_figures", "topology_notes", "training_notes", "with_budgets",
 ]  # fmt: skip
 
 _MANY = 10  # clients; fewer gain nothing by being trained together
@@ -94,6 +96,11 @@ class Setup:
     def algorithm(self) -> Algorithm:
         """The algorithm that the course names."""
         return self.course
+
+    @property
+    def is_bare(self) -> bool:
+        """Whether model and data are stand-ins, because only the sites' own code has them."""
+        return isinstance(self.model, BareModel)
 
     @property
     def servers(self) -> list[int]:
@@ -150,7 +157,7 @@ class Setup:
         shard, validation = self.shards.get(seat), None
         config = self.config
         holdout, by_class = config.partition.holdout, config.partition.consistent
-        if shard is not None and holdout > 0:
+        if shard is not None and holdout > 0 and not self.is_bare:
             shard, validation = shard.split(holdout, config.seed, by_class=by_class)
         test, own_test = self.dataset.test, self.tests.get(seat)
         if own_test is None and shard is not None and config.metrics.pooled and config.partition.scheme == "own":
@@ -321,6 +328,11 @@ def prepare(
     Raises UserError if the configuration cannot work.
     """
     check_config(config)
+    require(
+        config.model.name != OWN_MODEL,
+        f"model.name is {OWN_MODEL!r}, so each site's script brings the model and the data; start the scripts, for "
+        "example with p2pfl launch 3 train.py, or name a model",
+    )
     if data is not None and not isinstance(data, AlreadyRead):
         config = replace(config, data=replace(config.data, source="in memory"))
     course = ALGORITHMS[config.course.name]
@@ -343,12 +355,19 @@ def prepare(
     setup = Setup(config, course, topology, found.dataset, _model(config, found.dataset), found.shards, found.tests)
     if config.attack.name:
         _check_attack(setup, seats, seat)
-    if not config.privacy.plain:
-        from p2pfl.app.course.privacy_budgets import budgets_of  # noqa: PLC0415 - loads what few courses need
-
-        setup = replace(setup, budgets=budgets_of(config, topology, seats, setup.model.layout.numel))
+    setup = with_budgets(setup)
     setup.check()
     return setup
+
+
+def with_budgets(setup: Setup) -> Setup:
+    """Add the privacy budgets of a course with noise. Raises ConfigError if no noise is enough."""
+    if setup.config.privacy.plain:
+        return setup
+    from p2pfl.app.course.privacy_budgets import budgets_of  # noqa: PLC0415 - loads what few courses need
+
+    seats = setup.algorithm.holders(setup.topology.union, setup.config.course)
+    return replace(setup, budgets=budgets_of(setup.config, setup.topology, seats, setup.model.layout.numel))
 
 
 def _check_groups(config: Config[Any], seats: Sequence[int]) -> None:

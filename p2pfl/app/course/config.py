@@ -43,7 +43,7 @@ from p2pfl.topology.file import dumps, load, toml_value
 
 __all__ = [
     "Config", "TopologySpec", "check_config", "course_hash", "course_text", "from_mapping", "is_course_file",
-    "load_config", "read_config", "stored_course", "to_mapping", "with_topology",
+    "load_config", "read_config", "stored_course", "to_mapping", "with_topology", "written_tables",
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
@@ -133,11 +133,7 @@ def load_config(
 
 def read_config(path: Path, course: str, profile: str, *, check: bool, code: Collection[str]) -> Config[Any]:
     """As `load_config`, but only the algorithm needs permission. The caller must call `refuse_code_from_elsewhere`."""
-    named = path
-    if path.is_dir():
-        path = path / "course.json"
-    elif path.parent == Path() and not path.suffix and not path.exists():
-        named = path = included().get(path.name, path)
+    named, path = _located(path)
     given = _read(path)
     if course and isinstance(given.get("course"), dict):
         given["course"]["name"] = course
@@ -150,6 +146,20 @@ def read_config(path: Path, course: str, profile: str, *, check: bool, code: Col
     except ConfigError as error:
         where = f"{path}{f' as {course}' if course else ''}"
         raise ConfigError("\n".join(f"{where}: {line}" for line in str(error).splitlines())) from error
+
+
+def written_tables(path: Path) -> dict[str, Any]:
+    """The tables that a course file has, without defaults. Raises ConfigError."""
+    return _read(_located(path)[1])
+
+
+def _located(path: Path) -> tuple[Path, Path]:
+    """The place that a name stands for, and the course file there."""
+    if path.is_dir():
+        return path, path / "course.json"
+    if path.parent == Path() and not path.suffix and not path.exists():
+        path = included().get(path.name, path)
+    return path, path
 
 
 def stored_course(folder: Path, code: Collection[str] = ()) -> Config[Any]:

@@ -17,9 +17,11 @@ from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "GUARDED", "HARMLESS", "Reach", "code_notes", "host_part", "reaches", "refuse_code_from_elsewhere",
+    "GUARDED", "HARMLESS", "Reach", "bare_part", "code_notes", "host_part", "reaches", "refuse_code_from_elsewhere",
     "refuse_foreign_code", "refuse_other_course",
 ]  # fmt: skip
+
+_UNUSED = ("data.", "metrics.own", "model.", "partition.", "train.function")  # by a host with only stand-ins
 
 
 def host_part(
@@ -42,6 +44,16 @@ def host_part(
         )
     data = replace(course.data, source=source or course.data.source, files=())
     model = replace(course.model, start=start)
+    return replace(course, data=data, model=model, availability=replace(course.availability, trace=""))
+
+
+def bare_part(course: Config[Any], own: Config[Any] | None, allowed: Collection[str]) -> Config[Any]:
+    """As `host_part`, for a host that neither builds the course's model nor reads its data. Raises ConfigError."""
+    if own is not None:
+        refuse_other_course(own, course_hash(course))
+        return own
+    refuse("the peer's course", (reach for reach in reaches(course) if not reach.field.startswith(_UNUSED)), allowed)
+    data, model = replace(course.data, files=()), replace(course.model, start="")
     return replace(course, data=data, model=model, availability=replace(course.availability, trace=""))
 
 

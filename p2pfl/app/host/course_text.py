@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pfl.learn.state_entries import StateEntry
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
@@ -18,10 +19,12 @@ from p2pfl.data.likeness import Likeness
 from p2pfl.data.schema import DataKind
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError, CourseError, require
+from p2pfl.learn.bare_model import BareModel
+from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.params import frozen_hash, model_hash
 from p2pfl.learn.state_entries import entries_of
 
-__all__ = ["check_model", "draft_of", "likeness_of", "read_course", "text_of"]
+__all__ = ["check_model", "draft_of", "first_model", "likeness_of", "read_course", "text_of", "withheld_start"]
 
 
 def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
@@ -45,7 +48,7 @@ def text_of(setup: Setup, hub: str, run: str, kind: DataKind) -> CourseText:
     unsent = _unsent(setup, started=bool(setup.config.model.start))
     course = replace(draft_of(setup.config, hub, run), layout=setup.plain_layout, frozen=unsent, draft=False)
     if course.layout:
-        course = replace(course, state=entries_of(setup.model.module, [name for name, _, _ in course.layout]))
+        course = replace(course, state=_state(setup))
     if setup.parts:
         return course
     return replace(course.describing(kind), shape=setup.model.layout.digest)
@@ -77,10 +80,34 @@ def _unsent(setup: Setup, *, started: bool) -> str:
 
     `started`: whether the course starts from existing weights. A server sends these to clients that train them all.
     """
-    frozen, traits = frozen_hash(setup.model.module), setup.algorithm.traits
-    if not started or (traits is not None and traits.server and traits.whole):
-        return frozen
-    return f"{frozen}{model_hash(setup.model.initial)}"
+    frozen = _frozen(setup)
+    return f"{frozen}{model_hash(setup.model.initial)}" if started and not _sends_start(setup) else frozen
+
+
+def _frozen(setup: Setup) -> str:
+    return setup.model.frozen if isinstance(setup.model, BareModel) else frozen_hash(setup.model.module)
+
+
+def _state(setup: Setup) -> tuple[StateEntry, ...]:
+    model = setup.model
+    names = [entry.name for entry in model.layout.entries]
+    return model.state if isinstance(model, BareModel) else entries_of(model.module, names)
+
+
+def _sends_start(setup: Setup) -> bool:
+    traits = setup.algorithm.traits
+    return traits is not None and traits.server and traits.whole
+
+
+def first_model(setup: Setup) -> FirstModel:
+    """The model with which a course begins. It takes long for a large model."""
+    layout = setup.model.layout
+    return FirstModel(layout.schema, layout.trainable, _frozen(setup), setup.model.initial.numpy(), _state(setup))
+
+
+def withheld_start(setup: Setup) -> str:
+    """The hash of the first weights if the hub does not send them, because each host must bring them; else empty."""
+    return model_hash(setup.model.initial) if setup.config.model.start and not _sends_start(setup) else ""
 
 
 def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:

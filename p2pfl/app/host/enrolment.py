@@ -10,23 +10,45 @@ import asyncio
 import secrets
 import shlex
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from p2pfl.app.course.bare import check_own_model, named_model, prepare_bare
 from p2pfl.app.course.build import Setup, build_topology, topology_notes
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, from_mapping, stored_course, to_mapping
 from p2pfl.app.course.identity import differences
-from p2pfl.app.course.permission import host_part, reaches, refuse_foreign_code, refuse_other_course
+from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
+from p2pfl.app.course.permission import bare_part, host_part, reaches, refuse_foreign_code, refuse_other_course
 from p2pfl.app.course.preparation import may_pool
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.seat_data import told_kind
-from p2pfl.app.host.course_text import check_model, draft_of, likeness_of, read_course, text_of
+from p2pfl.app.host.course_text import (
+    check_model,
+    draft_of,
+    first_model,
+    likeness_of,
+    read_course,
+    text_of,
+    withheld_start,
+)
 from p2pfl.app.host.inquiry import DescribeData, Inquiry, Offer
 from p2pfl.app.host.joining import OwnSeat, ask_registrar, fetch_course, offer_data, take_seat
 from p2pfl.app.host.offers import course_to_play, store_course, stored_text, vouched
 from p2pfl.app.host.options import LocalData, NodeOptions
+from p2pfl.app.host.own_code import (
+    FirstModelServer,
+    OwnCode,
+    complete_draft,
+    fetch_layout,
+    fetch_weights,
+    has_first,
+    store_first,
+    stored_first,
+)
 from p2pfl.app.host.pooling import JointPreparation
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
 from p2pfl.app.host.resume import OpenRun, StoredRun, begin, begun, concluded, left_behind, resume_run
@@ -43,8 +65,9 @@ from p2pfl.data.likeness import Likeness
 from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import OwnExport, is_table
-from p2pfl.errors import ConfigError, CourseError, PolicyError, RunReplaced, require
+from p2pfl.errors import ConfigError, CourseError, LinkError, PolicyError, RunReplaced, require
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.first_model import FirstModel
 from p2pfl.node.node import Node
 from p2pfl.node.records import Grant
 from p2pfl.topology.file import Member, loads
@@ -84,14 +107,24 @@ class Enrolment:
         data: LocalData,
         display: Display,
         vetting: Vetting | None = None,
+        code: OwnCode | None = None,
     ) -> None:
-        """`config`: its own course file, if it has one."""
+        """`config`: its own course file, if it has one; `code`: its own code, if that trains."""
         self.node, self.options, self.config, self.data, self.display = node, options, config, data, display
         self.vetting = vetting or Vetting(node, options, display)
-        self.site = SiteData(options, data, display, own_course=config is not None)
+        self.site = SiteData(options, data, display, own_course=config is not None, own_code=code is not None)
+        self._code = code
+        self._office: Registrar | None = None  # of a hub
 
     async def enrol(self) -> Enrolled:
         """Become the hub of a course, or join or resume a run. Raises UserError, CourseError."""
+        enrolled = await self._enrol()
+        if (office := self._office) is not None:
+            first, withheld = cache(partial(first_model, enrolled.setup)), withheld_start(enrolled.setup)
+            self.node.add(FirstModelServer(first, lambda peer: office.seat_of(peer) is not None, True, withheld))
+        return enrolled
+
+    async def _enrol(self) -> Enrolled:
         if self.config is not None and not self.options.peers:
             return await self._found(self.config)
         if (over := await self._conclude()) is not None:
@@ -120,23 +153,68 @@ class Enrolment:
         seats = build_topology(config.topology, ALGORITHMS[config.course.name]).n
         if not 0 <= own.seat < seats:
             raise ConfigError(f"--seat is {own.seat}; the course has seats 0 to {seats - 1}")
-        setup, blank = None, self.site.is_absent(config, own.seat)
+        blank = self.site.is_absent(config, own.seat)
         facts = self.site.before_reading(config, own.seat)
         self.vetting.check(terms_of(config), replace(facts, columns=()) if blank else facts)
-        if not blank:
-            setup = await self._prepared(config, own.seat, like or Likeness.unknown(), describes=like is None)
-        elif like is not None:
-            setup = await self.site.read(config, own.seat, like, blank=True)
+        if (first := await self._first_at_hand(config, own.seat, before)) is not None:
+            setup: Setup | None = await self._bare(config, own.seat, first, DataKind() if like is None else like.kind)
+        elif not blank:
+            setup = await self._of_hub(config, own.seat, like)
+        else:
+            setup = None if like is None else await self.site.read(config, own.seat, like, blank=True)
         signer, run = self.node.transport.signer, secrets.token_hex(8) if before is None else before.mark.run
         if before is None and signer is not None:
             grant = Grant.signed(signer, next_number(), run=run, seat=own.seat, holder=self.node.id)
             own = OwnSeat(own.seat, grant)
-        if setup is None or (like is None and self.site.is_raw(setup)):
+        if setup is None or (like is None and not setup.is_bare and self.site.is_raw(setup)):
             return await self._found_with_others(config, setup, run, own, before)
         course = await self._told(setup, run, own, before)
         enrolled = await self._opened(setup, course, own, before)
         self._receive(config, course, own, enrolled.kept.journal)
         return enrolled
+
+    async def _first_at_hand(self, config: Config[Any], seat: int, before: StoredRun | None) -> FirstModel | None:
+        """The first model of a run without data, if this host has it: from its stored run, or from its own code."""
+        if config.model.name == OWN_MODEL:
+            check_own_model(config, trains=seat in holders_of(config) and self._code is None)
+        stored = await asyncio.to_thread(stored_first, before)
+        if stored is None and self._code is not None and self._code.first is not None:
+            refuse_own_code(to_mapping(config), hooks=self._code.hooks)
+            return await asyncio.to_thread(self._code.first)
+        return stored
+
+    async def _of_hub(self, config: Config[Any], seat: int, like: Likeness | None) -> Setup:
+        """Read the hub's data. A server does without the default data set if the model is not made for it."""
+        try:
+            return await self._prepared(config, seat, like or Likeness.unknown(), describes=like is None)
+        except ConfigError as error:
+            may = self.data.unnamed and seat not in holders_of(config) and not isinstance(error, PolicyError)
+            if not may or (first := await asyncio.to_thread(named_model, config)) is None:
+                raise
+        setup = await self._bare(config, seat, first, DataKind())
+        self.display.line(f"the course has no [data], and {config.model.name} is not for digits: sites bring their own")
+        return setup
+
+    async def _bare(self, config: Config[Any], seat: int, first: FirstModel, kind: DataKind) -> Setup:
+        return await asyncio.to_thread(prepare_bare, config, seat, first, kind)
+
+    async def _first_of_client(self, config: Config[Any], inquiry: Inquiry) -> FirstModel | None:
+        """Wait for the first seat that trains. Returns the course's model if own code sits there, and tells no data."""
+        seat = inquiry.holders[0]
+        with self.node.waiting(f"the client in seat {seat}, which describes its data or brings the model"):
+            while True:
+                await inquiry.until(lambda: inquiry.is_outlined or seat in inquiry.offers)
+                if inquiry.is_outlined:
+                    return None
+                if (named := await asyncio.to_thread(named_model, config)) is not None:
+                    return named
+                unnamed = f"model.start is set, but the model comes from the client in seat {seat}; load them there"
+                require(not config.model.start, unnamed)
+                client = self.node.peer(inquiry.offers.pop(seat).peer)
+                with suppress(LinkError):  # it offers again over its next link
+                    first = await fetch_weights(client, await fetch_layout(client, is_hub=False), is_hub=False)
+                    self.display.line(f"the course begins with the model of the client in seat {seat}")
+                    return first
 
     async def _found_with_others(
         self, config: Config[Any], raw: Setup | None, run: str, own: OwnSeat, before: StoredRun | None
@@ -151,9 +229,9 @@ class Enrolment:
         outline = None if raw is None else self.site.description(raw, own.seat)
         enrolled: Enrolled | None = None
 
-        async def finish(kind: DataKind, whose: str) -> CourseText:
+        async def finish(kind: DataKind, whose: str, setup: Setup | None = None) -> CourseText:
             nonlocal enrolled
-            setup = await self.site.read(config, own.seat, Likeness(kind, whose), blank=raw is None, raw=raw)
+            setup = setup or await self.site.read(config, own.seat, Likeness(kind, whose), blank=raw is None, raw=raw)
             course = (await asyncio.to_thread(text_of, setup, draft.registrar, run, kind)).signed(signer)
             enrolled = await self._enrolled(await self._bounded(setup, own.seat, run), course, kept, received=True)
             return course
@@ -169,8 +247,9 @@ class Enrolment:
             self.node.add(inquiry := Inquiry(told, holders, office.seat_of, adopt))
             # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
             await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
-            with self.node.waiting(f"the client in seat {holders[0]}, which describes its data"):
-                await inquiry.until(lambda: inquiry.course.data is not None or not inquiry.course.draft)
+            if (first := await self._first_of_client(config, inquiry)) is not None:
+                bare = await self._bare(config, own.seat, first, DataKind())
+                await inquiry.complete(await finish(DataKind(), "the first client", bare))
             if enrolled is not None:
                 return enrolled
             self.node.add(courier := CourseServer(inquiry.course))
@@ -212,6 +291,7 @@ class Enrolment:
         if course.registrar == self.node.id:
             self.node.add(registrar, SourceServer(sources_of(config)))
             self.node.members.given_up = registrar.given_up
+            self._office = registrar
         else:
             first = course.registrar[:10]
             self.display.line(f"note: only node {first}, which began this run, can give seats to new nodes")
@@ -227,7 +307,10 @@ class Enrolment:
         """Print how other nodes join."""
         addresses, options = self.node.given_addresses, self.options.for_others(self.node.id)
         shown = self.options.advertise or map(by_ip_address, addresses)
-        lines = [f"others join with: python -m p2pfl.node --peers {address}{options}" for address in shown]
+        if config.model.name == OWN_MODEL:
+            lines = [f"others join with: p2pfl.join({address!r}, model)" for address in shown]
+        else:
+            lines = [f"others join with: python -m p2pfl.node --peers {address}{options}" for address in shown]
         if self.options.invite and addresses:
             invitation = offer(self.options, self.node.id, addresses)
             lines = ["others join with the invitation that `p2pfl invite` prints in this folder"]
@@ -266,14 +349,47 @@ class Enrolment:
             config = self.own_part(course)
             self._show(config, course)
             await self._vet(config, course, before)
-            if before is None:
-                wish = Join(course_hash(config), self.options.name, self.options.seat)
-                own = await take_seat(self.node, course.registrar, course.run, wish)
-            else:
-                own = OwnSeat(before.mark.seat, before.mark.grant)
+            if self._is_bare(config):
+                return await self._join_bare(course, config, before)
+            own = await self._seat(course, before)
             if course.draft:
                 return await self._join_draft(course, config, own, before)
             return await self._opened(await self._fitted(course, own.seat), course, own, before, received=True)
+
+    async def _seat(self, course: CourseText, before: StoredRun | None) -> OwnSeat:
+        if before is not None:
+            return OwnSeat(before.mark.seat, before.mark.grant)
+        wish = Join(course.hash, self.options.name, self.options.seat)
+        return await take_seat(self.node, course.registrar, course.run, wish)
+
+    def _is_bare(self, config: Config[Any]) -> bool:
+        """Whether this host joins a course without building its model and reading its data."""
+        return self._code is not None or config.model.name == OWN_MODEL
+
+    async def _join_bare(self, course: CourseText, config: Config[Any], before: StoredRun | None) -> Enrolled:
+        """Join with the site's own code, or in a seat that only aggregates. The first model comes from the hub."""
+        code, hub, holders = self._code, self.node.peer(course.registrar), holders_of(config)
+        own_first = None if code is None else code.first
+        if code is None:
+            check_own_model(config, trains=self.options.seat is None or self.options.seat in holders)
+        else:
+            refuse_own_code(to_mapping(config), hooks=code.hooks)
+        if course.draft:
+            giving = replace(self.site.before_reading(config, self.options.seat), gives_model=True)
+            await self._seat(course, before)
+            course = await complete_draft(
+                self.node, course, own_first, partial(self.vetting.check, terms_of(config), giving)
+            )
+            config = self.own_part(course)
+        first = await asyncio.to_thread(stored_first, before)
+        told = first or await fetch_layout(hub, is_hub=True)
+        if code is not None:
+            await asyncio.to_thread(code.check, replace(course, layout=told.layout, frozen=told.frozen))
+        own = await self._seat(course, before)
+        self.vetting.check(terms_of(config), self.site.before_reading(config, own.seat, course.columns))
+        first = told if isinstance(told, FirstModel) else await fetch_weights(hub, told, own_first, is_hub=True)
+        setup = await self._bare(config, own.seat, first, course.kind)
+        return await self._opened(setup, course, own, before, received=True)
 
     async def _vet(self, config: Config[Any], course: CourseText, before: StoredRun | None) -> None:
         """Check all that can be known without a seat. Raises PolicyError."""
@@ -282,7 +398,8 @@ class Enrolment:
         self.vetting.check(terms, self.site.before_reading(config, seat, course.columns))
         source, counts = config.data.source, bool(terms.sums) or self.options.min_rows is not None or course.draft
         alike = config.partition.scheme == "own" and is_table(Path(source)) and "{seat}" not in source
-        if before is None and counts and alike and not self.options.without_data:  # a table is quick to read twice
+        reads = not (self.options.without_data or self._is_bare(config))
+        if before is None and counts and alike and reads:  # a table is quick to read twice
             any_seat = holders_of(config)[0]
             setup = await self.site.read(config, any_seat, likeness_of(course))
             facts = self.site.facts(setup, any_seat, describes=course.draft and course.data is not None)
@@ -377,7 +494,10 @@ class Enrolment:
         if before is None:
             return None
         mark, (config, like) = before.mark, _as_begun(self._stored(before), before)
-        setup = await self.site.read(config, mark.seat, like, blank=self.site.is_absent(config, mark.seat))
+        if (first := await asyncio.to_thread(stored_first, before)) is not None:
+            setup = await self._bare(config, mark.seat, first, DataKind() if like is None else like.kind)
+        else:
+            setup = await self.site.read(config, mark.seat, like, blank=self.site.is_absent(config, mark.seat))
         own = OwnSeat(mark.seat, mark.grant)
         return await self._opened(setup, await self._told(setup, mark.run, own, before), own, before)
 
@@ -399,6 +519,9 @@ class Enrolment:
             refuse_other_course(self.config, course.hash, course.text)
             allowed = (*allowed, self.config.course.name)
         agreed, source = read_course(course, allowed), self.data.source
+        if self._is_bare(agreed):
+            config = bare_part(agreed, self.config, self.options.code)
+            return replace(config, data=agreed.data)
         if (self.options.without_data or self.options.dry_run) and not source and agreed.data.source not in SOURCES:
             source = _NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
@@ -420,13 +543,10 @@ class Enrolment:
         if self.config is not None:
             return self.config
         try:
-            return host_part(
-                stored_course(before.path, self.options.code),
-                None,
-                self.data.source,
-                self.options.code,
-                self.data.start,
-            )
+            stored = stored_course(before.path, self.options.code)
+            if has_first(before):
+                return bare_part(stored, None, self.options.code)
+            return host_part(stored, None, self.data.source, self.options.code, self.data.start)
         except ConfigError as error:
             raise ConfigError(f"cannot resume {before.path}: {error}; or start a new run with --fresh") from error
 
@@ -444,11 +564,13 @@ class Enrolment:
 
     async def _enrolled(self, setup: Setup, course: CourseText, kept: OpenRun, *, received: bool) -> Enrolled:
         """Store the hosts' agreement about their data. `received`: others have shaped the course, so it is stored."""
-        export = await asyncio.to_thread(self.site.export, setup.config, kept.mark.seat)
+        export = await asyncio.to_thread(self.site.export, setup.config, None if setup.is_bare else kept.mark.seat)
         enrolled, kind = Enrolled(setup, CourseServer(course), kept, export), course.kind
         if not setup.parts:  # with this host's own values in place of withheld ones
             kind = replace(kind, features=setup.dataset.features, classes=setup.dataset.classes)
         try:
+            if setup.is_bare and not has_first(kept):
+                await store_first(kept.journal, first_model(setup))
             await Agreement(kind, setup.config.data.standardise, setup.config.data.prepare).keep(kept.journal)
             if received:
                 await store_course(kept.journal, course)

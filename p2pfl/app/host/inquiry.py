@@ -66,6 +66,11 @@ class Inquiry:
     offers: dict[int, Offer] = field(default_factory=dict)
     _turn: asyncio.Condition = field(default_factory=asyncio.Condition)
 
+    @property
+    def is_outlined(self) -> bool:
+        """Whether the kind of the course's data is known."""
+        return self.course.data is not None or not self.course.draft
+
     @FetchDraft.handler
     async def fetch(self, request: FetchDraft, peer: Peer) -> CourseText:
         return self.course.for_peer(placeholders=request.placeholders)

@@ -10,15 +10,13 @@ from typing import Annotated, Any, Generic, Literal, TypeVar
 import tyro
 
 from p2pfl.app.course.compute_options import ComputeOptions
-from p2pfl.app.course.config import Config
+from p2pfl.app.course.config import Config, written_tables
 from p2pfl.app.course.options import last_value, parse, parse_course
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, require
-from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
-from p2pfl.privacy.ledger import Limit
 
 __all__ = ["NODE", "Hosting", "Joining", "LocalData", "NodeOptions", "Preset", "host_command"]
 
@@ -54,11 +52,6 @@ class NodeOptions(SiteOptions):
     compare_alone: Literal["auto", "always", "never"] = field(default="auto", kw_only=True)
     """After the run, train a model at this site alone, to show whether the site has gained. auto: only if that takes
     a few seconds. The result stays at this site."""
-    privacy_ledgers: Path = field(default_factory=usual_folder)
-    """Folder of the privacy ledgers, which record the privacy loss of this host's data in all runs. Never delete it."""
-    privacy_data: str = USUAL_DATA
-    """Name of the data set that this node trains on. Each name has its own privacy budget, shared by all nodes with the
-    same name. Use two names only if no person's data are in both sets."""
 
     def __post_init__(self) -> None:
         SiteOptions.__post_init__(self)
@@ -73,13 +66,6 @@ class NodeOptions(SiteOptions):
         for pair in self.column:
             sentence = f"--column has {pair!r}; write the course's name and yours, as in --column age=years"
             require(all(pair.partition("=")), sentence)
-        _ = self.ledgers  # checks the name of the data
-
-    @property
-    def ledgers(self) -> HostLedgers:
-        """The privacy ledgers of this host, with the limit of --epsilon-max."""
-        limit = Limit(self.epsilon_max, self.epsilon_delta) if self.epsilon_max else None
-        return HostLedgers(self.privacy_ledgers, self.privacy_data, limit)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +89,8 @@ class LocalData:
     """The column to predict, if this host's own table has another name for it than the course."""
     start: Annotated[str, tyro.conf.Suppress] = ""
     """See LocalModel."""
+    unnamed: Annotated[bool, tyro.conf.Suppress] = field(default=False, kw_only=True)
+    """Whether this host's course file and options say nothing about data."""
     drop: tuple[str, ...] = ()
     """Columns of this host's table to leave out. Those that the course does not use are left out anyway."""
     missing: str = ""
@@ -174,7 +162,8 @@ def host_command(arguments: list[str], preset: Preset = NODE) -> tuple[NodeOptio
         raise ConfigError(
             "this node has neither --listen nor --peers, so it could never connect; give one, such as --listen :7700"
         )
-    return hosting.node, hosting.config, LocalData()
+    unnamed = hosting.config.data == DataSpec() and "data" not in written_tables(Path(course))
+    return hosting.node, hosting.config, LocalData(unnamed=unnamed and not any(a.startswith("--data") for a in rest))
 
 
 def _without_course(arguments: list[str]) -> tuple[list[str], str | None]:

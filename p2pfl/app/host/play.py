@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from p2pfl.app.host.replaced_runs import following
@@ -38,13 +38,22 @@ class Played:
     statistics: NodeStatistics
 
 
-async def play(node: Node, kept: OpenRun, display: Display, roles: Iterable[object], classes: int = 0) -> Played:
+async def play(
+    node: Node,
+    kept: OpenRun,
+    display: Display,
+    roles: Iterable[object],
+    classes: int = 0,
+    reported: dict[int, dict[str, float]] | None = None,
+) -> Played:
     """Run these roles to their end, in this node's seat. `classes`: the number of classes in the data, if any.
+
+    `reported`: filled meanwhile with the metrics of the site's own training, by round from 1, to be recorded too.
 
     Raises RunReplaced if the server of this client begins another run.
     """
     began = time.monotonic()
-    recording = _Recording(node, kept.folder, display, classes)
+    recording = _Recording(node, kept.folder, display, classes, {} if reported is None else reported)
     node.observe(recording)
     display.log_to(kept.folder.log)
     if kept.mark.grant is None and node.transport.signer is not None:
@@ -61,6 +70,8 @@ async def play(node: Node, kept: OpenRun, display: Display, roles: Iterable[obje
             await node.run()
     finally:
         remembering.cancel()
+        for round in sorted(recording.reported):  # rounds that another node has ended
+            kept.folder.metrics(**asdict(RoundEnded(round, 1, recording.of_training(round))))
     return Played(recording.metrics, time.monotonic() - began, node.statistics())
 
 
@@ -118,12 +129,14 @@ class _Recording:
     folder: RunFolder
     display: Display
     classes: int
+    reported: dict[int, dict[str, float]]
     metrics: dict[str, float] = field(default_factory=dict)
 
     def push(self, event: Event) -> None:
         if isinstance(event, ClientsEvaluated):
             self.folder.clients(event.round, event.clients)
         if isinstance(event, RoundEnded):
+            event = replace(event, metrics={**self.of_training(event.round), **event.metrics})
             self.metrics = event.metrics or self.metrics
             counts, before = self.node.statistics(), self.folder.earlier[-1:]
             traffic = counts.bytes_sent + counts.bytes_received + sum(row.get("bytes", 0) for row in before)
@@ -131,6 +144,10 @@ class _Recording:
             self.display.row("round", **asdict(event))
             if warning := diverging(event.round, event.metrics, self.classes):
                 self.display.line(warning)
+
+    def of_training(self, round: int) -> dict[str, float]:
+        """Take the metrics that the site's own training has reported. Their names tell them from evaluations."""
+        return {f"train_{name.removeprefix('train_')}": value for name, value in self.reported.pop(round, {}).items()}
 
     def finish(self) -> None:
         return None

@@ -15,6 +15,7 @@ import numpy as np
 from p2pfl.app.course.build import Setup, build_topology, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.preparation import hides_figures, pools
 from p2pfl.app.course.seat_data import AlreadyRead, settled, told_kind, why_without_data
 from p2pfl.app.host.options import LocalData, NodeOptions
@@ -52,9 +53,12 @@ class SiteData:
     data: LocalData
     display: Display
     own_course: bool
+    own_code: bool = False  # whether its user's code reads the data, so that p2pfl reads none
 
     def is_absent(self, config: Config[Any], seat: int) -> bool:
         """Whether this host starts without data; if so, print it. Raises ConfigError if the course needs data here."""
+        if self.own_code or config.model.name == OWN_MODEL:
+            return True
         if not (why := why_without_data(config, holders_of(config), seat, chosen=self.options.without_data)):
             return False
         tested = "on the clients" if getattr(config.course, "evaluate", "none") == "clients" else "nowhere"
@@ -91,6 +95,9 @@ class SiteData:
     def before_reading(self, config: Config[Any], seat: int | None, features: Sequence[str] = ()) -> SiteFacts:
         """The facts that need no data. `seat`: None if the hub chooses it; `features`: those that the hub has named."""
         trains = not self.options.without_data and (seat is None or seat in holders_of(config))
+        if self.own_code:
+            named = columns_of(features, self.options)
+            return SiteFacts(seat=seat, trains=trains, own_course=self.own_course, own_code=True, columns=named)
         spec = self._own(config)
         columns: tuple[str, ...] = ()
         if not self.options.without_data and spec.source not in SOURCES and (features or is_table(Path(spec.source))):

@@ -9,43 +9,52 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import ExitStack
+from contextlib import AbstractAsyncContextManager, ExitStack
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
 from torch import Tensor
 
-from p2pfl.app.course.build import attack_notes, compression_notes, data_notes, privacy_notes, scaling_figures
+from p2pfl.app.course.build import Setup, attack_notes, compression_notes, data_notes, privacy_notes, scaling_figures
 from p2pfl.app.course.compute_options import device_figures, device_lines, make_compute
 from p2pfl.app.course.config import Config, course_hash
+from p2pfl.app.course.own_code import BY_STEP_LENGTH, CORRECTING
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.host.options import NODE, LocalData, NodeOptions, Preset, host_command
+from p2pfl.app.host.own_code import OwnCode
 from p2pfl.app.host.play import Played, play, print_saved_report, report
 from p2pfl.app.host.service.process import HostProgram, NodeProcess, Preview, run_program
 from p2pfl.app.host.service.supervisor import supervise
-from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.tracker_processes import tracked
+from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.status.of_setup import facts_of
 from p2pfl.app.terminal.exit_codes import Exit, at_last
 from p2pfl.app.verdict.judge import Judge
 from p2pfl.app.verdict.pooling import MetricsPool
+from p2pfl.compute.array_functions import ArrayFunctions, ArrayResult
 from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.checkpointed import Checkpointed
+from p2pfl.compute.inline import Inline
+from p2pfl.compute.job import Compute
 from p2pfl.compute.meter import FlopMeter
+from p2pfl.compute.own_code import OwnCompute
 from p2pfl.compute.secret_seeds import SecretSeeds
 from p2pfl.errors import CourseError
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.learn.training.progress import Checkpoints
+from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.rounds.durable import CheckpointFound
@@ -60,19 +69,32 @@ log = logging.getLogger("p2pfl.app")
 class TrainerNode:
     """One run of a node on this host."""
 
-    def __init__(self, options: NodeOptions, config: Config[Any] | None, data: LocalData) -> None:
-        """Raises UserError for keys, trust policies and certificates that cannot work."""
-        self._compute = make_compute(options.compute, auto="threads")
+    def __init__(
+        self,
+        options: NodeOptions,
+        config: Config[Any] | None,
+        data: LocalData,
+        code: OwnCode | None = None,
+        vetting: Vetting | None = None,
+        process: NodeProcess | None = None,
+    ) -> None:
+        """`code`: the site's own code, if that trains; `vetting`, `process`: those of a client that has them already.
+
+        Raises UserError for keys, trust policies and certificates that cannot work.
+        """
+        self._compute: Compute = make_compute(options.compute, auto="threads") if code is None else Inline()
+        self._code = code
+        self._reported: dict[int, dict[str, float]] = {}
         self._started = time.perf_counter()
-        self._meter = FlopMeter()
+        self._meter = FlopMeter(0.0 if code is None else None)
         self._attempts = Attempts()
         self._options = options
         self._config = config
         self._data = data
         source = data.source or (config.data.source if config and options.peers else "")
-        self._process = NodeProcess(options, data=source)
+        self._process = process or NodeProcess(options, data=source)
         self._display = self._process.display
-        self._vetting = Vetting(self.node, options, self._display, self._process.board.sent)
+        self._vetting = vetting or Vetting(self.node, options, self._display, self._process.board.sent)
 
     @property
     def node(self) -> Node:
@@ -89,13 +111,14 @@ class TrainerNode:
         self._vetting.show(*review)
 
     def _enrolment(self, config: Config[Any] | None) -> Enrolment:
-        return Enrolment(self.node, self._options, config, self._data, self._display, self._vetting)
+        return Enrolment(self.node, self._options, config, self._data, self._display, self._vetting, self._code)
 
-    async def run(self) -> RunFolder:
-        """Run the course to its end. Returns the run folder."""
+    async def run(self, up: AbstractAsyncContextManager[object] | None = None) -> RunFolder:
+        """Run the course to its end. Returns the run folder. `up`: ends the node, if it has been started already."""
+        node = self.node
         with ExitStack() as held:
             try:
-                async with self._process.up() as node:
+                async with up or self._process.up():
                     config = with_stored_defaults(
                         self._options, node.id, self._config, self._display, self._options.code
                     )
@@ -111,9 +134,10 @@ class TrainerNode:
                     roles = await offload(enrolled.setup.model.layout.numel, self._roles, enrolled)  # reads their state
                     self._keep_models(enrolled, roles)
                     self._begin_status(enrolled, roles)
+                    await self._enter(enrolled)
                     playing, classes = (enrolled.courier, *roles), len(enrolled.setup.dataset.classes)
                     pool = MetricsPool(node, enrolled.setup, enrolled.kept.journal, self._options.rows)
-                    played = await play(node, enrolled.kept, self._display, playing, classes)
+                    played = await play(node, enrolled.kept, self._display, playing, classes, self._reported)
                     judge = self._judge(enrolled, played, roles)
                     pooled = await pool.pooled(judge) if judge else None
                 verdict = await judge.verdict(pooled) if judge else {}  # no other node waits for this
@@ -133,6 +157,8 @@ class TrainerNode:
         self._process.probed.model_bytes = 4 * setup.model.layout.numel  # float32
         self._display.line(f"seat {seat} of {setup.topology.n} ({setup.topology.family})")
         self._display.detail(repr(setup.topology))
+        if setup.is_bare:
+            self._compute = self._own_compute(enrolled)
         if seat in setup.shards:
             self._display.detail(f"training is computed by {self._compute!r}")
         exposed: list[str] = []
@@ -140,16 +166,17 @@ class TrainerNode:
             strangers = stranger_notes(setup.config.course, self._options.policies) if seat else []
             exposed = [*privacy_notes(setup.config), *strangers]
         config = setup.config
-        said = (*code_notes(config), *exposed, *attack_notes(config), *compression_notes(config), *data_notes(setup))
+        code, data = ([], _bare_notes(setup, self._code)) if setup.is_bare else (code_notes(config), data_notes(setup))
+        said = (*code, *exposed, *attack_notes(config), *compression_notes(config), *data)
         for note in said:
             self._display.line(f"note: {note}")
         if config.train.function and seat in setup.shards:
             self.node.announce_pauses()
         compute = self._attempts.on(seat, self._meter.on(self._compute))
-        if seconds := self._checkpoint_seconds(config, seat):
+        if not setup.is_bare and (seconds := self._checkpoint_seconds(config, seat)):
             plan = Checkpoints(str(kept.folder.path), seconds)
             compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))
-        if secret := self._vetting.secret(kept.mark, named_by_course=True):
+        if secret := self._secret(enrolled):
             compute = SecretSeeds(compute, secret)
         floors = self._options.floors
         if terms_of(config).sums and seat in setup.shards:
@@ -160,6 +187,46 @@ class TrainerNode:
             journal=kept.journal,
             floors=floors,
         )
+
+    def _secret(self, enrolled: Enrolled) -> bytes:
+        mark, code = enrolled.kept.mark, self._code
+        named = code is None or (bool(code.path) and code.path == enrolled.setup.trains[mark.seat].function)
+        return self._vetting.secret(mark, named_by_course=named)
+
+    def _own_compute(self, enrolled: Enrolled) -> Compute:
+        """The site's own code as a compute. Its results must keep the policy, and its metrics are recorded."""
+        setup, seat, code = enrolled.setup, enrolled.kept.mark.seat, self._code
+        terms, name = terms_of(setup.config), setup.config.course.name
+        facts = SiteFacts(seat=seat, trains=seat in setup.shards, own_course=self._config is not None, own_code=True)
+
+        def trained(round: int, result: ArrayResult) -> None:
+            self._vetting.check(terms, replace(facts, rows=result.num_examples or None))
+            if self._process.board.tracker.facts.view == "client":  # its role ends no rounds
+                self.node.emit(RoundStarted(round + 1, 1))
+                self.node.emit(RoundEnded(round + 1, 1, result.metrics))
+            else:
+                self._reported[round + 1] = result.metrics
+
+        fit, score, hooks = (None, None, False) if code is None else (code.fit, code.score, code.hooks)
+        return OwnCompute(
+            functions=ArrayFunctions(fit, score, setup.layout, corrects=hooks),
+            seat=seat,
+            spec=setup.trains[seat],
+            shard=setup.shards.get(seat),
+            corrects=name in CORRECTING,
+            by_step_length=name in BY_STEP_LENGTH,
+            secret=self._secret(enrolled),
+            trained=trained,
+            evaluated=lambda rows: self._vetting.check(terms, replace(facts, measured_rows=rows or None)),
+        )
+
+    async def _enter(self, enrolled: Enrolled) -> None:
+        """Tell the site's own code of its seat. Raises ConfigError if its model has changed since the run began."""
+        if self._code is not None:
+            course, model = enrolled.courier.course, enrolled.setup.model
+            assert isinstance(model, BareModel), "own code has the module"
+            await asyncio.to_thread(self._code.check, replace(course, layout=model.layout.schema, frozen=model.frozen))
+            self._code.entered(replace(course, state=model.state), enrolled.kept, holders_of(enrolled.setup.config))
 
     def _checkpoint_seconds(self, agreed: Config[Any], seat: int) -> float:
         """The time between checkpoints: from the option, else from this host's course file, else from the course."""
@@ -200,6 +267,14 @@ class TrainerNode:
         layout, more["verdict"] = ArrayLayout(setup.model.layout.schema), verdict
         report(enrolled.kept, self._display, played, layout, params.numpy(), train_flops=self._meter.flops, **more)
         enrolled.kept.folder.adapter(setup.model.module)
+
+
+def _bare_notes(setup: Setup, code: OwnCode | None) -> list[str]:
+    """A note if a script gets no rounds, or if a server would test the model, but has nothing to test it with."""
+    if code is not None and not setup.shards:
+        return ["this seat only aggregates, so your code does not train here"]
+    idle = not setup.shards and code is None and getattr(setup.config.course, "evaluate", "") == "server"
+    return ["this node has no data, so the model is tested nowhere; set course.evaluate to 'clients'"] if idle else []
 
 
 def run_host(arguments: list[str], preset: Preset = NODE) -> int:

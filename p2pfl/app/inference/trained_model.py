@@ -113,6 +113,8 @@ def open_run(folder: Path, code: Collection[str] = (), seat: int | None = None) 
     vertical = ALGORITHMS[config.course.name].part is not None
     require(not vertical, f"{folder} has a model whose parts belong to several parties; use p2pfl predict")
     inputs = inputs_in(folder, config)[WHOLE]
+    own = f"only the sites' own code can run the model of {folder}; load {MODEL} there, with safetensors"
+    require(bool(inputs.kind.shape), own)
     unscaled = config.data.standardise is True and inputs.standardised is None and inputs.kind.scaling is None
     sentence = f"{folder} is of a node without data, and data.standardise is true, so each node has a scale of its own"
     require(not unscaled, f"{sentence}; use the run folder of a client")

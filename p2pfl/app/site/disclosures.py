@@ -140,6 +140,13 @@ DISCLOSURES = (
     Disclosure(
         "The names of its columns, and the shape of an example", "first", "every node", (Reveals.DESCRIPTION,), _of_rows
     ),
+    Disclosure(
+        "The weights with which the course begins, if sites train with their own code",
+        "first",
+        "every node",
+        (Reveals.FIRST_MODEL,),
+        _of_rows,
+    ),
     Disclosure("Values of categories and classes", "first", "every node", (), _values),
     Disclosure("The mean and the deviation of each column, or the mean rating", "first", "every node", (), _means),
     Disclosure(

@@ -14,10 +14,10 @@ from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.secure_settings import HOOD
 
-__all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "refuse"]
+__all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "protection_of", "refuse"]
 
 _NOISE = 'require = "noise"'
-_OWN_CODE = "your own code cannot keep this rule, so let p2pfl train a course that does with p2pfl join"
+_NO_TORCH = "a client without torch cannot keep this rule, so install torch and join a course that does"
 _SHOWN = 8  # names in a sentence
 
 
@@ -37,7 +37,11 @@ class SiteFacts:
     own_course: bool = False
     """Whether its user has given the course file."""
     own_code: bool = False
-    """Whether its user's code reads the data and trains. Such a client can neither mask its update nor add noise."""
+    """Whether its user's code reads the data and trains."""
+    without_torch: bool = False
+    """Whether it sends the results of that code as they are. It can neither mask its update nor add noise."""
+    gives_model: bool = False
+    """Whether the course would begin with the weights of that code's model."""
     rows: int | None = None
     """The rows that it trains on."""
     repeats: int = 0
@@ -67,7 +71,7 @@ class Breach:
 
 def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
-    checks = (_abilities, _sums, _noise, _rows, _columns, _values)
+    checks = (_abilities, _first_weights, _sums, _noise, _rows, _columns, _values)
     return [breach for check in checks for breach in check(policy, terms, site)]
 
 
@@ -91,19 +95,36 @@ def columns_of(features: Iterable[str], policy: Policy) -> tuple[str, ...]:
     return tuple(found)
 
 
-def _abilities(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
-    """A client never runs a course whose protection it cannot give, whatever its hub offers."""
+def protection_of(terms: Terms) -> str:
+    """The setting by which a course keeps a client's whole, plain model from a server; empty if there is none."""
     promised = {
         f"course.privacy is {terms.sums!r}": bool(terms.sums),
         f"privacy.mode is {terms.noise.mode!r}": not terms.noise.plain,
         f"course.name is {terms.algorithm!r}": terms.family in ("personal", "gossip", "vertical"),
         "course.private is set": bool(terms.tables["course"].get("private")),
     }
-    if site.own_code and (setting := next((words for words, is_set in promised.items() if is_set), "")):
+    return next((words for words, is_set in promised.items() if is_set), "")
+
+
+def _abilities(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """A client never runs a course whose protection it cannot give, whatever its hub offers."""
+    if site.without_torch and (setting := protection_of(terms)):
         yield Breach(
             "own code",
-            f"{setting}, but a client with training code of its own would send its whole model to the server in the "
-            "clear; ask the hub for a course without it, or let p2pfl train the course's model with p2pfl join",
+            f"{setting}, but a client without torch would send its whole model to the server in the clear; install "
+            "torch, or ask the hub for a course without it",
+        )
+
+
+def _first_weights(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """No mask and no noise covers them, and the site's code may have trained them before."""
+    rules = (*policy.sum_rules, *[_NOISE] * (policy.require == "noise"), *["epsilon_max"] * bool(policy.epsilon_max))
+    if site.gives_model and rules and not site.own_course:
+        yield Breach(
+            rules[0],
+            f"the policy has {rules[0]}, but the hub has no model, and asks for the weights of yours in the clear; if "
+            "they were not trained on your data, give the course yourself with p2pfl.join(..., course=FILE), or else "
+            "let another site join first",
         )
 
 
@@ -118,7 +139,7 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
             yield Breach(
                 rule,
                 f"the policy has {rule}, but the course has no secure sum, so others would see this site's {shown}; "
-                f"{_OWN_CODE if site.own_code else fix}, or remove the rule",
+                f"{_NO_TORCH if site.without_torch else fix}, or remove the rule",
             )
         return
     rounds = terms.setting("rounds", 0)
@@ -170,7 +191,7 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     for rule in (*rules, *(["epsilon_max"] if policy.epsilon_max else [])):
         if terms.noise.plain:
             cause = "privacy.mode of the course is 'plain', which adds no noise; "
-            cause += _OWN_CODE if site.own_code else "ask the hub for 'ddp' or 'ldp'"
+            cause += _NO_TORCH if site.without_torch else "ask the hub for 'ddp' or 'ldp'"
         elif terms.noise.mode == "cdp" and site.trains and not (site.own_course and rule != _NOISE):
             cause = "privacy.mode of the course is 'cdp': its server would see this host's updates without noise; "
             cause += "ask the hub for 'ddp' or 'ldp'" if rule == _NOISE else "if you trust it, give --course FILE"

@@ -155,6 +155,8 @@ class Judge:
     def _obstacle(self) -> str:
         """Why the final model is not measured here; empty if it is."""
         setup = self.setup
+        if setup.is_bare:
+            return "only the sites' own code has the data, so p2pfl has no held-out rows to measure the model on"
         if setup.parts:
             return "the party with the labels measures the model"
         if setup.dataset.vocabulary:
@@ -174,7 +176,7 @@ class Judge:
     def _assessed(self, pooled: Pooled) -> Verdict:
         """The verdict without the comparison."""
         config, found = self.setup.config, self.predictions
-        notes = [training_rows_note(to_mapping(config), self.metrics)]
+        notes = [] if self.setup.is_bare else [training_rows_note(to_mapping(config), self.metrics)]
         quality: Quality | None
         if pooled.quality is not None:
             quality, scope = pooled.quality, f"pooled over {pooled.sites} sites"
@@ -208,7 +210,7 @@ class Judge:
     async def _compared(self, quality: Quality) -> Comparison:
         setup, config = self.setup, self.setup.config
         trains = self.seat is None or self.seat in setup.shards
-        if self.compare == "never" or not trains or config.course.name == "local" or setup.parts:
+        if self.compare == "never" or not trains or config.course.name == "local" or setup.parts or setup.is_bare:
             return Comparison()
         if setup.dataset.vocabulary:
             return Comparison(skipped="that is not done for language models")

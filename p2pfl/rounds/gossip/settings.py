@@ -69,10 +69,11 @@ class GossipSettings:
         told = {name: value for name, value in found.items() if value is not None}
         if not self.is_due(learner.seat, round):
             return told
+        learner = learner.at(round)
         if self.evaluate in ("test", "both") and learner.test is not None:
             told |= await learner.figures(params, learner.test)
         if self.is_personal or self.evaluate in ("clients", "both"):
-            own = await learner.figures(params, learner.at(round).measured)
+            own = await learner.figures(params, learner.measured)
             told |= {f"{CLIENT}{name}": value for name, value in own.items()}
         return told
 

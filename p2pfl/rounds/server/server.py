@@ -198,7 +198,7 @@ class Leader:
         if (round + 1) % self._settings.evaluate_every and round + 1 < self._settings.rounds:
             return found
         if where in ("server", "both") and self._learner.test is not None:
-            found |= await self._learner.figures(self.params, self._learner.test)
+            found |= await self._learner.at(round).figures(self.params, self._learner.test)
         if where in ("clients", "both"):
             found |= await self._clients.figures(node, round, await self._serve())
         return found

@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError, IdentityError
 
 
 def test_every_option_is_a_keyword() -> None:
-    assert {name for name, _ in _places()} == {"peers", "dry_run", *NodeKeywords.__annotations__}
+    assert {"course", *(name for name, _ in _places())} == {"peers", "dry_run", *NodeKeywords.__annotations__}
 
 
 def test_keywords_are_as_good_as_a_command_line() -> None:

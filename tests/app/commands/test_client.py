@@ -238,14 +238,17 @@ async def test_who_is_killed_goes_on_by_the_same_command_and_nothing_counts_twic
     ],
     ids=["scaffold", "compressed", "dpsgd"],
 )
-async def test_a_course_whose_clients_do_more_is_refused(changed: str, tmp_path: Path) -> None:
+async def test_without_torch_a_course_whose_clients_do_more_is_refused(
+    changed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pfl.app.client.array_client._has_torch", lambda: False)
     course = tmp_path / "course.toml"
     course.write_text(changed)
     hub = leading(course, tmp_path / "0")
     leads = asyncio.create_task(hub.run())
     async with asyncio.timeout(30):
         options = SiteOptions(identity=tmp_path / "client.key", peers=(await address(hub),))
-        with pytest.raises(ConfigError, match=r"do more than train|in the clear"):
+        with pytest.raises(ConfigError, match=r"torch"):
             await ArrayClient(options, lambda weights: (weights, 1, 0.0), None).run()
     leads.cancel()
     await asyncio.wait([leads])

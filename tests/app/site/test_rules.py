@@ -146,7 +146,14 @@ def test_columns() -> None:
     "tables", [SUM, noisy("ldp"), noisy("cdp"), VERTICAL, *({"course": {"name": n}} for n in ("dpsgd", "fedper"))]
 )
 def test_a_client_with_its_own_code_plays_only_what_it_can_protect(tables: dict[str, Any]) -> None:
-    assert broken({}, tables, own_code=True) == ["own"]
+    assert broken({}, tables, own_code=True, without_torch=True) == ["own"]
+    assert "own" not in broken({}, tables, own_code=True), "the ordinary roles mask its update, and add the noise"
+
+
+def test_the_first_weights_of_a_site_leave_only_with_its_consent() -> None:
+    policy, giving = {"require": "secure-sum"}, {"own_code": True, "gives_model": True}
+    assert broken(policy, SUM, **giving) and not broken(policy, SUM, own_code=True)
+    assert not broken(policy, SUM, own_course=True, **giving) and not broken({}, SUM, **giving)
 
 
 @pytest.mark.parametrize(

@@ -53,14 +53,15 @@ class FlowerApp:
         self._entries: Sequence[StateEntry] = ()
         self._state: StateDict | None = None
 
-    def enter(self, seat: int, clients: int, entries: Sequence[StateEntry] = ()) -> None:
+    def enter(self, seat: int, clients: int, entries: Sequence[StateEntry] = (), *, place: int | None = None) -> None:
         """Tell the app its place among the clients, from 0, unless its user has chosen one.
 
-        `entries`: the state dict of the course's model, if it differs from the arrays of the vector.
+        `entries`: the state dict of the course's model, if it differs from the arrays of the vector. `place`: by
+        default that of a star, whose server has seat 0.
         """
-        place = {"partition-id": seat - 1, "num-partitions": clients}
+        usual = {"partition-id": seat - 1 if place is None else place, "num-partitions": clients}
         self._context.node_id = seat
-        self._context.node_config = {**place, **self._context.node_config}
+        self._context.node_config = {**usual, **self._context.node_config}
         self._entries = entries
 
     def fit(

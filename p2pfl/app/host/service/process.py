@@ -41,6 +41,8 @@ from p2pfl.node.events import Listening, RoundEnded, RoundStarted
 from p2pfl.node.naming import peer_name
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
+from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
+from p2pfl.privacy.ledger import Limit
 from p2pfl.privacy.policy import Policy
 
 __all__ = ["HostProgram", "NodeProcess", "Preview", "ProcessOptions", "SiteOptions", "loop_factory", "run_program"]
@@ -106,10 +108,22 @@ class SiteOptions(ProcessOptions, Policy):
     dry_run: bool = field(default=False, kw_only=True)
     """Print the terms of the course and exit: what would leave this site, who could read it, and which rules of the
     policy it breaks. The exit code is 2 if the site would refuse."""
+    privacy_ledgers: Path = field(default_factory=usual_folder, kw_only=True)
+    """Folder of the privacy ledgers, which record the privacy loss of this host's data in all runs. Never delete it."""
+    privacy_data: str = field(default=USUAL_DATA, kw_only=True)
+    """Name of the data set that this node trains on. Each name has its own privacy budget, shared by all nodes with the
+    same name. Use two names only if no person's data are in both sets."""
 
     def __post_init__(self) -> None:
         ProcessOptions.__post_init__(self)
         Policy.__post_init__(self)
+        _ = self.ledgers  # checks the name of the data
+
+    @property
+    def ledgers(self) -> HostLedgers:
+        """The privacy ledgers of this host, with the limit of --epsilon-max."""
+        limit = Limit(self.epsilon_max, self.epsilon_delta) if self.epsilon_max else None
+        return HostLedgers(self.privacy_ledgers, self.privacy_data, limit)
 
 
 class NodeProcess:

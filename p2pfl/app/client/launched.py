@@ -1,0 +1,62 @@
+"""What `p2pfl launch` tells each script that it starts, in environment variables."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl.errors import ConfigError
+
+__all__ = ["Launched"]
+
+_VARIABLE = "P2PFL_LAUNCH"
+
+
+@dataclass(frozen=True, slots=True)
+class Launched:
+    """The place of one script among those of a trial on this host. The script with rank 0 is the hub."""
+
+    rank: int
+    size: int
+    hub: str  # its address
+    course: str = ""  # the file; empty: that of the script, or else fedavg
+    fresh: bool = False
+
+    @classmethod
+    def here(cls) -> Launched | None:
+        """The place of this process; None unless `p2pfl launch` has started it. Raises ConfigError."""
+        text = os.environ.get(_VARIABLE)
+        try:
+            return msgspec.json.decode(text, type=cls) if text else None
+        except msgspec.DecodeError as error:
+            raise ConfigError(f"{_VARIABLE} cannot be read: {error}; only p2pfl launch sets it, so unset it") from error
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables for the script. torchrun's names would make trainers look for a process group."""
+        told = msgspec.json.encode(self).decode()
+        return {_VARIABLE: told, "P2PFL_RANK": str(self.rank), "P2PFL_SIZE": str(self.size)}
+
+    @property
+    def peers(self) -> tuple[str, ...]:
+        """Replaces the first argument of `p2pfl.join`."""
+        return (self.hub,) if self.rank else ()
+
+    @property
+    def keywords(self) -> dict[str, Any]:
+        """Replace those of `p2pfl.join`."""
+        name = f"site-{self.rank}"
+        return {
+            "listen": "127.0.0.1:0" if self.rank else self.hub,
+            "advertise": (),
+            "seat": self.rank,
+            "name": name,
+            "identity": Path(".p2pfl") / f"launch-{name}.key",
+            "runs": Path("runs") / name,
+            **({"course": self.course} if self.course else {}),
+            **({"fresh": True} if self.fresh else {}),
+        }

@@ -1,0 +1,55 @@
+"""Reads the course file that a script gives to `p2pfl.join`."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from p2pfl.app.course.catalogue import entry_of
+from p2pfl.app.course.config import Config, check_config, course_hash, from_mapping, load_config, written_tables
+from p2pfl.app.course.own_code import OWN_MODEL
+from p2pfl.data.specs import DataSpec
+from p2pfl.errors import ConfigError
+from p2pfl.learn.specs import ModelSpec
+from p2pfl.rounds.server.settings import FedAvgSettings
+
+__all__ = ["script_course"]
+
+log = logging.getLogger("p2pfl.app")
+
+
+def script_course(file: Path | None, nodes: int, code: tuple[str, ...], offered: str | None) -> Config[Any]:
+    """The course that a script starts: with the script's model and data, and a server that trains too if it can.
+
+    `file`: None for fedavg with its defaults; `nodes`: replaces topology.n, unless it is 0; `code`: see `load_config`.
+    `offered`: the hash of the peers' course. If that is the file as it is written, a command is the hub, and nothing is
+    changed. Raises ConfigError.
+    """
+    written = from_mapping({"course": {"name": "fedavg"}}) if file is None else load_config(file, code=code)
+    if course_hash(written) == offered:
+        return written
+    config = replace(
+        written,
+        model=ModelSpec(OWN_MODEL, start=written.model.start, wire=written.model.wire),
+        data=DataSpec(),
+        partition=type(written.partition)(),
+        topology=replace(written.topology, n=nodes or written.topology.n),
+    )
+    tables = {"course": {}} if file is None else written_tables(file)
+    replaced = (name for name in ("model", "data", "partition") if getattr(written, name) != getattr(config, name))
+    if unused := [f"[{name}]" for name in replaced if name in tables]:
+        log.warning("the script brings the model and the data, so it does not use %s of %s", ", ".join(unused), file)
+    chosen = "server_trains" in tables["course"]
+    if chosen or not isinstance(config.course, FedAvgSettings) or entry_of(config.course.name).kind == "personal":
+        return config
+    try:
+        check_config(training := replace(config, course=replace(config.course, server_trains=True)))
+    except ConfigError:  # as with noise; the node says that it only aggregates
+        return config
+    return config if _is_personal(config) else training
+
+
+def _is_personal(config: Config[Any]) -> bool:
+    return bool(getattr(config.course, "private", ())) or config.course.finetuning(config.train) is not None

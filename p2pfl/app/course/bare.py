@@ -1,0 +1,72 @@
+"""Prepares a course on a host that has neither data nor a model to run, because the sites' own code has them."""
+
+from __future__ import annotations
+
+from p2pfl.learn.start import load_start
+import inspect
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from p2pfl.app.course.build import Setup, build_topology, with_budgets
+from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.app.course.config import Config, check_config, to_mapping
+from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
+from p2pfl.app.course.seat_data import settled
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.likeness import Likeness
+from p2pfl.data.schema import DataKind
+from p2pfl.data.specs import DataSpec, is_import_path
+from p2pfl.errors import require
+from p2pfl.learn.bare_model import BareModel, first_of
+from p2pfl.learn.first_model import FirstModel
+from p2pfl.learn.import_path import load_callable
+from p2pfl.learn.model import build_module
+
+__all__ = ["check_own_model", "named_model", "prepare_bare"]
+
+_FROM_DATA = ("input_shape", "outputs", "sizes", "mean")  # the parameters that p2pfl fills in
+
+
+def prepare_bare(config: Config[Any], seat: int, first: FirstModel, kind: DataKind) -> Setup:
+    """Build the topology, and stand-ins for model and data. `kind`: the description of the course's data, if any.
+
+    Raises UserError if the configuration cannot work.
+    """
+    check_config(config)
+    refuse_own_code(to_mapping(config), hooks=True)
+    algorithm = ALGORITHMS[config.course.name]
+    topology = build_topology(config.topology, algorithm)
+    rows = torch.arange(1)
+    nothing = Dataset("no data", torch.zeros(1), torch.zeros(1), (), rows, rows[:0])
+    dataset = Likeness(kind, "the hub").blank() if kind.shape else nothing
+    shards = {seat: dataset.train} if seat in algorithm.holders(topology.union, config.course) else {}
+    model = BareModel.like(first, config.model.wire)
+    setup = with_budgets(Setup(config, algorithm, topology, dataset, model, shards))
+    setup.check()
+    return setup if kind.shape else replace(setup, config=settled(config, dataset, blank=False))
+
+
+def check_own_model(config: Config[Any], *, trains: bool) -> None:
+    """Raise ConfigError if a course whose model is `own` cannot work. `trains`: whether p2pfl would have to train."""
+    own = f"model.name is {OWN_MODEL!r}, so each site's script brings the model and the data"
+    refuse_own_code(to_mapping(config), hooks=True)
+    require(config.data.source == DataSpec().source, f"{own}; leave out data.source")
+    require(not config.model.start, f"{own}; leave out model.start, and load the weights in the first script")
+    mend = "start this node with p2pfl.join in such a script, or give it a --seat that only aggregates"
+    require(not trains, f"{own}; {mend}")
+
+
+def named_model(config: Config[Any]) -> FirstModel | None:
+    """The first model of a course, if `model.name` can be built without knowing the data. Raises ConfigError."""
+    spec = config.model
+    if not is_import_path(spec.name):
+        return None
+    parameters = inspect.signature(load_callable("model.name", spec.name)).parameters
+    if any(name in parameters and name not in spec.parameters for name in _FROM_DATA):
+        return None
+    module = build_module(spec, {}, config.seed)
+    if spec.start:
+        load_start(module, spec.start)
+    return first_of(module)

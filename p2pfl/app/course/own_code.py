@@ -1,0 +1,51 @@
+"""The courses in which a site can train with its own code, which p2pfl cannot look into. Nothing here needs torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from p2pfl.errors import ConfigError
+
+__all__ = ["BY_STEP_LENGTH", "CORRECTING", "OWN_MODEL", "refuse_own_code", "why_not_own_code"]
+
+OWN_MODEL = "own"
+"""The value of `model.name` with which the sites' code brings the model and the data."""
+CORRECTING = frozenset({"ditto", "feddyn", "fedprox", "led", "qgm", "scaffold"})
+"""The algorithms that add a term to every gradient."""
+BY_STEP_LENGTH = frozenset({"fednova", "led", "qgm", "scaffold"})
+"""The algorithms that calculate with the learning rate and the number of local steps."""
+
+_REASONS = {
+    ("apfl", "entropysgd", "perfedavg", "pfedme"): "it chooses each batch, and changes the weights between batches",
+    ("fedbabu", "fedrep"): "it freezes some layers during a part of the training",
+    ("fedbn",): "it looks for normalisation layers in the module (fedper can name them)",
+    ("fedem", "fedproto"): "it replaces the loss of the model",
+    ("fedex", "pens", "qfedavg"): "it measures the loss on the training examples in the middle of a round",
+    ("ifca",): "it draws several first models from the module",
+    ("pooled",): "it trains on the examples of all sites",
+    ("vertical-boost", "vertical-logistic"): "its parties train one model together, step by step",
+}
+
+
+def why_not_own_code(algorithm: str, *, hooks: bool) -> str:
+    """Why an algorithm cannot train with a site's own code; empty if it can.
+
+    `hooks`: whether the code trains a torch module whose optimizer p2pfl can hook into.
+    """
+    if not hooks and algorithm in CORRECTING:
+        return "it corrects every gradient, which needs a torch module in p2pfl.join or in a callback"
+    if not hooks and algorithm in BY_STEP_LENGTH:
+        return "it counts the optimizer's steps, which needs a torch module in p2pfl.join or in a callback"
+    return next((reason for names, reason in _REASONS.items() if algorithm in names), "")
+
+
+def refuse_own_code(tables: Mapping[str, Any], *, hooks: bool) -> None:
+    """Raise ConfigError if a site cannot take part in a course, given as nested tables, with its own code."""
+    name, mend = tables["course"]["name"], "or let p2pfl train a model that the course names, with p2pfl join"
+    if reason := why_not_own_code(name, hooks=hooks):
+        raise ConfigError(
+            f"course.name is {name!r}, which cannot train with your own code: {reason}; use another algorithm, {mend}"
+        )
+    if tables["attack"]["name"]:
+        raise ConfigError(f"attack.name is set, but attacks need the examples of a site; leave it out, {mend}")

@@ -1,0 +1,237 @@
+"""Gets the first model of a course to sites that train with their own code, and from such a site to a hub without one.
+
+Nothing here needs torch.
+"""
+
+from __future__ import annotations
+
+from p2pfl.learn.state_entries import StateEntry
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import msgspec
+import numpy as np
+
+from p2pfl.app.host.joining import ask_registrar, offer_data
+from p2pfl.app.host.offers import vouched
+from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.host.resume import OpenRun, StoredRun
+from p2pfl.errors import ConfigError, CourseError, LinkClosed, RemoteError, UserError, require
+from p2pfl.journal.journal import Journal
+from p2pfl.learn.arrays import ArrayLayout, Floats, Laid, vector_hash
+from p2pfl.learn.first_model import FirstModel, check_layout
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.rounds.messages import MODEL
+from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
+from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
+
+__all__ = [
+    "FetchLayout", "FetchWeights", "FirstModelServer", "FirstWeights", "ModelLayout", "OwnCode", "complete_draft",
+    "fetch_layout", "fetch_weights", "has_first", "store_first", "stored_first",
+]  # fmt: skip
+
+AnswerT = TypeVar("AnswerT", bound=Message)
+
+_LAYOUT, _WEIGHTS = "first-layout", "first-weights"  # entries of the journal
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class OwnCode:
+    """The code with which a site trains and evaluates. It reads the data itself."""
+
+    fit: Callable[..., Any]
+    score: Callable[..., Any] | None
+    check: Callable[[CourseText], None]
+    """Raises ConfigError if the code's model does not fit the `layout` and `frozen` of a course."""
+    entered: Callable[[CourseText, OpenRun, Sequence[int]], None]
+    """Called when the site has a seat, with all seats that train."""
+    first: Callable[[], FirstModel] | None = None
+    """Gives the model that the code has begun with, if it has one."""
+    hooks: bool = False
+    """Whether `fit` applies the corrections of gradients; see ArrayFunctions."""
+    path: str = ""
+    """The import path of `fit`, if it has one."""
+
+
+class ModelLayout(Message, reveals=Reveals.FIRST_MODEL):
+    """The answer to FetchLayout; see FirstModel. `layout` is empty if the sender has no model to give."""
+
+    layout: Laid = ()
+    trainable: int = 0
+    frozen: str = ""
+    state: tuple[StateEntry, ...] = ()
+    withheld: str = ""
+    """The hash of the first weights, if they are not sent because each host must bring them."""
+
+    def with_weights(self, params: Floats) -> FirstModel:
+        """The whole first model."""
+        return FirstModel(self.layout, self.trainable, self.frozen, params, self.state)
+
+
+class FetchLayout(Request[ModelLayout], reveals=Reveals.NOTHING):
+    """Send me the names and shapes of the model."""
+
+
+class FirstWeights(Message, reveals=Reveals.FIRST_MODEL):
+    """The answer to FetchWeights."""
+
+    params: Tensors
+
+
+class FetchWeights(Request[FirstWeights], reveals=Reveals.NOTHING):
+    """Send me the weights with which the course begins."""
+
+
+@dataclass(eq=False)
+class FirstModelServer:
+    """Sends the first model: on the hub to the nodes with a seat, and on a client to its hub."""
+
+    first: Callable[[], FirstModel]
+    """May raise UserError."""
+    may_have: Callable[[str], bool]
+    """Whether the peer with an id gets the model."""
+    is_hub: bool = False
+    """A hub tells every peer the layout, so that a site checks its model before it takes a seat."""
+    withheld: str = ""
+    """See ModelLayout."""
+    refusal: UserError | None = None
+    """Why it could not give a model when it was asked."""
+
+    @FetchLayout.handler
+    async def layout(self, request: FetchLayout, peer: Peer) -> ModelLayout:
+        if not (self.is_hub or self.may_have(peer.id)):
+            raise CourseError("this node does not send its model to you")
+        try:
+            first = await asyncio.to_thread(self.first)
+        except UserError as error:
+            self.refusal = error
+            return ModelLayout()
+        return ModelLayout(first.layout, first.trainable, first.frozen, first.state, self.withheld)
+
+    @FetchWeights.handler
+    async def weights(self, request: FetchWeights, peer: Peer) -> FirstWeights:
+        if self.withheld or not self.may_have(peer.id):
+            raise CourseError("this node does not send its first weights to you")
+        params = (await asyncio.to_thread(self.first)).params
+        return FirstWeights(Tensors(_schema(len(params)), (params.data,)))
+
+
+async def complete_draft(
+    node: Node, draft: CourseText, first: Callable[[], FirstModel] | None, allow: Callable[[], None]
+) -> CourseText:
+    """Wait, with a seat, until the hub has completed its draft. It may ask this site for the first model meanwhile.
+
+    `first`: see OwnCode; `allow`: raises PolicyError if the model must not leave. Raises UserError if the hub has ended
+    for lack of this model.
+    """
+
+    def given() -> FirstModel:
+        require(
+            first is not None,
+            "the hub has no model, and p2pfl client has none to give; name one in the course file, as model.name = "
+            "'./task.py:Net', or let a script with p2pfl.join join first",
+        )
+        assert first is not None, "see above"
+        allow()
+        return first()
+
+    server = FirstModelServer(given, lambda peer_id: peer_id == draft.registrar and not done)
+    done = draft.data is not None  # then the hub builds the model for these data
+    if not done and not any(isinstance(role, FirstModelServer) for role in node.roles):
+        node.add(server)
+    try:
+        return await vouched(node, await offer_data(node, draft, None), draft.registrar)
+    except (LinkClosed, RemoteError):
+        if server.refusal is not None:
+            raise server.refusal from None
+        raise
+    finally:
+        done = True
+
+
+async def fetch_layout(peer: Peer, *, is_hub: bool) -> ModelLayout:
+    """Ask a node for the layout of its first model. Raises CourseError if it has none, or an impossible one.
+
+    A hub is asked again after its restart; for a client, this raises LinkError.
+    """
+    node, who = peer.node, peer.label
+    try:
+        told = await _ask(peer, FetchLayout(), is_hub=is_hub)
+    except RemoteError as error:
+        raise CourseError(f"{who} does not send its model, which own code needs here; upgrade its p2pfl") from error
+    if not told.layout:
+        raise CourseError(f"{who} has no model to give; name one in the course file, as model.name = './task.py:Net'")
+    try:
+        check_layout(told.layout, told.trainable)
+        node.agree(_schema(ArrayLayout(told.layout).numel))
+    except ConfigError as error:
+        raise CourseError(f"the model of {who} cannot be used: {error}") from error
+    return told
+
+
+async def fetch_weights(
+    peer: Peer, told: ModelLayout, own: Callable[[], FirstModel] | None = None, *, is_hub: bool
+) -> FirstModel:
+    """Ask a node for the first weights of the layout that it has told. Raises CourseError and ConfigError.
+
+    `own`: gives this site's model, which stands in for weights that are withheld.
+    """
+    layout = ArrayLayout(told.layout)
+    if told.withheld:
+        params = None if own is None else await asyncio.to_thread(_relaid, own, layout, told.withheld)
+        if params is None:
+            raise ConfigError(
+                "the course starts from existing weights that each host needs, and those of your model differ; load "
+                "the hub's file of model.start into your model before p2pfl.join"
+            )
+        return told.with_weights(params)
+    tensors = (await _ask(peer, FetchWeights(), is_hub=is_hub)).params
+    if tensors.schema == _schema(layout.numel):
+        params = np.frombuffer(tensors[MODEL], "<f4")
+        if await asyncio.to_thread(lambda: np.isfinite((params.min(), params.max())).all()):
+            return told.with_weights(params)
+    raise CourseError(f"the first weights of {peer.label} are not finite, or do not fit their layout")
+
+
+async def store_first(journal: Journal, first: FirstModel) -> None:
+    """Store the first model of a run. Raises JournalError."""
+    told = msgspec.json.encode(ModelLayout(first.layout, first.trainable, first.frozen, first.state)).decode()
+    await journal.keep(_WEIGHTS, {"params": first.params})
+    await journal.keep(_LAYOUT, {"layout": told})
+
+
+def has_first(before: StoredRun | OpenRun | None) -> bool:
+    """Whether a run has stored its first model, so that its roles run without a module."""
+    return before is not None and before.journal.kept(_LAYOUT) is not None
+
+
+def stored_first(before: StoredRun | None) -> FirstModel | None:
+    """The first model that a run has stored, if any."""
+    told = None if before is None else before.journal.kept(_LAYOUT)
+    if before is None or told is None or (weights := before.journal.kept(_WEIGHTS)) is None:
+        return None
+    return msgspec.json.decode(str(told["layout"]), type=ModelLayout).with_weights(np.asarray(weights["params"]))
+
+
+async def _ask(peer: Peer, request: Request[AnswerT], *, is_hub: bool) -> AnswerT:
+    return await (ask_registrar(peer.node, peer.id, request) if is_hub else peer.ask(request))
+
+
+def _schema(numel: int) -> Schema:
+    return (TensorSpec(MODEL, "f32", (numel,)),)
+
+
+def _relaid(own: Callable[[], FirstModel], layout: ArrayLayout, digest: str) -> Floats | None:
+    """This site's first weights in the course's layout, if they have this hash."""
+    first, params = own(), np.empty(layout.numel, np.float32)
+    arrays = ArrayLayout(first.layout).views(first.params)
+    with suppress(ConfigError, ValueError):  # other shapes
+        names = arrays if arrays.keys() == layout.shapes.keys() else layout.shapes  # they may begin differently
+        layout.write(params, dict(zip(names, arrays.values(), strict=True)))
+        return params if vector_hash(params) == digest else None
+    return None

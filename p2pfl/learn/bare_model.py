@@ -1,0 +1,56 @@
+"""A model without a module: only a layout and first weights. The sites' own code computes with it."""
+
+from __future__ import annotations
+
+from p2pfl.learn.state_entries import StateEntry, entries_of
+import math
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from itertools import accumulate
+from typing import NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.errors import ConfigError
+from p2pfl.learn.first_model import FirstModel
+from p2pfl.learn.model import Model
+from p2pfl.learn.params import Entry, Layout, flatten, frozen_hash
+
+__all__ = ["BareModel", "first_of"]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class BareModel(Model):
+    """Stands in for a model in roles that only average, mask, compress and send its vector."""
+
+    frozen: str = field(default="", kw_only=True)  # see FirstModel
+    state: tuple[StateEntry, ...] = field(default=(), kw_only=True)  # the same
+
+    def __post_init__(self) -> None:
+        return None  # there are no layers to look at
+
+    @classmethod
+    def like(cls, first: FirstModel, wire: str) -> BareModel:
+        """The model with this layout and these first weights. `wire`: the number format in which it is sent."""
+        *offsets, numel = accumulate((math.prod(shape) for _, shape, _ in first.layout), initial=0)
+        entries = tuple(Entry(*entry, offset) for entry, offset in zip(first.layout, offsets, strict=True))
+        layout, initial = Layout(entries, numel, first.trainable), torch.tensor(first.params)
+        return cls(nn.Module(), layout, _cannot_run, initial, False, [], [], wire=wire, frozen=first.frozen, state=first.state)
+
+    def using(self, flat: Tensor, *, training: bool, seed: int | None = None) -> NoReturn:
+        _cannot_run()
+
+    def _bind(self, flat: Tensor) -> None:
+        return None
+
+
+def first_of(module: nn.Module) -> FirstModel:
+    """The present weights of a module, without running it. Raises ConfigError if a course cannot train it."""
+    layout = Layout.of(module)
+    state = entries_of(module, [entry.name for entry in layout.entries])
+    return FirstModel(layout.schema, layout.trainable, frozen_hash(module), flatten(module, layout).numpy(), state)
+
+
+def _cannot_run(*arguments: object) -> NoReturn:
+    raise ConfigError("the algorithm runs the model itself, but only the sites' own code can; name it in model.name")

@@ -1,0 +1,89 @@
+"""Corrects the gradients of a module that the user's own loop trains, by a hook before each step of its optimizer."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from p2pfl.errors import ConfigError
+from p2pfl.learn.arrays import Floats
+
+__all__ = ["CorrectedSteps"]
+
+
+class CorrectedSteps:
+    """Adds `drift + proximal * (weights - present weights)` to the gradients of each step, until `remove`.
+
+    The term comes after accumulation, unscaling and clipping, as in the built-in training. A hook on the tensors would
+    come before them.
+    """
+
+    def __init__(
+        self, tensors: Mapping[str, Tensor], drift: Mapping[str, Floats], proximal: float, lr: float | None
+    ) -> None:
+        """`tensors`: of the module, by the names in `drift`; `lr`: the rate that each step must have, if any."""
+        weights = {name: tensor for name, tensor in tensors.items() if tensor.requires_grad}
+        self._drifts = {id(w): torch.tensor(drift[name], device=w.device) for name, w in weights.items() if drift}
+        self._starts = {id(w): w.detach().clone() for w in weights.values() if proximal}
+        self._steps = dict.fromkeys(map(id, weights.values()), 0)
+        self._proximal, self._lr = proximal, lr
+        self._hook = register_optimizer_step_pre_hook(self._before_step)
+
+    @property
+    def steps(self) -> int:
+        """The number of steps so far. Optimizers that each have a part of the module make one step together."""
+        return max(self._steps.values())
+
+    def remove(self) -> None:
+        """Stop correcting. May be called several times."""
+        self._hook.remove()
+
+    def _before_step(
+        self, optimizer: Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        if isinstance(getattr(optimizer, "optimizer", None), Optimizer):  # it wraps another one, whose step follows
+            return None
+        weights = self._stepped(optimizer)
+        closure: Callable[[], Any] | None = arguments[1] if len(arguments) > 1 else keywords.get("closure")
+        if closure is None:
+            self._correct(weights, getattr(optimizer, "grad_scale", None))
+            return None
+
+        def corrected() -> Any:  # Lightning runs the backward pass in the closure
+            loss = closure()
+            self._correct(weights, None)
+            return loss
+
+        return arguments[:1], {**keywords, "closure": corrected}
+
+    def _stepped(self, optimizer: Optimizer) -> list[Tensor]:
+        """Count a step. Returns the weights that it changes; raises ConfigError for another learning rate."""
+        found = []
+        for group in optimizer.param_groups:
+            ours = [weight for weight in group["params"] if id(weight) in self._steps]
+            if ours and self._lr is not None and not math.isclose(float(group["lr"]), self._lr, rel_tol=1e-5):
+                raise ConfigError(
+                    f"the algorithm calculates with train.lr, which is {self._lr:g} in this round, but your optimizer "
+                    f"has {float(group['lr']):g}; give it round.settings.lr, or change train.lr"
+                )
+            found += ours
+        for weight in found:
+            self._steps[id(weight)] += 1
+        return found
+
+    def _correct(self, weights: list[Tensor], scale: Tensor | None) -> None:
+        """`scale`: by which a fused optimizer has yet to divide the gradients."""
+        for weight in weights:
+            key = id(weight)
+            if weight.grad is None or not (self._drifts or self._starts):
+                continue
+            term = self._drifts.get(key, 0.0)
+            if self._starts:
+                term = (weight.detach() - self._starts[key]).mul_(self._proximal).add_(term)
+            weight.grad = weight.grad.to_dense() + (term if scale is None else term * scale)

@@ -1,0 +1,78 @@
+"""Every kind of client with own code in every algorithm: it gets the models of a simulation, or is refused."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.app.course.config import to_mapping
+from p2pfl.app.course.own_code import refuse_own_code
+from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.simulation.run import simulate
+from p2pfl.app.site.rules import protection_of
+from p2pfl.errors import ConfigError
+from tests.app.client.sites import course, federation, flat, rows
+from tests.matrix.table import ALGORITHMS, prepared
+from tests.reference.own_code import refusal
+
+pytestmark = pytest.mark.sockets(patient=True)
+
+QUICK = {("module", "scaffold"), ("module", "fedprox"), ("arrays", "choco")}
+CELLS = [
+    pytest.param(kind, name, marks=() if (kind, name) in QUICK else pytest.mark.full)
+    for kind in ("module", "arrays")
+    for name in ALGORITHMS
+    if not refusal(kind, name.partition(",")[0])
+]
+
+
+async def agrees(setup: Setup, home: Path, *, in_step: bool = True, within: float = 1e-5, **options: Any) -> None:
+    found, outcome = await federation(setup, home, **options), await asyncio.to_thread(simulate, setup)
+    for seat, weights in enumerate(found):
+        assert not torch.equal(flat(weights), setup.model.initial) or setup.config.course.name == "local"
+        if in_step:
+            torch.testing.assert_close(flat(weights), outcome.own.get(seat, outcome.params), atol=within, rtol=0)
+
+
+@pytest.mark.parametrize(("kind", "name"), CELLS)
+async def test_a_cell_that_runs(kind: str, name: str, tmp_path: Path) -> None:
+    await agrees(course(name), tmp_path, in_step=ALGORITHMS[name].in_step, arrays=kind == "arrays")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", CATALOGUE)
+def test_the_other_cells_are_refused(name: str) -> None:
+    setup = prepared(name)
+    for kind in ("module", "arrays"):
+        if reason := refusal(kind, name):
+            with pytest.raises(ConfigError, match=f"course.name is '{name}'") as refused:
+                refuse_own_code(to_mapping(setup.config), hooks=kind == "module")
+            assert reason in str(refused.value)
+    offered = bool(setup.plain_layout) and not protection_of(terms_of(setup.config))
+    assert offered == (not refusal("without torch", name))
+
+
+@pytest.mark.parametrize(
+    ("settings", "within"),
+    [
+        pytest.param({"privacy": "secagg", "secagg": {"bits": 24}}, 1e-4, id="secagg"),
+        pytest.param({"privacy": "additive", "secagg": {"bits": 24}}, 1e-4, id="additive", marks=pytest.mark.full),
+        pytest.param({"coordinator": "elect", "keep": "last"}, 1e-5, id="elect", marks=pytest.mark.full),
+        pytest.param({"server_trains": True}, 1e-5, id="server trains", marks=pytest.mark.full),
+    ],
+)
+async def test_other_roles(settings: dict[str, Any], within: float, tmp_path: Path) -> None:
+    await agrees(
+        course("fedavg", {"train": {"schedule": "cosine", "warmup_rounds": 1}}, **settings), tmp_path, within=within
+    )
+    assert [row["metrics"]["mine"] for row in rows(tmp_path, 2)] == [1, 2, 3]
+    if "privacy" in settings:
+        sent = str(rows(tmp_path, 2, "sent.jsonl"))
+        assert "MaskedUpdate" in sent or "hares" in sent
+        assert "'Update'" not in sent

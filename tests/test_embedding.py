@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import random
 import re
@@ -100,8 +101,8 @@ async def running(folder: Path, *arguments: str) -> AsyncIterator[Program]:
 
 
 def test_each_program_of_the_page_is_tested() -> None:
-    assert sorted(FILES) == sorted(["chat.py", *WEB])
-    assert len(PAGE.splitlines()) < 250
+    assert sorted(FILES) == sorted(["chat.py", "learning.py", *WEB])
+    assert len(PAGE.splitlines()) < 300
 
 
 async def test_three_terminals_chat(tmp_path: Path) -> None:
@@ -186,3 +187,32 @@ async def test_the_cells_of_a_notebook(tmp_path: Path) -> None:
     async with running(tmp_path, "-c", NOTEBOOK, *BLOCKS["A notebook"]) as notebook:
         await notebook.says(r"^Temperature\(celsius=180\.0\)$")
         await notebook.ends()
+
+
+@pytest.mark.full
+async def test_applications_train_together_and_answer_after_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    course = (ROOT / "examples" / "training_loop" / "peers.toml").read_text("utf-8")
+    (tmp_path / "peers.toml").write_text(course.replace("n = 3", "n = 2"))
+    monkeypatch.setenv("HUB", f"127.0.0.1:{free_port()}")
+
+    @asynccontextmanager
+    async def application(site: int) -> AsyncIterator[tuple[Program, str]]:
+        monkeypatch.setenv("SITE", str(site))
+        async with running(tmp_path, "-m", "uvicorn", "learning:app", "--port", "0") as program:
+            yield program, await program.says(r"running on (http://\S+)")
+
+    def predicted(address: str) -> dict[str, float]:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{address}/predict?a=2&b=1") as answer:
+            return json.load(answer)
+
+    async with application(0) as (_, first):
+        assert (await asyncio.to_thread(predicted, first))["round"] == 0, "it answers without a peer"
+        async with application(1) as (program, second):
+            await program.says("^final model")
+            while not (final := await asyncio.to_thread(predicted, second))["final"]:  # noqa: ASYNC110 - it polls
+                await asyncio.sleep(0.1)
+    assert final == {"y": pytest.approx(4, abs=0.01), "round": 20, "final": True}
+    async with application(1) as (_, again):
+        assert await asyncio.to_thread(predicted, again) == final

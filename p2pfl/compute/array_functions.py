@@ -127,7 +127,7 @@ class ArrayFunctions:
         """The number of examples, and the finite metrics by name. Raises ComputeError if the function fails."""
         if self._score is None:
             return 0, {}
-        weights, offered = self.layout.views(job.params), job.of_round
+        weights, offered = self.layout.views(await self._on_thread(job.params.copy)), job.of_round
         keywords = {name: offered[name] for name in self._score_names}
         try:
             return _rating(await self._call(self._score, job.seed, (weights,), keywords))

@@ -90,8 +90,8 @@ class OwnCompute:
         if not self.functions.evaluates:
             return Evaluation(math.nan, None, 0)
         seed = secret_seed(self.secret, 0, await asyncio.to_thread(model_hash, job.params))
-        params = await asyncio.to_thread(job.params.clone)  # the function may write to it
-        count, metrics = await self.functions.evaluate(ArrayJob(params.numpy(), self.spec, seed, job.round, self.seat))
+        asked = ArrayJob(job.params.numpy(), self.spec, seed, job.round, self.seat)
+        count, metrics = await self.functions.evaluate(asked)
         self.evaluated(count)
         return Evaluation(metrics.pop("loss", math.nan), metrics.pop("accuracy", None), count, metrics)
 

@@ -24,7 +24,7 @@ __all__ = ["NodeKeywords", "as_keywords", "process_options"]
 class NodeKeywords(TypedDict, total=False):
     """The options of `p2pfl client`, with underscores, and `course`. `p2pfl client --help` explains the options."""
 
-    course: str | Path
+    course: str | Path | None
     identity: str | Path
     trust: str | Sequence[str]
     allow: str | Sequence[str]

@@ -16,6 +16,7 @@ import p2pfl
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
 from tests.matrix.table import tables_of
 
@@ -107,3 +108,9 @@ def flat(weights: Weights) -> Tensor:
 def rows(home: Path, seat: int, name: str = "metrics.jsonl") -> list[dict[str, Any]]:
     (file,) = (home / str(seat)).glob(f"runs/*/{name}")
     return [json.loads(line) for line in file.read_text().splitlines()]
+
+
+def sent(home: Path, seat: int) -> set[Reveals]:
+    """The kinds of messages that have left a site."""
+    recorded = {row["what"] for row in rows(home, seat, "sent.jsonl")}
+    return {kind for kind in Reveals if kind.value in recorded}

@@ -17,7 +17,8 @@ from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.site.rules import protection_of
 from p2pfl.errors import ConfigError
-from tests.app.client.sites import course, federation, flat, rows
+from p2pfl.wire.reveals import Reveals
+from tests.app.client.sites import course, federation, flat, rows, sent
 from tests.matrix.table import ALGORITHMS, prepared
 from tests.reference.own_code import refusal
 
@@ -73,6 +74,5 @@ async def test_other_roles(settings: dict[str, Any], within: float, tmp_path: Pa
     )
     assert [row["metrics"]["mine"] for row in rows(tmp_path, 2)] == [1, 2, 3]
     if "privacy" in settings:
-        sent = str(rows(tmp_path, 2, "sent.jsonl"))
-        assert "MaskedUpdate" in sent or "hares" in sent
-        assert "'Update'" not in sent
+        assert sent(tmp_path, 2) & {Reveals.MASKED_UPDATE, Reveals.OWN_SHARES}
+        assert Reveals.UPDATE not in sent(tmp_path, 2)

@@ -1,0 +1,67 @@
+"""A training node in an application: it hands out the newest model, and continues after a restart."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+from torch import nn
+
+import p2pfl
+from tests.end_to_end.process import free_port
+
+pytestmark = pytest.mark.sockets(patient=True)
+
+COURSE = '[course]\nname = "dpsgd"\nrounds = 4\nrejoin_seconds = 60\n[topology]\nfamily = "full"\nn = 2\n'
+
+
+async def test_a_restarted_application_has_its_model_and_its_run(tmp_path: Path) -> None:
+    (file := tmp_path / "course.toml").write_text(COURSE)
+    hub, held, go_on = f"127.0.0.1:{free_port()}", threading.Event(), threading.Event()
+
+    def node(name: str) -> p2pfl.TrainingNode[nn.Linear]:
+        def train(model: nn.Linear, round: Any) -> tuple[int, dict[str, float]]:
+            if (name, round.number) == ("a", 3):
+                held.set()
+                go_on.wait(60)
+            if (name, round.number) == ("b again", 3):
+                go_on.set()
+            model.bias.data += 1
+            return 20, {}
+
+        model = nn.Linear(1, 1)
+        model.bias.data[:] = 0
+        return p2pfl.TrainingNode(
+            hub, model, train, folder=tmp_path / name[0], course=file, listen=hub if name == "a" else ":0"
+        )
+
+    async with asyncio.timeout(60), node("a") as first:
+        async with node("b") as second:
+            await asyncio.to_thread(held.wait, 60)
+            before = first.model
+            assert (first.round, before.bias.item(), before.training) == (2, 2, False)
+            while second.round < 2:  # noqa: ASYNC110 - another thread sets it
+                await asyncio.sleep(0.01)
+        async with node("b again") as again:
+            assert (again.round, again.model.bias.item()) == (2, 2), "before any peer answers"
+            await again.finished()
+        await first.finished()
+    assert before.bias.item() == 2, "a model that was handed out never changes"
+    assert first.is_over and first.model.bias.item() == 4
+    assert len(list((tmp_path / "b" / "runs").iterdir())) == 1
+    async with node("b") as last:
+        await last.finished()
+        assert (last.is_over, last.round, last.model.bias.item()) == (True, 4, again.model.bias.item())
+    with pytest.raises(p2pfl.ConfigError, match="folder"):
+        async with p2pfl.TrainingNode(hub, nn.Linear(2, 2), lambda *_: (1, {}), folder=tmp_path / "b"):
+            pass
+
+
+async def test_a_failed_training_leaves_the_application_running(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"folder": tmp_path, "course": tmp_path / "none.toml", "listen": ":0"}
+    async with p2pfl.TrainingNode(None, nn.Linear(1, 1), lambda *_: (1, {}), **options) as node:
+        with pytest.raises(p2pfl.ConfigError, match=r"none\.toml"):
+            await node.finished()

@@ -1,0 +1,48 @@
+"""`p2pfl launch` starts a script several times, and stops all if one fails."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from p2pfl.app.commands.main import main
+
+TELLING = """
+import os, sys
+from p2pfl.app.client.launched import Launched
+
+place = Launched.here()
+print(os.environ["P2PFL_RANK"], os.environ["P2PFL_SIZE"], *sys.argv[1:], place.course, len(place.peers), end="")
+"""
+FAILING = """
+import os, pathlib, sys, time
+
+if os.environ["P2PFL_RANK"] == "0":
+    pathlib.Path(sys.argv[1] + ".part").write_text(str(os.getpid()))
+    os.rename(sys.argv[1] + ".part", sys.argv[1])
+    time.sleep(600)
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.01)
+sys.exit(7)
+"""
+
+
+def test_each_script_learns_its_place(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (script := tmp_path / "train.py").write_text(TELLING)
+    assert main(["launch", "--course", "c.toml", "2", str(script), "--data", "{rank}.csv"]) == 0
+    lines = sorted(capsys.readouterr().out.splitlines())
+    assert lines == ["[0] 0 2 --data 0.csv c.toml 0", "[1] 1 2 --data 1.csv c.toml 1"]
+
+
+def test_a_failure_stops_the_others(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (script := tmp_path / "train.py").write_text(FAILING)
+    assert main(["launch", "2", str(script), str(tmp_path / "pid")]) != 0
+    assert "rank 1 has ended with the code 7" in capsys.readouterr().err
+    with pytest.raises(ProcessLookupError):
+        os.kill(int((tmp_path / "pid").read_text()), 0)
+
+
+def test_mistakes(tmp_path: Path) -> None:
+    assert main(["launch", "1", __file__]) == main(["launch", "2", str(tmp_path / "none.py")]) == 2

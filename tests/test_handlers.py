@@ -6,7 +6,6 @@ REFUSALS or CHARGES, which calls them. Nodes here bar no kind of message, so a h
 
 from __future__ import annotations
 
-from p2pfl.app.host.own_code import FirstModelServer
 import asyncio
 import inspect
 from collections import Counter
@@ -23,6 +22,7 @@ from p2pfl.app.client.flower.roles import AppClient
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.inquiry import Inquiry
+from p2pfl.app.host.own_code import FirstModelServer
 from p2pfl.app.host.registrar import CourseServer, Registrar
 from p2pfl.app.host.service.duplicate_identity import TwinGuard
 from p2pfl.app.host.site_data import terms_of

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from p2pfl.learn.state_entries import StateEntry, entries_of
 import math
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import NoReturn
@@ -16,6 +14,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Entry, Layout, flatten, frozen_hash
+from p2pfl.learn.state_entries import StateEntry, entries_of
 
 __all__ = ["BareModel", "first_of"]
 
@@ -36,7 +35,9 @@ class BareModel(Model):
         *offsets, numel = accumulate((math.prod(shape) for _, shape, _ in first.layout), initial=0)
         entries = tuple(Entry(*entry, offset) for entry, offset in zip(first.layout, offsets, strict=True))
         layout, initial = Layout(entries, numel, first.trainable), torch.tensor(first.params)
-        return cls(nn.Module(), layout, _cannot_run, initial, False, [], [], wire=wire, frozen=first.frozen, state=first.state)
+        return cls(
+            nn.Module(), layout, _cannot_run, initial, False, [], [], wire=wire, frozen=first.frozen, state=first.state
+        )
 
     def using(self, flat: Tensor, *, training: bool, seed: int | None = None) -> NoReturn:
         _cannot_run()

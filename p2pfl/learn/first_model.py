@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from p2pfl.learn.state_entries import StateEntry
 from dataclasses import dataclass
 
 from p2pfl.errors import require
 from p2pfl.learn.arrays import ArrayLayout, Floats, Laid
+from p2pfl.learn.state_entries import StateEntry
 
 __all__ = ["FirstModel", "check_layout"]
 

@@ -332,7 +332,7 @@ def build_model(spec: ModelSpec, dataset: Dataset, seed: int, *, noised: bool = 
     x, y = dataset.batch(dataset.train_indices[:2])
     if classes:
         y[-1] = classes - 1  # makes a model with too few outputs fail here
-    model = Model.of(module, _find("model.loss", loss_name, LOSSES), x, y)
+    model = Model.of(module, _find("model.loss", loss_name, LOSSES), x, y, start=spec.start, noised=noised)
     return model if spec.wire == model.wire else replace(model, wire=spec.wire)
 
 

@@ -20,7 +20,6 @@ from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
-from p2pfl.topology.file import loads
 
 __all__ = ["ClientOptions", "client_command"]
 

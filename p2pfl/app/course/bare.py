@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from p2pfl.learn.start import load_start
 import inspect
 from dataclasses import replace
 from typing import Any
@@ -23,6 +22,7 @@ from p2pfl.learn.bare_model import BareModel, first_of
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.import_path import load_callable
 from p2pfl.learn.model import build_module
+from p2pfl.learn.start import load_start
 
 __all__ = ["check_own_model", "named_model", "prepare_bare"]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from p2pfl.learn.state_entries import StateEntry
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
@@ -22,7 +21,7 @@ from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.params import frozen_hash, model_hash
-from p2pfl.learn.state_entries import entries_of
+from p2pfl.learn.state_entries import StateEntry, entries_of
 
 __all__ = ["check_model", "draft_of", "first_model", "likeness_of", "read_course", "text_of", "withheld_start"]
 

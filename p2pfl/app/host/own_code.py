@@ -5,7 +5,6 @@ Nothing here needs torch.
 
 from __future__ import annotations
 
-from p2pfl.learn.state_entries import StateEntry
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -23,6 +22,7 @@ from p2pfl.errors import ConfigError, CourseError, LinkClosed, RemoteError, User
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Floats, Laid, vector_hash
 from p2pfl.learn.first_model import FirstModel, check_layout
+from p2pfl.learn.state_entries import StateEntry
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import MODEL

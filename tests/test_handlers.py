@@ -66,7 +66,7 @@ from tests.node.kit import until
 from tests.package_classes import package_classes
 
 OF_EVERY_HOST = (Membership, Relay, Introductions, Probed, TwinGuard, DiskReports, CourseServer)
-OF_THE_HUB = (Registrar, SourceServer, Inquiry, FirstModelServer)
+OF_THE_HUB = (Registrar, SourceServer, Inquiry)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
     Reveals.UPDATE,
@@ -127,7 +127,7 @@ def roles_of(setup):
     """The classes of all roles that a host can have in a course."""
     played = {type(role) for seat in range(setup.topology.n) for role in setup.roles(seat, Inline())}
     played |= {ArrayTrainer} if accepts_own_code(setup) else set()
-    return {*played, *OF_EVERY_HOST, *OF_THE_HUB, *([PredictingPassiveParty] if setup.parts else [])}
+    return {*played, *OF_EVERY_HOST, *OF_THE_HUB, PredictingPassiveParty if setup.parts else FirstModelServer}
 
 
 def handlers(roles):

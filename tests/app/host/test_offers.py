@@ -17,6 +17,7 @@ from p2pfl.crypto.signing import IdentitySigner, verify_signed
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataKind
 from p2pfl.errors import RunReplaced
+from p2pfl.learn.state_entries import StateEntry
 from p2pfl.node.peer import Peer
 from tests.app.host.kit import Sites, course, patients
 
@@ -40,6 +41,7 @@ def test_the_signature_covers_every_field() -> None:
     hub, other = (IdentitySigner(Identity.generate()) for _ in range(2))
     text = CourseText("{}", "hash", hub.peer_id, "run", data=DataKind(shape=(1,))).signed(hub)
     changes = {
+        "state": (StateEntry("tied", "w"),),
         "text": "[]", "hash": "x", "registrar": other.peer_id, "run": "x", "layout": (("w", (1,), (1,)),),
         "frozen": "x", "shape": "x", "columns": ["x"], "classes": ["x"], "draft": True, "signature": "x",
         "data": DataKind(shape=(1,), scaling=Scaling((0.0,), (1.0,))),

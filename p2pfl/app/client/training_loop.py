@@ -309,10 +309,10 @@ class Rounds:
         def done(num_examples: int, metrics: Metrics) -> None:
             steps = self._model.end_training(num_examples)
             self._model.weights.save(training.weights)
-            if not all(np.isfinite(array).all() for array in training.weights.values()):
+            if broken := [name for name, array in training.weights.items() if not np.isfinite(array).all()]:
                 raise ConfigError(
-                    f"the model has NaN or infinite numbers after the training of round {training.round + 1}, so it "
-                    "cannot be averaged; lower the learning rate, or clip gradients"
+                    f"the model has NaN or infinite numbers after the training of round {training.round + 1}, first in "
+                    f"{broken[0]!r}, so it cannot be averaged; lower the learning rate, or clip gradients"
                 )
             self._client.answer(training, TrainingReply(num_examples, dict(metrics), steps))
 

@@ -170,8 +170,8 @@ class TrainerNode:
         said = (*code, *exposed, *attack_notes(config), *compression_notes(config), *data)
         for note in said:
             self._display.line(f"note: {note}")
-        if config.train.function and seat in setup.shards:
-            self.node.announce_pauses()
+        if self._code is not None or (config.train.function and seat in setup.shards):
+            self.node.announce_pauses()  # the user's code may hold the GIL
         compute = self._attempts.on(seat, self._meter.on(self._compute))
         if not setup.is_bare and (seconds := self._checkpoint_seconds(config, seat)):
             plan = Checkpoints(str(kept.folder.path), seconds)

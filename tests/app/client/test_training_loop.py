@@ -21,6 +21,7 @@ from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.seeds import seed_of
+from p2pfl.wire.session import MAX_PAUSE_SECONDS, Session
 from tests.chaos.record import committed
 from tests.end_to_end.process import places
 
@@ -180,6 +181,13 @@ async def test_a_late_update_is_left_out_and_the_client_goes_on(tmp_path: Path) 
     assert seen == sorted(set(seen))
 
 
+async def test_a_loop_announces_that_it_may_hold_the_gil(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    announced, pause = [], Session.pause
+    monkeypatch.setattr(Session, "pause", lambda session, seconds: announced.append(seconds) or pause(session, seconds))
+    async with hub(tmp_path) as (address, _), p2pfl.join(address, arrays(), **mine(tmp_path)):
+        assert MAX_PAUSE_SECONDS in announced
+
+
 async def test_mistakes_in_a_loop(tmp_path: Path) -> None:
     model = arrays()
     async with hub(tmp_path) as (address, _):
@@ -195,7 +203,7 @@ async def test_mistakes_in_a_loop(tmp_path: Path) -> None:
                     with pytest.raises(ConfigError, match="the metric 'loss' is 'low'; it must be a number"):
                         round.done(5, {"loss": "low"})
                     model["1.bias"][0] = np.nan
-                    with pytest.raises(ConfigError, match="NaN or infinite numbers after the training of round 1"):
+                    with pytest.raises(ConfigError, match=r"NaN or infinite.*round 1.*1\.(weight|bias)"):
                         round.done(5)
         with pytest.raises(ConfigError, match=r"round \d is done already"):
             async with p2pfl.join(address, model, **mine(tmp_path)) as rounds:

@@ -63,6 +63,7 @@ class AppHub:
         self._options, self._project, self._quorum = replace(options, fresh=True), project, quorum
         self._course = AppCourse.of(project, quorum.nodes)
         self._process = NodeProcess(self._options, bar=False)  # the app prints
+        self._process.node.announce_pauses()  # and may hold the GIL
         self._display = self._process.display
 
     @property
@@ -131,6 +132,7 @@ class AppSite:
         self._app = project.load("clientapp")
         self._options, self._project, self._node_config = options, project, node_config
         self._process = NodeProcess(options, bar=False)  # the app prints
+        self._process.node.announce_pauses()  # and may hold the GIL
         self._display = self._process.display
         self._vetting = Vetting(self.node, options, self._display, self._process.board.sent)
         self.node.dispatch.barred = _barred()

@@ -78,7 +78,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "Command", "Decision", "HelpPage", "Preset", "Versions",  # ours
     "fields", "including", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
-    "vertical_algorithm",
+    "table_algorithm", "vertical_algorithm",
     "AlgorithmEntry", "_Catalogue",  # of names
 }  # fmt: skip
 

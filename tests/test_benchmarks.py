@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.sim.report import Round
@@ -178,7 +177,7 @@ def test_differences_to_the_baseline_are_taken_seed_by_seed() -> None:
 
 
 def test_every_algorithm_has_a_baseline() -> None:
-    groups = {name: by_name.group_of(name) for name in ALGORITHMS}
+    groups = {name: by_name.group_of(name) for name in by_name.ALGORITHMS}
     assert {groups[name] for name in ("fedavg", "scaffold", "pooled")} == {"server"}
     assert {groups[name] for name in ("dpsgd", "choco", "swift")} == {"gossip"}
     assert {groups[name] for name in ("ditto", "fedper", "local")} == {"personal"}

@@ -202,7 +202,7 @@ def test_the_api_page_has_every_export_and_the_commands_page_every_command() -> 
 
 
 def test_every_algorithm_is_described() -> None:
-    kinds = ("server", "personal", "gossip", "vertical")
+    kinds = ("server", "personal", "gossip", "vertical", "tables")
     rows = [row for kind in kinds for row in re.findall(r"^\| `([\w-]+)` \| [^ |]", described(kind), re.MULTILINE)]
     assert sorted(rows) == sorted(ALGORITHMS)
 

@@ -52,7 +52,7 @@ from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.numpy_client import ArrayTrainer
-from p2pfl.rounds.sums.contributor import SumDesk
+from p2pfl.rounds.sums.engine import TableNode
 from p2pfl.rounds.vertical.prediction import PredictingPassiveParty
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
@@ -347,7 +347,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
     plain = [prepare(from_mapping(tables_of(name))) for name in ALGORITHMS]
     protected = [setup for name in ("fedavg", "dpsgd", *VARIANTS) for setup in setups(name)]
-    covered = handlers({SumDesk, MetricsPool, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
+    covered = handlers({TableNode, MetricsPool, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
     assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
 
 

@@ -97,6 +97,11 @@ class Model:
         least = 1 if model._learns_from(x[:1], y[:1]) else 2
         return replace(model, graph=graph, samples=samples, least=least, writes=writes)
 
+    @classmethod
+    def empty(cls) -> Model:
+        """The model without parameters, for a course that trains none."""
+        return cls(nn.Identity(), Layout((), 0, 0), _mse, torch.empty(0), False, [], [])
+
     def _writes(self, x: Tensor) -> bool:
         """Whether an evaluation of these examples changes the vector of weights."""
         flat = self.initial.clone()

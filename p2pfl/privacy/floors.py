@@ -35,6 +35,8 @@ class Floors:
     """Whether a server that trains counts for `min_cohort`, although its update hides nothing from itself."""
     server: str = ""
     """The id of the server, which may be on the list too."""
+    min_rows: int = 0
+    """The fewest rows behind a value that a method on tables publishes; 0: only the course's own limit."""
 
     def __post_init__(self) -> None:
         require(self.min_cohort >= 3, f"min_cohort is {self.min_cohort}; it must be at least 3, or a sum hides nothing")

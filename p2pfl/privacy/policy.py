@@ -42,6 +42,8 @@ class Policy:
     unequal_sums: bool = False
     """Accept a secure sum whose members the course makes train differently. Such a sum can be nearly the update of
     one site."""
+    site_statistics: bool = False
+    """Accept `statistics` with course.sites, in which this site tells its own counts and means without masks."""
     min_cohort: int | None = None
     """Updates go only into secure sums of at least so many sites. A course without secure sums is refused. Unless this
     is set, a sum needs 3. A hub that trains counts as one of them only for a site that has no rule about sums."""
@@ -76,7 +78,7 @@ class Policy:
         usual = Floors()
         cohort = usual.min_cohort if self.min_cohort is None else self.min_cohort
         threshold = usual.min_threshold if self.min_threshold is None else self.min_threshold
-        return Floors(cohort, threshold, self.sessions_per_hour, counts_server=not self.sum_rules)
+        return Floors(cohort, threshold, self.sessions_per_hour, counts_server=not self.sum_rules, min_rows=self.rows)
 
     @property
     def sum_rules(self) -> list[str]:

@@ -25,6 +25,7 @@ from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 
 if TYPE_CHECKING:
+    from p2pfl.learn.columns.site_table import SiteTable
     from p2pfl.privacy.account import Account
 
 __all__ = [
@@ -52,6 +53,7 @@ class SeatContext:
     # the table [privacy]; its mode is one that the algorithm supports
     privacy: PrivacySpec = field(default_factory=PrivacySpec)
     account: Account | None = None  # the privacy account that this seat's noise is charged to, unless the mode is plain
+    table: SiteTable | None = None  # the rows of this seat, for an algorithm that is `of_tables`
 
 
 RoleState = State
@@ -157,6 +159,8 @@ class Algorithm:
     """Raises ConfigError if the settings do not fit the model, the data or the topology. It creates no role."""
     streams: Callable[[Any, CompressSpec], bool] = lambda settings, compress: False
     """Whether, with these settings, nodes train while changes arrive. The result then depends on timing."""
+    of_tables: bool = False
+    """Whether it works on the sites' whole tables, by exact sums. It has no model, and its data are not prepared."""
 
     def holders(self, topology: Topology, settings: Any) -> Sequence[int]:
         """The seats that hold examples with these settings: the learners, and a server that trains too."""

@@ -213,7 +213,28 @@ TABLE = (
         "it has a model and a training of its own, which [course] describes",
     ),
     Requirement({"partition.scheme": only("columns")}, _DEALING, "rows are not dealt, as all parties have the same"),
-    Requirement({"algorithm.part": UNSET}, {"data.label": SET}, "the column to predict must be named"),
+    Requirement(
+        {"algorithm.part": UNSET, "algorithm.of_tables": UNSET},
+        {"data.label": SET},
+        "the column to predict must be named",
+    ),
+    # Sums over whole tables
+    Requirement(
+        {"algorithm.of_tables": SET},
+        {
+            "attack": UNSET,
+            "data.subsample": only(1),
+            "partition.scheme": only("iid", "dirichlet", "classes", "lognormal", "power", "natural", "own"),
+            "partition.shift": only("none"),
+            "partition.concepts": only(1),
+        },
+        "it adds up each row of the sites' tables once, as it is",
+    ),
+    Requirement(
+        {"algorithm.of_tables": SET},
+        {"topology.file": UNSET, CHECKPOINTS: UNSET},
+        "it runs in one go, in a star or among all peers",
+    ),
 )
 """All requirements but those of single algorithms."""
 

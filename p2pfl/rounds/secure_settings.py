@@ -11,10 +11,11 @@ from p2pfl.privacy.encoding import MAX_BITS, Encoding
 from p2pfl.privacy.thresholds import Resilience
 
 __all__ = [
-    "ADDITIVE", "CONSISTENT", "FIXED_BOUNDS", "HOOD", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec", "SecAggSpec",
-    "absence_notes", "server_notes", "stranger_notes",
+    "ADDITIVE", "CONSISTENT", "FIXED_BOUNDS", "HOOD", "MASKED", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec",
+    "SecAggSpec", "absence_notes", "server_notes", "stranger_notes",
 ]  # fmt: skip
 
+MASKED = "masked"  # the exact sums of a method on tables
 SECAGG = "secagg"
 CONSISTENT = "secagg+consistency"
 ADDITIVE = "additive"
@@ -116,7 +117,7 @@ def stranger_notes(settings: Any, policies: Collection[str]) -> list[str]:
 
     `policies`: the client's trust policies.
     """
-    if getattr(settings, "privacy", "plain") not in PRIVACY[1:] or "allow_list" in policies:
+    if getattr(settings, "privacy", "plain") not in (*PRIVACY[1:], MASKED) or "allow_list" in policies:
         return []
     return [
         "course.privacy hides this node's update among those of the other clients, but without an allow list the "

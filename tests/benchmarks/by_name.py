@@ -30,7 +30,7 @@ from typing import Any
 import torch
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import P2pflError
@@ -38,6 +38,7 @@ from p2pfl.errors import P2pflError
 ROOT = Path(__file__).parents[2]
 KEPT = ROOT / "runs/by_name.jsonl"
 
+ALGORITHMS = {name: each for name, each in KNOWN.items() if not each.of_tables}  # those that train
 Tables = Mapping[str, Mapping[str, Any]]
 
 SKEWED: Tables = {"partition": {"scheme": "dirichlet", "alpha": 0.1}}

@@ -36,6 +36,7 @@ _DECLARED = {
     "algorithm.difference": ("", "an algorithm that sends models, not differences"),
     "algorithm.elects": ("an algorithm that can elect a server", ""),
     "algorithm.more": ("", "an algorithm that sends nothing but a model"),
+    "algorithm.of_tables": ("an algorithm on tables", "an algorithm that trains"),
     "algorithm.part": ("a vertical algorithm", "an algorithm for whole rows"),
     "algorithm.rounds": ("an algorithm with rounds", ""),
     "algorithm.server": ("a server", "no server"),

@@ -83,7 +83,7 @@ def tables() -> dict[str, Callable[[], str]]:
     found: dict[str, Callable[[], str]] = {
         name: lambda name=name: titled(options(kinds[name])) for name in kinds if is_dataclass(kinds[name])
     }
-    for kind in ("server", "personal", "gossip", "vertical"):
+    for kind in ("server", "personal", "gossip", "vertical", "tables"):
         found |= {f"{kind} algorithms": partial(described, kind), f"{kind} options": partial(additions, kind)}
     found["course with a server"] = lambda: titled(each for each in options(FedAvgSettings) if each.name != "name")
     found["what goes together"] = lambda: compatibility_table(ALGORITHMS.values())
@@ -148,6 +148,7 @@ def what_leaves() -> str:
         "`cdp`, `ldp`, `ddp`": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", **noise}},
         "gossip with noise": {"course": {"name": "dpsgd", "signed": True}, "privacy": {"mode": "decor", **noise}},
         "vertical": {"course": {"name": "vertical-boost"}, "partition": {"scheme": "columns"}},
+        "`statistics`": {"course": {"name": "statistics", "privacy": "masked", "sites": True}},
     }
     own = {"partition": {"scheme": "own"}, "data": {"prepare": "together"}}
     senders = {"first": " (a describing site)", "hub": " (the hub)", "server": " (a server or a peer)"}

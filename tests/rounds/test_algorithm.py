@@ -149,7 +149,7 @@ STILL_SERVERS = {"fedproto": (FEDPROTO, FedProtoSettings(rounds=3)), "local": (L
 ALGORITHMS |= {  # those without a line above; vertical ones have no common model
     name: (each, each.settings(rounds=3), build(each.family, 5))
     for name, each in KNOWN.items()
-    if name not in {*ALGORITHMS, *STILL_SERVERS} and each.part is None
+    if name not in {*ALGORITHMS, *STILL_SERVERS} and each.part is None and not each.of_tables
 }
 
 

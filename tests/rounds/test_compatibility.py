@@ -90,7 +90,7 @@ def is_refused(name: str, feature: str) -> bool:
     return False
 
 
-PAIRS = [(name, feature) for name in ALGORITHMS for feature in FEATURES]
+PAIRS = [(name, feature) for name in ALGORITHMS for feature in FEATURES if not ALGORITHMS[name].of_tables]
 SAMPLE = PAIRS if os.environ.get("P2PFL_ALL_PAIRS") else random.Random(24).sample(PAIRS, 40)
 
 
@@ -163,7 +163,7 @@ def test_a_run_that_makes_checkpoints_keeps_its_coordinator() -> None:
         check_config(config, checkpoints=True)
 
 
-STAR = [name for name in ALGORITHMS if ALGORITHMS[name].family == "star" and ALGORITHMS[name].part is None]
+STAR = [name for name, each in ALGORITHMS.items() if each.family == "star" and not (each.part or each.of_tables)]
 
 
 @pytest.mark.parametrize("name", STAR)

@@ -63,6 +63,7 @@ class NodeKeywords(TypedDict, total=False):
     code: str | Sequence[str]
     seeds: Literal["auto", "secret", "course"]
     unequal_sums: bool
+    site_statistics: bool
     min_cohort: int
     min_threshold: float
     sessions_per_hour: int

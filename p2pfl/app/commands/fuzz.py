@@ -101,6 +101,7 @@ def fuzz_command(arguments: list[str]) -> int:
         logging.NullHandler()
     )  # failing handlers are a part of the test, not worth a log line
     course, config, own = _course(options.course, options.code)
+    require(not course.of_tables, f"{course.name} has no model, whose safety fuzz checks; name another algorithm")
     asked = _names("--faults", options.faults, FAULTS)
     settings, privacy, compress = config.course, config.privacy, config.compress
     invariants = _names("--invariants", options.invariants, CHECKERS) or checked(course, settings, privacy, compress)

@@ -39,6 +39,11 @@ def data_command(arguments: list[str]) -> int:
     console = Console(highlight=False, soft_wrap=True)
     for note in code_notes(config):
         console.print(f"note: {one_line(note)}", markup=False)
+    if setup.tables:
+        require(options.to is None, f"--to draws classes by seat, but {config.course.name} has none; leave --to out")
+        held = [[str(seat), str(len(each)), ", ".join(each.columns)] for seat, each in setup.tables.items()]
+        console.print(table(f"{len(held)} sites, by seat", ["seat", "rows", "columns"], held))
+        return 0
     _show_columns(console, setup)
     if setup.parts:
         require(

@@ -15,11 +15,12 @@ import orjson
 from rich.console import Console
 from rich.table import Table
 
+from p2pfl.app.runs.statistics import print_statistics, shown_statistics
 from p2pfl.app.runs.summaries import Result, Summary, check_metric, common_metric, read_all, summarise
 from p2pfl.app.runs.verdict_lines import as_block
-from p2pfl.app.status.html_page import page
-from p2pfl.app.terminal.console import plain_console, spread_table, table, writing
-from p2pfl.errors import require
+from p2pfl.app.status.html_page import page, statistics_page
+from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
+from p2pfl.errors import ConfigError, require
 from p2pfl.learn.evaluation.fairness import spreads, summaries
 from p2pfl.learn.specs import MetricsSpec
 from p2pfl.rounds.stopping import BETTER, Goal
@@ -51,10 +52,27 @@ def report_command(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     require(options.tolerance >= 0, f"--tolerance is {options.tolerance}; it must not be negative")
     results = read_all(options.runs)
+    if any(shown_statistics(result.figures) for result in results):
+        _describe(options, results)
+        return 0
     goal = Goal(options.metric or common_metric(results), options.best, target=options.target)
     check_metric(goal.by, results)
     _tell(options, results, [summarise(result, goal, options.tolerance) for result in results], goal)
     return 0
+
+
+def _describe(options: argparse.Namespace, results: list[Result]) -> None:
+    """Show the result of `statistics`."""
+    shown = shown_statistics(results[0].figures)
+    if shown is None or len(results) > 1:
+        raise ConfigError("a run of statistics has no metrics to compare with other runs; name it alone")
+    require(options.csv is None, "--csv writes metrics, but statistics has none; use --json or --html")
+    if options.html is not None:
+        _write("--html", options.html, statistics_page(results[0].name, shown))
+    if options.json:
+        sys.stdout.write(json_line(orjson.dumps(results[0].figures["statistics"])))
+    else:
+        print_statistics(Display(as_json=False, total=0), results[0].figures)
 
 
 def _tell(options: argparse.Namespace, results: list[Result], summaries: list[Summary], goal: Goal) -> None:

@@ -36,6 +36,7 @@ from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.app.runs.divergence import diverging
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.run_folder import RunFolder, set_aside
+from p2pfl.app.runs.statistics import outcome_line, print_statistics
 from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers, tracked
 from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
@@ -161,6 +162,8 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
     start = _start(options, where)
     check_config(options.config, checkpoints=start.standing.every > 0)
     setup = prepare(options.config)
+    modelless = f"--keep-every is set, but {setup.algorithm.name} has no model; leave it out"
+    require(not (options.keep_every and setup.algorithm.of_tables), modelless)
     # Check the availability trace now, because the next step deletes files of an earlier run with this name.
     Availability(options.config.availability, options.config.seed, setup.topology.n)
     if isinstance(compute, Processes):  # forks, so it comes before any threads
@@ -196,11 +199,14 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
         outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
         seconds = time.perf_counter() - started
         results: dict[str, Any] = figures_of(setup, outcome, seconds) | device_figures(compute, seconds)
-        _keep_models(display, folder, setup, outcome)
+        if has_model := not setup.algorithm.of_tables:
+            _keep_models(display, folder, setup, outcome)
         if profile is not None:
             results["profile"] = profile.figures()
-        judge = Judge(setup, compute, outcome.params, _last_metrics(outcome), options.compare_alone, own=outcome.own)
-        results["verdict"] = asyncio.run(judge.verdict())
+        if has_model:
+            last = _last_metrics(outcome)
+            judge = Judge(setup, compute, outcome.params, last, options.compare_alone, own=outcome.own)
+            results["verdict"] = asyncio.run(judge.verdict())
         folder.report(results)
         if reached := results["seconds_to_accuracy"]:
             display.detail("accuracy " + ", ".join(f"{level} after {at:.2f} s" for level, at in reached.items()))
@@ -237,10 +243,10 @@ def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
 
 def _show_start(display: Display, setup: Setup, compute: object) -> None:
     config, data = setup.config, setup.dataset
-    display.line(
-        f"{config.course.name} on {counted(setup.topology.n, 'node')} ({setup.topology.family}); data {data.name}, "
-        f"{len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
-    )
+    rows = f"data {data.name}, {len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
+    if setup.tables:
+        rows = f"{counted(sum(map(len, setup.tables.values())), 'row')} at {counted(len(setup.tables), 'site')}"
+    display.line(f"{config.course.name} on {counted(setup.topology.n, 'node')} ({setup.topology.family}); {rows}")
     display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
     display.detail(f"training tier {setup.tier}, computed by {compute!r}")
     of_config = (code_notes(config), topology_notes(config), privacy_notes(config), attack_notes(config))
@@ -304,9 +310,11 @@ def _tell_again(options: SimulateOptions[Any], where: Path) -> bool:
         return False
     with Display(as_json=options.json, total=0) as display:
         display.row("report", **results, folder=str(where))
-        display.line("this run has ended; to go on, add --course.rounds with a higher number")
+        more = "; to go on, add --course.rounds with a higher number" * ("model_hash" in results)
+        display.line(f"this run has ended{more}")
         print_verdict(display, results)
-        display.line(f"final model {results['model_hash']}")
+        print_statistics(display, results)
+        display.line(outcome_line(results))
     return True
 
 
@@ -398,7 +406,8 @@ def _show_end(display: Display, outcome: Outcome, results: dict[str, Any], folde
     print_verdict(display, results)
     if metrics := _last_metrics(outcome):
         display.line(f"result: {measured(metrics)}")
-    display.line(f"final model {results['model_hash']}  trace {outcome.trace}")
+    print_statistics(display, results)
+    display.line(f"{outcome_line(results)}  trace {outcome.trace}")
     display.line(f"run folder {folder.path}")
 
 

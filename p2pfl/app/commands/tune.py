@@ -12,6 +12,7 @@ import orjson
 
 from p2pfl.app.commands.tune_options import TuneOptions, plan, warnings_of
 from p2pfl.app.course.build import prepare
+from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import Config, to_mapping
 from p2pfl.app.course.identity import short_name
 from p2pfl.app.course.options import parse_options
@@ -79,6 +80,10 @@ def tune_command(arguments: list[str]) -> int:
 
 def _check(options: TuneOptions[Any], planned: SearchPlan, space: Space, configs: Sequence[Config[Any]]) -> None:
     """Raise ConfigError for settings that a simulation would reject, and for trials that cannot be compared."""
+    for name in {config.course.name for config in configs}:
+        require(
+            entry_of(name).kind != "tables", f"course.name is {name!r}, which has no metric to tune; use p2pfl simulate"
+        )
     if options.scheduler in ("halving", "hyperband"):
         where = f"--scheduler {options.scheduler}"
         require("course.rounds" not in space, f"{where} chooses the rounds itself; remove course.rounds from --over")

@@ -8,16 +8,20 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, TopologySpec, check_config
 from p2pfl.app.course.own_data import load_examples
 from p2pfl.app.course.preparation import hides_figures
 from p2pfl.app.course.seat_data import AlreadyRead, SeatData, dealt, of_files
+from p2pfl.app.course.site_tables import site_tables
 from p2pfl.attacks.adversary import Adversary
 from p2pfl.attacks.poison import check_poison
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Compute
+from p2pfl.data.arrays.from_arrays import undivided
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.described import reading_notes, summary
 from p2pfl.data.graphs.linked import crossing_notes
@@ -26,6 +30,7 @@ from p2pfl.data.tables.vertical import deal_columns, read_party
 from p2pfl.errors import ConfigError, P2pflError, pip_install, require
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Laid
+from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.evaluation.answers import check_language_metrics
 from p2pfl.learn.evaluation.metrics import check_metrics
@@ -39,7 +44,7 @@ from p2pfl.learn.training.train import fit
 from p2pfl.privacy.floors import Floors
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.secure_settings import absence_notes, server_notes
+from p2pfl.rounds.secure_settings import MASKED, absence_notes, server_notes
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.topology.families import build
 from p2pfl.topology.file import loads
@@ -77,6 +82,8 @@ class Setup:
     tally: ByteCount = field(default_factory=ByteCount, compare=False)
     """Counts the bytes that compression has saved."""
     budgets: Budgets | None = None  # where what is learned of the seats is bounded
+    tables: Mapping[int, SiteTable] = field(default_factory=dict, kw_only=True)
+    """The tables by seat, if the algorithm is `of_tables`. The data set and the model are then empty."""
     trains: TrainSpecs = field(init=False, compare=False)
     """The training settings by seat."""
     adversary: Adversary | None = field(init=False, compare=False)
@@ -111,7 +118,7 @@ class Setup:
     @property
     def tier(self) -> Tier:
         """The training backend of the model, and the reason why it is not a faster one."""
-        if self.parts:
+        if self.parts or self.algorithm.of_tables:
             return Tier("own", f"{self.algorithm.name} takes its own steps")
         return tier_of(self.model, self.config.train)
 
@@ -182,7 +189,8 @@ class Setup:
         """Raise ConfigError if the settings do not suit the model, the data or the topology. This creates no role."""
         name = self.config.course.name
         try:
-            self.algorithm.check(self.context(0, Inline()))
+            for seat in self.tables or (0,):
+                self.algorithm.check(self.context(seat, Inline()))
         except P2pflError:
             raise
         except Exception as error:
@@ -216,6 +224,7 @@ class Setup:
             floors,
             self.config.privacy,
             account,
+            self.tables.get(seat),
         )
 
 
@@ -245,7 +254,7 @@ def topology_notes(config: Config[Any]) -> list[str]:
 
 def privacy_notes(config: Config[Any]) -> list[str]:
     """Notes about what others can learn from this node's updates, one line each; none if updates are hidden."""
-    if not config.privacy.plain or getattr(config.course, "privacy", "plain") != "plain":
+    if not config.privacy.plain or getattr(config.course, "privacy", "plain") not in ("plain", MASKED):
         return [*config.privacy.notes, *server_notes(config.course), *absence_notes(config.course, config.privacy.mode)]
     usual = "privacy is plain: links are encrypted, but anyone who receives an update can infer training data"
     return str(getattr(config.course, "exposed", usual)).splitlines()
@@ -268,6 +277,8 @@ def compression_notes(config: Config[Any]) -> list[str]:
 def data_notes(setup: Setup) -> list[str]:
     """Notes about how the examples were read and divided, one line each."""
     dataset, config = setup.dataset, setup.config
+    if setup.algorithm.of_tables:
+        return [f"{config.course.name} uses all rows as they are; settings for training and scaling have no effect"]
     scaled = bool(config.data.standardise is True or setup.parts or dataset.scaling)
     hidden = config.data.standardise is not False and hides_figures(config) and not dataset.pooled_rows
     why_not = "as the course hides what others could learn, hosts share no means of features" if hidden else ""
@@ -326,6 +337,8 @@ def prepare(
     course = ALGORITHMS[config.course.name]
     topology = build_topology(config.topology, course)
     seats = course.holders(topology.union, config.course)
+    if course.of_tables:
+        return _of_tables(config, course, topology, site_tables(config, seats, seat, data))
     _check_groups(config, seats)
     TrainSpecs.of(config.train, config.nodes, config.metrics.groups).check(seats)
     if course.part is not None:
@@ -379,6 +392,13 @@ def _model(config: Config[Any], dataset: Dataset) -> Model:
         if train.optimizer != "sgd":  # one step, or every client would find out by itself that it is misspelt
             fit(model.initial, model, Shard(dataset, dataset.train_indices[:2]), replace(train, steps=1), seed=0)
     return model
+
+
+def _of_tables(config: Config[Any], course: Algorithm, topology: Schedule, tables: Mapping[int, SiteTable]) -> Setup:
+    nothing = undivided("no examples", torch.empty(0, 0), torch.empty(0), ())
+    setup = Setup(config, course, topology, nothing, Model.empty(), {}, tables=tables)
+    setup.check()
+    return setup
 
 
 def _by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat: int | None, data: Any) -> Setup:

@@ -20,7 +20,7 @@ __all__ = ["ALGORITHMS", "CATALOGUE", "COURSES", "AlgorithmEntry", "entry_of"]
 class AlgorithmEntry(NamedTuple):
     """The facts about an algorithm that are needed without importing it. A site's privacy decisions rely on them."""
 
-    kind: Literal["server", "personal", "gossip", "vertical", "own"]
+    kind: Literal["server", "personal", "gossip", "vertical", "tables", "own"]
     module: str  # in p2pfl/algorithms/<kind>; it has the algorithm as a constant in capitals
     receivers: Literal["usual", "edge", "all"] = "usual"
     """Who gets a node's update. `usual`: by its kind, the server, the neighbours or the other parties. `edge`: the
@@ -32,7 +32,8 @@ class AlgorithmEntry(NamedTuple):
     def bases(self) -> tuple[str, ...]:
         """The names of the shared settings classes from which its settings derive."""
         gossip = ("GossipSettings", "MixingSettings") if self.mixes else ("GossipSettings",)
-        return {"gossip": gossip, "vertical": ("VerticalSettings",), "own": ()}.get(self.kind, ("FedAvgSettings",))
+        others = {"gossip": gossip, "vertical": ("VerticalSettings",), "tables": ("TableSettings",), "own": ()}
+        return others.get(self.kind, ("FedAvgSettings",))
 
 
 CATALOGUE: Mapping[str, AlgorithmEntry] = {
@@ -87,6 +88,7 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "deepsqueeze": AlgorithmEntry("gossip", "deepsqueeze"),
     "vertical-logistic": AlgorithmEntry("vertical", "logistic"),
     "vertical-boost": AlgorithmEntry("vertical", "boosting"),
+    "statistics": AlgorithmEntry("tables", "statistics"),
 }
 
 

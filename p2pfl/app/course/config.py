@@ -16,7 +16,7 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 import tyro
 
-from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
+from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, entry_of
 from p2pfl.app.course.identity import agreed_hash, as_released, is_local_source, own_table
 from p2pfl.app.course.references import (
     advice_for_programs,
@@ -47,6 +47,7 @@ __all__ = [
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
+_ABOUT_SITES = frozenset({"server_trains", "fraction", "quorum", "robust"})
 _DATED = re.compile(rb'=[^"\n]*(?:\d{4}|\d\d[-/. ]\w|[-/. ]\d\d)')  # a feature such as "day=2024-01-31"
 
 
@@ -140,7 +141,7 @@ def read_config(path: Path, course: str, profile: str, *, check: bool, code: Col
         named = path = included().get(path.name, path)
     given = _read(path)
     if course and isinstance(given.get("course"), dict):
-        given["course"]["name"] = course
+        given["course"] = _as_table_of(course, given["course"])
     if profile:
         filled = PROFILES.get(profile, {})
         given = {name: table for name, table in given.items() if name not in filled} | {"world": {"profile": profile}}
@@ -150,6 +151,20 @@ def read_config(path: Path, course: str, profile: str, *, check: bool, code: Col
     except ConfigError as error:
         where = f"{path}{f' as {course}' if course else ''}"
         raise ConfigError("\n".join(f"{where}: {line}" for line in str(error).splitlines())) from error
+
+
+def _as_table_of(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
+    """A file's table [course] for another algorithm.
+
+    A method on tables takes the file of a training as it is, to describe its data. It leaves out the settings that are
+    only about training, but not those that would keep sites out of a sum.
+    """
+    before = table.get("name")
+    if entry_of(name).kind != "tables" or not isinstance(before, str) or entry_of(before).kind in ("tables", "own"):
+        return {**table, "name": name}
+    of_training = {each.name for each in dataclasses.fields(ALGORITHMS[before].settings)} - _ABOUT_SITES
+    kept = {key: value for key, value in table.items() if key not in of_training}
+    return kept | {"name": name} | ({"privacy": "plain"} if table.get("privacy") == "plain" else {})
 
 
 def stored_course(folder: Path, code: Collection[str] = ()) -> Config[Any]:

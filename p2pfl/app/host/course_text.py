@@ -43,7 +43,7 @@ def text_of(setup: Setup, hub: str, run: str, kind: DataKind) -> CourseText:
     """The complete course for other nodes, with this description of the data. It takes long for a large model."""
     unsent = _unsent(setup, started=bool(setup.config.model.start))
     course = replace(draft_of(setup.config, hub, run), layout=setup.plain_layout, frozen=unsent, draft=False)
-    if setup.parts:
+    if setup.parts or setup.algorithm.of_tables:
         return course
     return replace(course.describing(kind), shape=setup.model.layout.digest)
 

@@ -17,6 +17,7 @@ from p2pfl.app.host.service.contact import remember
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.divergence import diverging
 from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.runs.statistics import outcome_line, print_statistics, result_figures
 from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import command_line, measured
@@ -26,7 +27,7 @@ from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 
-__all__ = ["Played", "play", "print_saved_report", "report"]
+__all__ = ["Played", "play", "print_saved_report", "report", "report_result"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,21 +69,29 @@ def report(
     kept: OpenRun, display: Display, played: Played, layout: ArrayLayout, params: Floats, **more: object
 ) -> None:
     """Write the final model and report.json. Call this when no other node waits for this one any more."""
-    mark, folder = kept.mark, kept.folder
+    kept.folder.model(layout, params)
+    _report(kept, display, played, {"model_hash": vector_hash(params), **more})
+
+
+def report_result(kept: OpenRun, display: Display, played: Played, name: str, result: bytes) -> None:
+    """Write report.json with the result of the method on tables that has this name; see `report`."""
+    _report(kept, display, played, result_figures(name, result))
+
+
+def _report(kept: OpenRun, display: Display, played: Played, found: Mapping[str, object]) -> None:
+    mark = kept.mark
     results: dict[str, object] = {
         "course": mark.course,
         "run": mark.run,
-        "model_hash": vector_hash(params),
         "seat": mark.seat,
         "peer_id": mark.peer,
         "metrics": played.metrics,
         "seconds": played.seconds,
-        **more,
+        **found,
         **asdict(played.statistics),
     }
-    folder.model(layout, params)
-    folder.report(results)
-    _tell(display, folder, results)
+    kept.folder.report(results)
+    _tell(display, kept.folder, results)
 
 
 def print_saved_report(
@@ -105,7 +114,8 @@ def _tell(display: Display, folder: RunFolder, results: Mapping[str, Any]) -> No
     print_verdict(display, results)
     if metrics := measured(results.get("metrics", {})):
         display.line(f"result: {metrics}")
-    display.line(f"final model {results['model_hash']}")
+    print_statistics(display, results)
+    display.line(outcome_line(results))
     display.line(f"run folder {folder.path}")
     display.line(f"next: {command_line('view', folder.path)}")
 

@@ -57,6 +57,8 @@ class SiteData:
         """Whether this host starts without data; if so, print it. Raises ConfigError if the course needs data here."""
         if not (why := why_without_data(config, holders_of(config), seat, chosen=self.options.without_data)):
             return False
+        if _is_of_tables(config):  # its server reads no table, and needs no description of one
+            return False
         tested = "on the clients" if getattr(config.course, "evaluate", "none") == "clients" else "nowhere"
         self.display.line(f"{why}: this node starts without data; the model is tested {tested}")
         return True
@@ -86,7 +88,9 @@ class SiteData:
     def export(self, config: Config[Any], seat: int | None) -> OwnExport:
         """How this host's table differs from that of the course. With a seat, it lacks what the policy bars."""
         own = self.data.export(self.options.column)
-        return own if seat is None else replace(own, drop=(*own.drop, *self._barred(self._own(config), seat)))
+        if _is_of_tables(config) and self.data.label:  # the label is a column like any other
+            own = replace(own, names={config.data.label: self.data.label, **own.names})
+        return own if seat is None else replace(own, drop=(*own.drop, *self._barred(config, seat)))
 
     def before_reading(self, config: Config[Any], seat: int | None, features: Sequence[str] = ()) -> SiteFacts:
         """The facts that need no data. `seat`: None if the hub chooses it; `features`: those that the hub has named."""
@@ -95,11 +99,13 @@ class SiteData:
         columns: tuple[str, ...] = ()
         if not self.options.without_data and spec.source not in SOURCES and (features or is_table(Path(spec.source))):
             labelled = config.partition.scheme != "columns" or seat == 0
-            columns = self._used(spec, features, labelled=labelled)
+            columns = self._used(spec, features, labelled=labelled and not _is_of_tables(config))
         return SiteFacts(seat=seat, trains=trains, own_course=self.own_course, columns=columns)
 
     def facts(self, setup: Setup, seat: int, *, describes: bool = False) -> SiteFacts:
         """All facts of a host with data. `describes`: whether it sends the description of its own data."""
+        if setup.algorithm.of_tables:
+            return self._of_table(setup, seat)
         dataset, spec = setup.dataset, self._own(setup.config)
         named = self._used(spec, dataset.features, labelled=not setup.parts or seat == 0)
         columns = () if spec.source in SOURCES else named if dataset.columns or spec.text else None
@@ -111,6 +117,23 @@ class SiteData:
         rows, measured = learner.shard.indices.numpy(), learner.measured.indices.numpy()
         repeats = len(rows) - len(np.unique(rows))
         return replace(facts, rows=len(rows), repeats=repeats, measured_rows=len(np.unique(measured)))
+
+    def _of_table(self, setup: Setup, seat: int) -> SiteFacts:
+        """The facts in a course that works on tables. Each site names its columns there."""
+        if (table := setup.tables.get(seat)) is None:
+            return SiteFacts(seat=seat, trains=False, own_course=self.own_course)
+        names = self.export(setup.config, None).names
+        columns = [names.get(name, name) for name in table.columns]
+        doubtful = self._has_doubtful_names(setup.config, seat, columns)
+        return SiteFacts(
+            seat=seat, own_course=self.own_course, columns=tuple(columns), rows=len(table), doubtful_names=doubtful
+        )
+
+    def _has_doubtful_names(self, config: Config[Any], seat: int, read: Sequence[str]) -> bool:
+        """Whether a peer's course has made this host take another row for the header than its table suggests."""
+        if (path := _table_of(config.data, seat)) is None or self.own_course or self.options.columns:
+            return False
+        return len(matches(read, {*config.data.names, *_column_names(path)})) < len(read)
 
     def description(self, setup: Setup, seat: int) -> DataKind:
         """The description of this host's own data that may leave it. Prints which columns have withheld values."""
@@ -154,16 +177,14 @@ class SiteData:
         if self._hides_values(setup, seat) and config.partition.scheme == "own":
             unlisted = {column or label: rest for column, rest in withheld.items()}
             facts = replace(facts, unlisted=unlisted, label=label)
-        if (path := _table_of(config.data, seat)) and not (self.own_course or self.options.columns):
-            read = [self._mine(each.name) for each in dataset.columns]
-            facts = replace(
-                facts, doubtful_names=len(matches(read, {*config.data.names, *_column_names(path)})) < len(read)
-            )
-        return facts
+        read = [self._mine(each.name) for each in dataset.columns]
+        return replace(facts, doubtful_names=self._has_doubtful_names(config, seat, read))
 
     def _own(self, config: Config[Any]) -> DataSpec:
         """The table [data] for this host's file, which may have another name for the label."""
-        return replace(config.data, label=self.data.label or config.data.label)
+        return replace(
+            config.data, label=config.data.label if _is_of_tables(config) else self.data.label or config.data.label
+        )
 
     def _used(self, spec: DataSpec, features: Sequence[str], *, labelled: bool) -> tuple[str, ...]:
         label = spec.label if labelled and spec.task != "language" else ""
@@ -175,13 +196,20 @@ class SiteData:
         """This host's own name for a column of the course. The policy knows only that."""
         return self.data.export(self.options.column).names.get(column, column)
 
-    def _barred(self, spec: DataSpec, seat: int) -> tuple[str, ...]:
+    def _barred(self, config: Config[Any], seat: int) -> tuple[str, ...]:
         """The columns of this host's table that the course would read, but the policy does not allow."""
+        spec = (
+            replace(config.data, label=getattr(config.course, "by", "")) if _is_of_tables(config) else self._own(config)
+        )
         if not self.options.columns or (path := _table_of(spec, seat)) is None:
             return ()
         named = [self._mine(name) for name in (spec.label, spec.group, spec.text) if name]  # see `before_reading`
         there = spec.names or _column_names(path, named)
         return tuple(name for name in there if not (name in named or self.options.allows_column(name)))
+
+
+def _is_of_tables(config: Config[Any]) -> bool:
+    return ALGORITHMS[config.course.name].of_tables
 
 
 def _table_of(spec: DataSpec, seat: int) -> Path | None:

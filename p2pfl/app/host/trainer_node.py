@@ -24,7 +24,7 @@ from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.host.options import NODE, LocalData, NodeOptions, Preset, host_command
-from p2pfl.app.host.play import Played, play, print_saved_report, report
+from p2pfl.app.host.play import Played, play, print_saved_report, report, report_result
 from p2pfl.app.host.service.process import HostProgram, NodeProcess, Preview, run_program
 from p2pfl.app.host.service.supervisor import supervise
 from p2pfl.app.host.site_data import terms_of
@@ -51,6 +51,7 @@ from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.rounds.secure_settings import stranger_notes
+from p2pfl.rounds.sums.engine import TableNode
 
 __all__ = ["TrainerNode", "run_host"]
 
@@ -105,7 +106,8 @@ class TrainerNode:
                     enrolled = await self._enrolment(config).enrol()
                     held.callback(enrolled.close)
                     held.enter_context(tracked(enrolled.kept.folder.path, self._options.track, self._display.line))
-                    enrolled.kept.folder.inputs(inputs_of(enrolled.setup, enrolled.export))
+                    if not enrolled.setup.algorithm.of_tables:
+                        enrolled.kept.folder.inputs(inputs_of(enrolled.setup, enrolled.export))
                     if enrolled.setup.model.layout.numel >= HUGE:
                         await asyncio.to_thread(enrolled.setup.model.move_to_disk, enrolled.kept.folder.path)
                     roles = await offload(enrolled.setup.model.layout.numel, self._roles, enrolled)  # reads their state
@@ -121,6 +123,8 @@ class TrainerNode:
                 await self._compute.close()
             if judge is not None:
                 await offload(len(judge.params), self._report, enrolled, played, judge.params, verdict)
+            for role in (role for role in roles if isinstance(role, TableNode)):
+                report_result(enrolled.kept, self._display, played, enrolled.setup.algorithm.name, role.result)
         for reason in self._attempts.hopeless.values():
             at_last(enrolled.kept.folder.end)
             raise CourseError(f"training failed on this node in every round; the last error: {reason}")
@@ -136,7 +140,7 @@ class TrainerNode:
         if seat in setup.shards:
             self._display.detail(f"training is computed by {self._compute!r}")
         exposed: list[str] = []
-        if seat in setup.shards:
+        if seat in setup.shards or seat in setup.tables:
             strangers = stranger_notes(setup.config.course, self._options.policies) if seat else []
             exposed = [*privacy_notes(setup.config), *strangers]
         config = setup.config
@@ -150,7 +154,7 @@ class TrainerNode:
         if secret := self._vetting.secret(kept.mark, named_by_course=True):
             compute = SecretSeeds(compute, secret)
         floors = self._options.floors
-        if terms_of(config).sums and seat in setup.shards:
+        if terms_of(config).sums and (seat in setup.shards or seat in setup.tables):
             floors = replace(floors, record=self._options.ledgers.sums(kept.mark.run, self.node.id))
         return setup.roles(
             seat,

@@ -21,7 +21,7 @@ from p2pfl.app.course.config import Config, stored_course
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.preparation import hides_figures
 from p2pfl.app.course.references import advice_for_programs
-from p2pfl.app.course.run_files import MODEL, SEATS
+from p2pfl.app.course.run_files import MODEL, REPORT, SEATS
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.model_inputs import INPUTS, WHOLE, ModelInputs, read_inputs
 from p2pfl.app.runs.run_folder import RunMark, read_mark
@@ -33,6 +33,7 @@ from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
+from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.model import Model, build_model
 
 __all__ = ["TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part"]
@@ -121,6 +122,7 @@ def open_run(folder: Path, code: Collection[str] = (), seat: int | None = None) 
 def course_of(folder: Path, code: Collection[str]) -> Config[Any]:
     """The course of a run folder that has a final model. Raises ConfigError."""
     require((folder / "course.json").is_file(), f"{folder} is no run folder; name one, such as runs/NAME")
+    require("result_hash" not in object_of(folder / REPORT), f"{folder} has no model; p2pfl report shows its result")
     unfinished = f"{folder} has no {MODEL}, because the run has not ended; resume it, or name another run"
     require((folder / MODEL).is_file(), unfinished)
     config = stored_course(folder, code)

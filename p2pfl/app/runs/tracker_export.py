@@ -91,7 +91,7 @@ class _TensorBoard:
         self._writer.flush()
 
     def end(self, figures: Mapping[str, Any]) -> None:
-        if figures:
+        if "model_hash" in figures:
             text = import_module("tensorboard.plugins.text.summary_v2")
             self._add(text.text_pb("model_hash", str(figures["model_hash"])), 0)
         self._writer.close()
@@ -118,7 +118,7 @@ class _MLflow:
             client.log_batch(self.id, metrics=some)
 
     def end(self, figures: Mapping[str, Any]) -> None:
-        if figures:
+        if "model_hash" in figures:
             self._mlflow.set_tag("model_hash", figures["model_hash"])
         self._mlflow.end_run("FINISHED" if figures else "KILLED")
 
@@ -148,7 +148,7 @@ class _WandB:
             self._run.log(figures, step=round)
 
     def end(self, figures: Mapping[str, Any]) -> None:
-        if figures:
+        if "model_hash" in figures:
             self._run.summary["model_hash"] = figures["model_hash"]
             self._run.tags = (*(self._run.tags or ()), figures["model_hash"])
         self._run.finish(exit_code=0 if figures else 1)

@@ -6,6 +6,7 @@ from dataclasses import asdict
 
 from p2pfl.app.course.build import Setup, scaling_figures
 from p2pfl.app.course.config import course_hash
+from p2pfl.app.runs.statistics import result_figures
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.simulation.savings import savings
 from p2pfl.learn.params import model_hash
@@ -17,10 +18,11 @@ __all__ = ["figures_of"]
 def figures_of(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, object]:
     """Collect the metrics of a whole run. `seconds`: its duration in real time."""
     target = getattr(setup.config.course, "target_accuracy", 0.0)
+    found = {"model_hash": model_hash(outcome.params)}
     return {
         "course": course_hash(setup.config),
         "tier": str(setup.tier),
-        "model_hash": model_hash(outcome.params),
+        **(result_figures(setup.algorithm.name, outcome.result.encode()) if outcome.result else found),
         "rounds": len(outcome.rounds),
         "ended": outcome.reason,
         "metrics": outcome.rounds[-1].metrics if outcome.rounds else {},

@@ -56,6 +56,8 @@ class Outcome:
     own: Mapping[int, Tensor] = field(default_factory=dict)  # the models of seats that end with another than `params`
     end: Checkpoint = field(default_factory=Checkpoint)
     """The nodes after the last round. With a higher `course.rounds`, `simulate(setup, start=end)` continues from it."""
+    result: str = ""
+    """The result of a method on tables, such as `statistics`, as a JSON object. `params` is then empty."""
 
     def plot(self, metric: str = "", axes: Axes | None = None, **style: Any) -> Axes:
         """Draw a metric by round; by default accuracy, or else the loss. It needs matplotlib.
@@ -130,6 +132,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         stretch.attempts.hopeless,
         own,
         reached,
+        str(reached.roles[0][0]["result"]) if setup.algorithm.of_tables else "",
     )
 
 
@@ -177,6 +180,8 @@ class _Stretch:
 
     def model(self, held: list[Tensor]) -> Tensor:
         """Combine the models of the nodes into the model of the result."""
+        if self.setup.algorithm.of_tables:
+            return self.setup.model.initial
         if self.setup.parts:
             return torch.cat(held)
         return held[0] if self.coordinated else torch.stack(held).mean(0)

@@ -33,7 +33,7 @@ def _always(terms: Terms) -> str:
 
 
 def _of_rows(terms: Terms) -> str:
-    return "" if terms.family == "vertical" else "yes"
+    return "" if terms.family in ("vertical", "tables") else "yes"
 
 
 def _of_columns(terms: Terms) -> str:
@@ -41,19 +41,19 @@ def _of_columns(terms: Terms) -> str:
 
 
 def _open(terms: Terms) -> str:
-    if terms.sums or terms.family == "vertical":
+    if terms.sums or not _of_rows(terms):
         return ""
     return "with noise" if terms.noise.mode in ("ldp", "decor") else "without noise"
 
 
 def _masked(terms: Terms) -> str:
-    return terms.sums and ("without noise" if terms.noise.plain else "with noise")
+    return _of_rows(terms) and terms.sums and ("without noise" if terms.noise.plain else "with noise")
 
 
 def _counts(terms: Terms) -> str:
     if terms.family == "vertical":
         return "only the number"
-    if not terms.noise.plain or (terms.sums and terms.family == "gossip"):
+    if not terms.noise.plain or terms.family == "tables" or (terms.sums and terms.family == "gossip"):
         return ""
     return "only in the sum" if terms.sums else "if the method weights by them" if terms.family == "gossip" else "yes"
 
@@ -67,7 +67,7 @@ def _means(terms: Terms) -> str:
     own, data = terms.partition.scheme == "own", terms.data
     if own:
         alone = data.standardise == "auto" and not data.ranges and terms.noise.plain and not terms.sums
-        return ("only for ratings and graphs" if terms.pools else "rounded") if alone else ""
+        return _of_rows(terms) and ("only for ratings and graphs" if terms.pools else "rounded") * alone
     told = terms.setting("prepare", "alone", "data") == "together" and data.standardise is not False
     return "yes" if told and terms.noise.plain and _of_rows(terms) else ""
 
@@ -101,6 +101,10 @@ def _plain_sums(terms: Terms) -> str:
 
 def _category_names(terms: Terms) -> str:
     return "yes" if terms.family == "tables" else ""
+
+
+def _own_statistics(terms: Terms) -> str:
+    return "without masks" if terms.family == "tables" and terms.setting("sites", False) else ""
 
 
 def _any_sums(terms: Terms) -> str:
@@ -159,11 +163,18 @@ DISCLOSURES = (
         _plain_sums,
     ),
     Disclosure(
-        "The names of its categories that min_rows rows share",
+        "The names and kinds of its columns, its min_rows, and the categories that so many of its rows share",
         "trainer",
         "the node that adds the sums",
         (Reveals.SITE_NOTE,),
         _category_names,
+    ),
+    Disclosure(
+        "Its own number of rows, and the means, missing cells and zeros of its columns, without small cells",
+        "trainer",
+        "every site",
+        (),
+        _own_statistics,
     ),
     Disclosure(
         "Statistics over the rows of all sites",

@@ -45,6 +45,9 @@ min_rows = 10
 # Accept a secure sum whose members train differently. Such a sum can be nearly the update of one site.
 # unequal_sums = true
 
+# Let a course of statistics show this site's own counts and means beside those of the others.
+# site_statistics = true
+
 # Limits for secure sums. With any of them, a course without secure sums is refused.
 # min_cohort = 5           # the fewest sites in a sum
 # min_threshold = 0.6      # more than this share of the others must collude to reveal an update

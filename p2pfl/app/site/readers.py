@@ -47,12 +47,8 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
         return PrivacyAnswer()
     if ":" in name:
         return PrivacyAnswer(detail="The course has an algorithm of its own, whose code decides what is sent.")
-    if entry_of(name).kind == "vertical":
-        return PrivacyAnswer(
-            "The other parties, in part",
-            "Seat 0 learns values made of each row's columns. The others learn about the labels, and can read them if "
-            "they cheat.",
-        )
+    if (kind := entry_of(name).kind) in ("vertical", "tables"):
+        return _of_tables(config) if kind == "tables" else _of_columns()
     if entry_of(name).receivers == "all":
         return PrivacyAnswer("Its neighbours, or all nodes", f"With compression or fragments, all get it. {_GUESSED}")
     who = _receiver(course, view)
@@ -72,6 +68,23 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
         return PrivacyAnswer(f"{who}, with noise", f"Epsilon limits what others learn about a node{limit}.")
     more = "Noise is added only afterwards, to the sum." if mode == "cdp" else "Secure aggregation would hide it."
     return PrivacyAnswer(who, f"{_GUESSED} {more}")
+
+
+def _of_columns() -> PrivacyAnswer:
+    return PrivacyAnswer(
+        "The other parties, in part",
+        "Seat 0 learns values made of each row's columns. The others learn about the labels, and can read them if "
+        "they cheat.",
+    )
+
+
+def _of_tables(config: Mapping[str, Any]) -> PrivacyAnswer:
+    course, who = config["course"], "Every site" if config.get("topology", {}).get("family") == "full" else "The server"
+    steers = "If it cheats, it can steer its questions towards single rows."
+    steers += " With course.sites, each site also tells its own counts and means." * (course.get("sites") is True)
+    if course.get("privacy") != "masked":
+        return PrivacyAnswer(who, f"It sees the sums of each site, small cells included. {steers}")
+    return PrivacyAnswer("Nobody directly", f"{who} sees every total of all sites, small cells included. {steers}")
 
 
 def _sums_seen(course: Mapping[str, Any], who: str) -> str:

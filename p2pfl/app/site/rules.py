@@ -67,7 +67,7 @@ class Breach:
 
 def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
-    checks = (_abilities, _sums, _noise, _rows, _columns, _values)
+    checks = (_abilities, _table_sums if terms.family == "tables" else _sums, _noise, _rows, _columns, _values)
     return [breach for check in checks for breach in check(policy, terms, site)]
 
 
@@ -96,7 +96,7 @@ def _abilities(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach
     promised = {
         f"course.privacy is {terms.sums!r}": bool(terms.sums),
         f"privacy.mode is {terms.noise.mode!r}": not terms.noise.plain,
-        f"course.name is {terms.algorithm!r}": terms.family in ("personal", "gossip", "vertical"),
+        f"course.name is {terms.algorithm!r}": terms.family in ("personal", "gossip", "vertical", "tables"),
         "course.private is set": bool(terms.tables["course"].get("private")),
     }
     if site.own_code and (setting := next((words for words, is_set in promised.items() if is_set), "")):
@@ -138,6 +138,39 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         )
 
 
+def _table_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """The rules for a method on tables. Only all other sites together can unmask one, which any threshold accepts."""
+    if not site.trains:
+        return
+    if terms.setting("sites", False) and not (policy.site_statistics or (site.own_course and not policy.sum_rules)):
+        yield Breach(
+            "site_statistics",
+            "course.sites is true, so this site would tell its own counts and means without masks; allow that with "
+            "--site-statistics, or ask the hub to remove it",
+        )
+    for rule in () if terms.sums else policy.sum_rules:
+        yield Breach(
+            rule,
+            f"the policy has {rule}, but course.privacy is 'plain', so whoever adds would see this site's sums; ask "
+            'the hub for course.privacy = "masked" with at least three sites, or remove the rule',
+        )
+    floors, with_adder = policy.floors, terms.all_add or (terms.server_trains and site.seat != 0)
+    hidden = terms.cohort - (with_adder and not floors.counts_server)
+    if terms.sums and hidden < floors.min_cohort:
+        rule = policy.sum_rules[0] if policy.sum_rules and not policy.min_cohort else "min_cohort"
+        yield Breach(
+            rule,
+            f"{rule} needs {floors.min_cohort} sites in a sum, but whoever adds would know the sum of {hidden}; ask "
+            "the hub for more sites, or change the rule",
+        )
+    if terms.sums and 0 < policy.sessions_per_hour < terms.setting("rounds", 0):
+        yield Breach(
+            "sessions_per_hour",
+            f"sessions_per_hour is {policy.sessions_per_hour}, but the course needs this site in each of its "
+            f"{terms.setting('rounds', 0)} rounds; raise --sessions-per-hour",
+        )
+
+
 def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     """The size and the threshold of a sum. A hub that trains knows its own update and holds a share."""
     floors, with_hub = policy.floors, terms.server_trains and site.seat != 0
@@ -170,7 +203,8 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     for rule in (*rules, *(["epsilon_max"] if policy.epsilon_max else [])):
         if terms.noise.plain:
             cause = "privacy.mode of the course is 'plain', which adds no noise; "
-            cause += _OWN_CODE if site.own_code else "ask the hub for 'ddp' or 'ldp'"
+            fix = "take part only in trainings" if terms.family == "tables" else "ask the hub for 'ddp' or 'ldp'"
+            cause += _OWN_CODE if site.own_code else fix
         elif terms.noise.mode == "cdp" and site.trains and not (site.own_course and rule != _NOISE):
             cause = "privacy.mode of the course is 'cdp': its server would see this host's updates without noise; "
             cause += "ask the hub for 'ddp' or 'ldp'" if rule == _NOISE else "if you trust it, give --course FILE"
@@ -184,7 +218,7 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
 def _rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     if policy.min_rows is None and terms.is_noisy:
         return
-    binding = policy.min_rows is not None or bool(terms.sums)
+    binding = policy.min_rows is not None or bool(terms.sums) or terms.family == "tables"
     for count, what, fix in _counts(terms, site):
         if count < policy.rows:
             own = f"allow it with --min-rows {max(1, int(count))}" if binding else "refuse it with --min-rows 10"
@@ -197,6 +231,9 @@ def _counts(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str, str]]:
     more = "bring more rows"
     if terms.family == "vertical":
         yield terms.setting("min_rows", 0), "course.min_rows lets a column single out", "ask the hub to raise it"
+        return
+    if terms.family == "tables":
+        yield from () if site.rows is None else [(site.rows, "the sums of this site are those of", more)]
         return
     if site.trains:
         rows = terms.rows_behind(site.seat, site.rows)

@@ -17,7 +17,7 @@ from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.privacy.spec import LARGE_DELTA, PrivacySpec
 from p2pfl.privacy.spent import Spent
-from p2pfl.rounds.secure_settings import HOOD, PRIVACY, SECAGG, SecAggSpec
+from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY, SECAGG, SecAggSpec
 from p2pfl.topology.file import loads
 
 __all__ = ["WEAK_EPSILON", "Terms"]
@@ -51,19 +51,24 @@ class Terms:
 
     @property
     def family(self) -> str:
-        """`server`, `personal`, `gossip` or `vertical`; `own` for a user's algorithm."""
+        """`server`, `personal`, `gossip`, `vertical` or `tables`; `own` for a user's algorithm."""
         return entry_of(self.algorithm).kind
 
     @property
     def sums(self) -> str:
         """The kind of secure sum; empty if there is none."""
         mode = self.setting("privacy", "plain")
-        return mode if mode in (*PRIVACY[1:], HOOD) else ""
+        return mode if mode in (*PRIVACY[1:], HOOD, MASKED) else ""
 
     @property
     def server_trains(self) -> bool:
         """Whether the server has rows too, and trains on them."""
         return self.setting("server_trains", False)
+
+    @property
+    def all_add(self) -> bool:
+        """Whether the sites of a method on tables are peers, each of which adds the sums."""
+        return self.family == "tables" and self.setting("family", "", "topology") == "full"
 
     @property
     def pools(self) -> bool:
@@ -142,7 +147,7 @@ class Terms:
         """The most sites that a secure sum can have, including a server that trains."""
         if self.sums == HOOD:
             return self.seats - 1
-        others = self.seats - (not self.server_trains)
+        others = self.seats - (not (self.server_trains or self.all_add))
         expected = max(1, round(self.setting("fraction", 1.0) * others))
         asked = min(others, math.ceil(expected * (1 + self.setting("over_selection", 0.0)) - 1e-9))
         return math.ceil(asked / (self.setting("robust", {"groups": 0}).get("groups") or 1))
@@ -150,6 +155,8 @@ class Terms:
     @property
     def inequality(self) -> str:
         """The setting that makes sites train differently; empty if all train alike."""
+        if self.family == "tables":
+            return ""
         differences = {
             "[nodes]": any(_as_trained(each) != _as_trained(self.trains.general) for each in self.trains.different),
             "[attack]": bool(self.setting("name", "", "attack")),
@@ -216,6 +223,8 @@ class Terms:
             levels |= {f"course.{name}": self.setting(name, 1.0) for name in ("fraction", "quorum")}
             secagg: Mapping[str, float] = self.setting("secagg", {})
             levels |= {f"course.secagg.{name}": secagg.get(name, 0) for name in ("adversaries", "colluders", "window")}
+        if self.family == "tables":
+            levels |= {"course.sites": not self.setting("sites", False), "topology.family": not self.all_add}
         if self.family == "vertical":
             names = ("min_rows", "key_bits", "rows_per_column", "columns_per_score")
             levels |= {f"course.{name}": self.setting(name, 0) for name in names}

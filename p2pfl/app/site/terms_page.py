@@ -56,6 +56,9 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
     rounds = terms.setting("rounds", 0)
     yield f"{terms.seats} nodes take part, in up to {rounds} rounds, with the method {terms.algorithm}."
     yield f"The course has the hash {agreed_hash(terms.tables)[:8]}. These terms are of {date.today()}."
+    if terms.family == "tables":
+        yield from _of_tables(terms, site)
+        return
     if terms.family != "vertical":
         yield "In each round, a site trains the model on its own rows. The result is called its update."
         yield "Every node that takes part gets the trained model."
@@ -75,8 +78,19 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
         yield f"The model predicts {terms.data.label}."
 
 
+def _of_tables(terms: Terms, site: SiteFacts) -> Iterator[str]:
+    yield "Nothing is trained. In each round, a site sends counts and sums over its rows. They are called its update."
+    yield "Every node that takes part gets the result, in which counts below min_rows are hidden."
+    if not site.trains:
+        yield "This site has no rows in the course. It adds the sums of others."
+    elif site.rows is None:
+        yield "This site's rows were not checked: that needs --data."
+    else:
+        yield f"All {site.rows:,} rows of this site would be used, with these columns: {_listed(site.columns or ())}."
+
+
 def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
-    anybody = terms.family in ("gossip", "own") or terms.setting("coordinator", "") == "elect"
+    anybody = terms.all_add or terms.family in ("gossip", "own") or terms.setting("coordinator", "") == "elect"
     serves = anybody or not site.trains or _is_server(terms, site)
     parts = {"node": True, "trainer": site.trains, "server": serves, "first": site.describes, "hub": site.is_hub}
     receiver = _RECEIVERS.get(terms.family, "the server" + ", which is this site" * _is_server(terms, site))
@@ -105,7 +119,7 @@ def _readers(terms: Terms, site: SiteFacts, notes: Sequence[str]) -> Iterator[st
         yield "Nobody: it has none."
         return
     answer = who_can_read(terms.tables, "gossip" if terms.family == "gossip" else "client")
-    if _is_server(terms, site):
+    if _is_server(terms, site) and terms.family != "tables":
         yield (
             "Nobody directly: this site is the server. The other sites get the common model, so together they can "
             "compute this site's update."
@@ -113,7 +127,8 @@ def _readers(terms: Terms, site: SiteFacts, notes: Sequence[str]) -> Iterator[st
     else:
         yield f"{answer.answer}. {answer.detail}"
     if terms.noise.plain:
-        yield "No noise is added, so nothing limits what the trained model can tell about a single person."
+        result = "result" if terms.family == "tables" else "trained model"
+        yield f"No noise is added, so nothing limits what the {result} can tell about a single person."
     elif terms.epsilon < math.inf:
         yield (
             f"Noise limits what one run tells about this site, with all its rows, to an epsilon of at most "

@@ -195,6 +195,7 @@ class StatusBoard:
             members=self._table.members(),
             metric=tracker.curve.metric or expected_metric(facts.tables),
             curve=[*tracker.curve.points],
+            statistics=tracker.statistics,
             privacy=self._privacy(),
             machine=self._machine(),
             latest=tracker.latest[0],

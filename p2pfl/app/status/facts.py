@@ -53,15 +53,20 @@ class CourseFacts:
         return self.tables.get("course", {}).get(name, default)
 
     @property
+    def of_tables(self) -> bool:
+        """Whether the nodes add up sums over their tables, and train nothing."""
+        return entry_of(self.setting("name", "")).kind == "tables"
+
+    @property
     def noun(self) -> str:
         """What the nodes send."""
-        return "model" if self.view == "gossip" else "update"
+        return "answer" if self.of_tables else "model" if self.view == "gossip" else "update"
 
     @property
     def only_models(self) -> bool:
         """Whether the algorithm is known to send only models and metrics. The user's own may send anything."""
         name: str = self.setting("name", "")
-        return ":" not in name and entry_of(name).kind != "vertical"
+        return ":" not in name and entry_of(name).kind not in ("vertical", "tables")
 
     @property
     def partners(self) -> Sequence[int]:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from html import escape
 from typing import Any
 
+from p2pfl.app.runs.statistics import ShownStatistics
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import WARNING
 from p2pfl.app.status.comparison import comparison_of
@@ -14,7 +15,7 @@ from p2pfl.app.status.svg_charts import ChartLine, chart, key
 from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["page"]
+__all__ = ["page", "statistics_page"]
 
 _X: Mapping[str, Callable[[Mapping[str, Any]], float | None]] = {
     "round": lambda row: row["round"],
@@ -34,7 +35,26 @@ def page(
 ) -> str:
     """Make the whole file. `rows`: one table row per result. The charts of the metric of `goal` come first."""
     body = "\n".join(f"<figure><h2>{escape(name)}</h2>{drawn}</figure>" for name, drawn in _charts(results, goal.by))
-    about, sentence, detail = map(escape, _headline(results, goal))
+    verdicts = "".join(_verdict(result) for result in results if result.verdict)
+    table = f'<div class="wide" tabindex="0">{_table(columns, rows)}</div>'
+    main = f'{table}\n{verdicts}\n<div class="charts">\n{body}\n</div>'
+    footnote = "The symbol before the name of a run shows its line in all charts."
+    return _document(title, _headline(results, goal), main, footnote)
+
+
+def statistics_page(name: str, shown: ShownStatistics) -> str:
+    """Make the whole file for a run of `statistics`."""
+    notes = "".join(f"<li>{escape(note)}</li>" for note in shown.notes)
+    parts = [f'<section class="verdict"><h2>Notes</h2><ul>{notes}</ul></section>'] if notes else []
+    for each in shown.tables:
+        table = f'<div class="wide" tabindex="0">{_table(each.columns, each.rows, keyed=False)}</div>'
+        parts.append(f'<section class="statistics"><h2>{escape(each.title)}</h2>{table}</section>')
+    return _document(name, ("statistics", shown.sentence, shown.legend), "\n".join(parts), "")
+
+
+def _document(title: str, headline: tuple[str, str, str], main: str, footnote: str) -> str:
+    """`main` is markup; all else is text."""
+    about, sentence, detail = map(escape, headline)
     return f"""<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -45,24 +65,21 @@ def page(
 <main>
 <h1>{sentence}</h1>
 <p class="detail">{detail}</p>
-<div class="wide" tabindex="0">{_table(columns, rows)}</div>
-{"".join(_verdict(result) for result in results if result.verdict)}
-<div class="charts">
-{body}
-</div>
+{main}
 </main>
-<footer><p>The symbol before the name of a run shows its line in all charts.</p>
+<footer><p>{escape(footnote)}</p>
 <p>p2pfl. This file loads nothing from elsewhere.</p></footer>
 </html>
 """
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, keyed: bool = True) -> str:
     head = "".join(f'<th scope="col">{escape(column)}</th>' for column in columns)
     lines = [f"<table>\n<thead><tr>{head}</tr></thead>\n<tbody>"]
     for place, (name, *cells) in enumerate(rows):
         told = "".join(f"<td>{escape(cell)}</td>" for cell in cells)
-        lines.append(f'<tr><th scope="row">{key(place)} {escape(name)}</th>{told}</tr>')
+        symbol = f"{key(place)} " if keyed else ""
+        lines.append(f'<tr><th scope="row">{symbol}{escape(name)}</th>{told}</tr>')
     return "\n".join([*lines, "</tbody></table>"])
 
 

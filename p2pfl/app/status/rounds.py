@@ -8,12 +8,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from p2pfl.app.runs.statistics import ShownStatistics, result_figures, shown_statistics
 from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.words import short
 from p2pfl.node.events import CourseEnded, Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.rounds.election.messages import LeaderElected
+from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.wire.packet import Body, Incoming
 
 __all__ = ["MAX_MEMBERS", "RoundTracker", "SeatHistory"]
@@ -24,6 +26,7 @@ _MAX_RANGES = 50
 _ROUNDS_AHEAD = 64
 _ASKS = ("Train", "Enlist", "Weigh", "Grow")  # tags, because most of these types need torch
 _UPDATES = ("Update", "Masked", "Weighed", "Tallied")
+_QUESTIONS, _ANSWERS = ("AddMasked", "AddPlain", "TellOwn"), ("MaskedSummand", "PlainSummand", "SiteNote")
 
 
 @dataclass(slots=True)
@@ -61,6 +64,7 @@ class RoundTracker:
         self.through: set[int] = set()  # neighbours that have run all rounds
         self.histories: defaultdict[int, SeatHistory] = defaultdict(SeatHistory)
         self.curve = MetricCurve()
+        self.statistics: ShownStatistics | None = None
         self.latest: tuple[str, float | None] = ("", None)
         self._at_work: set[int] = set()  # asked seats that have not answered since
         self._early: defaultdict[int, set[int]] = defaultdict(set)  # by round: neighbours that are ahead
@@ -105,6 +109,12 @@ class RoundTracker:
                 if cause == "unusable":
                     self.arrived -= seats
                 self.failed |= seats - self.arrived
+            case QuestionAnswered(round) if 0 < round <= self.facts.rounds:
+                self._begin(round)
+                self.histories[self.facts.seat].note(round, came=True)
+                self._close()
+            case ResultKnown(result):
+                self.statistics = shown_statistics(result_figures(self.facts.setting("name", ""), result))
             case LeaderElected(_, seat):
                 self.facts.follow(seat)
             case CourseEnded(rounds, reason):
@@ -113,7 +123,7 @@ class RoundTracker:
 
     def sending(self, seat: int, body: Body) -> None:
         """Follow a message to a seat."""
-        if body.tag in _ASKS:
+        if body.tag in _ASKS or (body.tag in _QUESTIONS and self.facts.of_tables):
             self._ask(seat)
             if self.facts.in_step:  # an edge server asks several times in a round
                 self.arrived.discard(seat)
@@ -135,7 +145,9 @@ class RoundTracker:
         round = said + 1 if isinstance(said, int) and 0 <= said < facts.rounds else None
         if facts.view == "client" and facts.above is None and content.tag in _ASKS:
             facts.follow(seat)  # an elected server asks before this node reports the election
-        if seat == facts.above:
+        if content.tag in _ANSWERS and facts.of_tables:
+            self._arrive(seat, {})
+        elif seat == facts.above:
             self._obey(content, round)
         elif facts.view != "gossip":
             if content.tag in _UPDATES and seat in self.asked:

@@ -37,6 +37,8 @@ def add_sentences(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberS
             since = f" since {clock(max(min(times), status.last_round_ended or 0))}" if times else ""
             status.sentence = [Phrase(f"Waiting{since} for "), *_names(gone, counted(len(gone), "node"))]
             status.detail = _need(status, facts)
+        case "finished" if status.statistics is not None:
+            status.sentence = [Phrase(f"Finished at {clock(status.time)}: {status.statistics.sentence}")]
         case "finished":
             name = "" if status.metric.endswith("accuracy") else f"{_metric_name(status.metric)} "
             result = f": {name}{status.curve[-1].value:.3f}" if status.curve else ""
@@ -54,6 +56,8 @@ def _about(status: NodeStatus, facts: CourseFacts) -> str:
     if status.view == "none":
         return seen
     nodes = f"{facts.learners:,}" if facts.learners else "Several"
+    if facts.of_tables:
+        return f"{nodes}{' simulated' * status.simulated} sites add up sums over their own tables. {seen}"
     nodes += " simulated" * status.simulated + (" node trains" if facts.learners == 1 else " nodes train")
     return f"{nodes} one model{' without a server' * (status.view == 'gossip')}, each on its own data. {seen}"
 

@@ -38,7 +38,8 @@ def _figures(status: NodeStatus) -> Iterator[tuple[str, ...]]:
         ago = "" if status.state in ("finished", "stopped") else f", {span(status.time - ended)} ago"
         yield "last round ended", f"{clock(ended, status.utc_offset_seconds)}{ago}"
     values = (f"{point.value:.4f} after round {point.round}" for point in reversed(status.curve))
-    yield status.metric.replace("_", " "), next(values, status.curve_note or _UNKNOWN)
+    if status.statistics is None:
+        yield status.metric.replace("_", " "), next(values, status.curve_note or _UNKNOWN)
     yield "traffic", _sizes("{} sent, {} received", machine.sent_bytes, machine.received_bytes)
     yield "disk", _sizes("{} free", machine.disk_free_bytes)
     yield "memory", _sizes("{} of {}", machine.memory_bytes, machine.memory_total_bytes)

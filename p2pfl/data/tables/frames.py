@@ -18,7 +18,7 @@ from p2pfl.data.tables.cells import Grid, grid_of
 from p2pfl.data.tables.features import read_csv, read_texts
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["as_polars", "of_frames", "table_of", "with_label"]
+__all__ = ["as_polars", "frame_grid", "of_frames", "table_of", "with_label"]
 
 
 def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 0) -> Dataset:
@@ -53,6 +53,12 @@ def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:
     )
     both = pl.concat([tables[0], tables[1].select(tables[0].columns)], how="vertical_relaxed")
     return table_of(path, spec, grid_of(both), len(tables[0]))
+
+
+def frame_grid(path: Path, frame: Any) -> Grid:
+    """The cells of one data frame. Raises ConfigError for anything else."""
+    require(type(frame).__name__ == "DataFrame", f"data is a {type(frame).__name__}; give a frame of pandas or polars")
+    return grid_of(as_polars(path, frame))
 
 
 def with_label(path: Path, x: Any, y: Any, spec: DataSpec) -> pl.DataFrame:

@@ -1,1 +1,1 @@
-"""Models of parties that hold different columns."""
+"""Arithmetic on the columns of tables: for parties with different columns, and for sums over sites."""

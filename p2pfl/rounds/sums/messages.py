@@ -7,8 +7,8 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
-    "AddMasked", "AddPlain", "FetchSumKey", "MaskedSummand", "NoContributor", "PlainSummand", "SiteNote", "SumKey",
-    "TellOwn",
+    "AddMasked", "AddPlain", "FetchSumKey", "MaskedSummand", "NoContributor", "PlainSummand", "ResultTaken", "SiteNote",
+    "SumKey", "TakeResult", "TellOwn",
 ]  # fmt: skip
 
 
@@ -76,3 +76,15 @@ class TellOwn(Request[SiteNote | NoContributor], reveals=Reveals.POOLED):
     run: str
     topic: str
     question: bytes
+
+
+class ResultTaken(Message, reveals=Reveals.NOTHING):
+    """The answer to TakeResult: this node has stored the result, and needs no more answers."""
+
+
+class TakeResult(Request[ResultTaken], reveals=Reveals.POOLED):
+    """The method has ended after so many rounds. A server sends its result along; peers compute their own."""
+
+    run: str
+    rounds: int
+    result: bytes = b""

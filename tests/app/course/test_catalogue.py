@@ -8,6 +8,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
 from p2pfl.rounds.gossip.settings import GossipSettings, MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.sums.method import TableSettings
 from p2pfl.rounds.vertical.settings import VerticalSettings
 from p2pfl.topology.families import build
 
@@ -22,6 +23,7 @@ def test_an_entry_agrees_with_the_declaration(name: str) -> None:
     entry, algorithm = CATALOGUE[name], ALGORITHMS[name]
     traits, settings = algorithm.traits, algorithm.settings
     assert (entry.kind == "vertical") == (algorithm.part is not None)
+    assert (entry.kind == "tables") == algorithm.of_tables
     assert (entry.kind in ("server", "personal")) == (traits is not None and traits.server)
     if traits is not None and traits.server:
         assert (entry.kind == "personal") == ("I9" not in (traits.invariants or ())) or name == "pooled"
@@ -29,7 +31,7 @@ def test_an_entry_agrees_with_the_declaration(name: str) -> None:
     streams = algorithm.streams(settings(), CompressSpec(UpSpec(select="top-k")))
     assert entry.receivers == ("edge" if servers > 1 else "all" if streams else "usual")
     assert entry.tunes == ("over" in {each.name for each in fields(settings)})
-    shared = (FedAvgSettings, GossipSettings, MixingSettings, VerticalSettings)
+    shared = (FedAvgSettings, GossipSettings, MixingSettings, VerticalSettings, TableSettings)
     assert entry.bases == tuple(base.__name__ for base in shared if issubclass(settings, base))
 
 

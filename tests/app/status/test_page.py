@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
+from p2pfl.app.runs.statistics import ShownStatistics, TextTable
 from p2pfl.app.site.readers import PrivacyAnswer
 from p2pfl.app.status.routes import live_routes
 from p2pfl.app.status.status import (
@@ -171,6 +172,15 @@ def test_names_stay_text_and_are_whole_when_pointed_at(browser: Browser, show: S
     ActionChains(browser).move_to_element(browser.find_element("css selector", "header")).perform()
     browser.execute_script("try { document.querySelector('h1').innerHTML = arguments[0] } catch {}", name)
     assert not browser.each("i") and "TrustedHTML" in "".join(browser.errors())
+
+
+def test_statistics_take_the_place_of_the_pictures(browser: Browser, show: Show) -> None:
+    tables = [TextTable("Categories", ["column", "value", "rows"], [["town", "<i>Ulm</i>", "<10"]])]
+    show(state="finished", statistics=ShownStatistics("60 rows of 3 sites", "The legend.", ["<i>a note</i>"], tables))
+    assert browser.each(".statistics h2") == ["Categories"]
+    assert browser.each(".statistics td") == ["<i>Ulm</i>", "<10"]
+    assert browser.each(".verdict li") == ["<i>a note</i>", "The legend."]
+    assert not browser.each("i") and not browser.each("#history")
 
 
 def test_a_thousand_nodes(browser: Browser, show: Show) -> None:

@@ -26,7 +26,7 @@ from p2pfl.topology.families import build
 from tests.matrix.table import tables_of
 
 COMPRESSED = CompressSpec(up=UpSpec(select="top-k"))
-OF_ROWS = [name for name, entry in CATALOGUE.items() if entry.kind != "vertical"]  # a trial cannot deal columns
+OF_ROWS = [name for name, entry in CATALOGUE.items() if entry.kind not in ("vertical", "tables")]  # as in a trial
 
 
 @pytest.fixture(scope="module", autouse=True)

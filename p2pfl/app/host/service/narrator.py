@@ -16,6 +16,7 @@ from p2pfl.node.naming import called, with_name, without_ids
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.durable import RoundCommitted
+from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
 
 __all__ = ["Narrator"]
 
@@ -98,7 +99,9 @@ class Narrator:
                 self._round(round, "", metrics)
             case events.RoundAsked(round) if self._ended != round - 1:  # else the end of the round gives its line
                 self._round(round, "training for ", {})
-            case events.RoundAsked():
+            case QuestionAnswered(round):
+                self._round(round, "answering in ", {})
+            case events.RoundAsked() | ResultKnown():
                 pass
             case _ if not isinstance(event, _ROUTINE):
                 self._over |= isinstance(event, events.CourseEnded)

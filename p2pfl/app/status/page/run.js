@@ -15,11 +15,19 @@ function runView(status, width) {
       commandButton(status.command, "The others join with: "),
       status.troubles.length > 0 && el("ul.troubles", { "aria-label": "What to do" }, status.troubles.map(troubleRow)),
       verdictSection(status.verdict),
-      el("div.pictures", {},
+      status.statistics ? statisticsSections(status.statistics) : el("div.pictures", {},
         hasEnded(status) ? historyFigure(status, width) : [roundFigure(status, left), historyFigure(status, right)]),
       privacySection(status),
     ],
   };
+}
+
+function statisticsSections({ legend, notes, tables }) {
+  return [
+    el("section.verdict", {}, el("h2", {}, "Notes"), el("ul", {}, [...notes, legend].map((note) => el("li", {}, note)))),
+    tables.map(({ title, columns, rows }) =>
+      el("section.statistics", { key: title }, el("h2", {}, title), scrolling(title, table(columns, rows)))),
+  ];
 }
 
 function verdictSection(lines = []) {

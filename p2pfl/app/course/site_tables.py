@@ -1,0 +1,121 @@
+"""Reads the tables of a course that works on tables: all rows, in float64, with their missing cells."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+
+from p2pfl.app.course.config import Config
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.names import matches
+from p2pfl.data.partition import partition
+from p2pfl.data.specs import DataSpec, SiteSpec, is_table
+from p2pfl.errors import require
+from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
+
+if TYPE_CHECKING:
+    from p2pfl.data.tables.features import Column
+
+__all__ = ["site_tables"]
+
+_NAMED = 3  # natural ids in the name of a site
+
+
+def site_tables(
+    config: Config[Any], holders: Sequence[int], seat: int | None, data: Any = None
+) -> dict[int, SiteTable]:
+    """The tables of all holders, or of the one in `seat`. `data`: a data frame, or one for each seat.
+
+    Raises ConfigError.
+    """
+    spec, wanted = config.data, [each for each in holders if seat in (None, each)]
+    if not wanted:
+        return {}
+    if config.partition.scheme == "own" and (seat is not None or data is not None or _is_apart(spec)):
+        by_seat = data is None or (isinstance(data, Mapping) and all(each in data for each in wanted))
+        require(by_seat, f"partition.scheme is 'own', so data must be a dict with a data frame for the seats {wanted}")
+        files = spec.files if seat is None and data is None else ()
+        several = f"data.files has {len(files)} files, but {len(holders)} seats have rows"
+        require(len(files) in (0, len(holders)), f"{several}; change topology.n, or name one file for each")
+        sources = zip(wanted, files or [spec.source.replace("{seat}", str(each)) for each in wanted], strict=True)
+        tables = {each: _read(replace(spec, source=own), None if data is None else data[each]) for each, own in sources}
+    else:
+        dealt = dict(zip(holders, _dealt(config, _read(spec, data), len(holders)), strict=True))
+        tables = {each: dealt[each] for each in wanted}
+    ids = () if spec.group == getattr(config.course, "by", "") else (spec.group,)
+    return {each: _without(table, ids) for each, table in tables.items()}
+
+
+def _is_apart(spec: DataSpec) -> bool:
+    """Whether a simulation has a file for each site. A single file is divided among them."""
+    return bool(spec.files) or "{seat}" in spec.source
+
+
+def _read(spec: DataSpec, frame: Any) -> SiteTable:
+    from p2pfl.data.tables.features import read_columns  # noqa: PLC0415 - loads polars, for tables only
+    from p2pfl.data.tables.frames import frame_grid  # noqa: PLC0415 - as above
+
+    path = Path(spec.source).expanduser()
+    if frame is None:
+        require(
+            is_table(path), f"data.source is {spec.source!r}, but this course reads a table; name a file, as a .csv"
+        )
+        require(path.is_file(), f"data.source: there is no file {path}; the path is relative to {Path.cwd()}")
+    whole = replace(spec, label="", labels=(), text="", tokenizer="", task="regression", missing="fill")
+    if isinstance(whole, SiteSpec):
+        whole = replace(whole, own=replace(whole.own, missing=""))
+    columns = read_columns(path, whole, grid=None if frame is None else frame_grid(path, frame))
+    found = {name: _column(column, spec.categories.get(name, ())) for name, column in columns.items()}
+    if spec.labels and (label := matches([spec.label], found).get(spec.label)):
+        found[label] = replace(found[label].as_categories(), listed=spec.labels)
+    return SiteTable(found)
+
+
+def _column(column: Column, listed: Sequence[str]) -> SiteColumn:
+    if (numbers := column.numbers()) is not None:
+        return SiteColumn(numbers, date=column.dates is not None)
+    values = column.seen()
+    if not values and not listed:  # nothing tells the kind of an empty column, so it takes that of the other sites
+        return SiteColumn(np.full(len(column.cells), np.nan))
+    codes = column.codes(values)
+    return SiteColumn(np.where(codes < 0, np.nan, codes), values, tuple(listed))
+
+
+def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]:
+    """Deal all rows as `partition` deals those for training."""
+    spec, scheme = config.data, config.partition.scheme
+    dealing = replace(config.partition, scheme="iid") if scheme == "own" else config.partition
+    rows = torch.arange(len(table))
+    y, classes = torch.zeros(len(table)), tuple[str, ...]()
+    if scheme in ("dirichlet", "classes"):
+        y, classes = _codes(table, "data.label", spec.label)
+    groups, names = _codes(table, "data.group", spec.group) if spec.group else (None, ())
+    dataset = Dataset(Path(spec.source).name, torch.empty(len(table), 0), y, classes, rows, rows[:0], groups, names)
+    found = []
+    for shard in partition(dataset, dealing, sites, config.seed):
+        own = [] if groups is None or scheme != "natural" else np.unique(groups[shard.indices].numpy()).tolist()
+        name = f"{spec.group} {', '.join(names[each] for each in own)}" if 0 < len(own) <= _NAMED else ""
+        found.append(replace(table.take(shard.indices.numpy()), name=name))
+    return found
+
+
+def _codes(table: SiteTable, setting: str, name: str) -> tuple[torch.Tensor, tuple[str, ...]]:
+    own = matches([name], table.columns)
+    require(
+        name in own, f"{setting} is {name!r}, but the table has no such column; name the one by which rows are dealt"
+    )
+    column = table.columns[own[name]].as_categories()
+    values = column.values or ()
+    return torch.from_numpy(np.nan_to_num(column.cells, nan=len(values)).astype(np.int64)), (*values, "missing")
+
+
+def _without(table: SiteTable, names: Collection[str]) -> SiteTable:
+    dropped = matches(names, table.columns).values()
+    columns = {name: column for name, column in table.columns.items() if name not in dropped}
+    require(bool(columns), "the table has no column besides data.group; it needs at least one")
+    return replace(table, columns=columns)

@@ -1,0 +1,208 @@
+"""Words the result of `statistics` as tables of text, for the terminal, the report and the page. Needs no torch."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterator, Mapping
+from datetime import date, timedelta
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from p2pfl.app.terminal.console import Display, table
+from p2pfl.app.terminal.words import counted
+from p2pfl.errors import ConfigError
+from p2pfl.learn.columns.description import QUANTILES, ColumnPart, ColumnStatistics, Statistics
+from p2pfl.learn.columns.small_cells import HIDDEN, Count
+
+__all__ = ["ShownStatistics", "TextTable", "outcome_line", "print_statistics", "result_figures", "shown_statistics"]
+
+_KEY = "statistics"
+_STRONGEST = 10  # pairs of columns
+_DIGITS = 4
+
+
+class TextTable(Struct, frozen=True):
+    """A table whose first column names its rows."""
+
+    title: str
+    columns: list[str]
+    rows: list[list[str]]
+
+
+class ShownStatistics(Struct, frozen=True):
+    """All that people see of the result. Every text is plain text, and may contain names that sites chose."""
+
+    sentence: str
+    legend: str
+    notes: list[str]
+    tables: list[TextTable]
+
+
+def result_figures(name: str, result: bytes) -> dict[str, object]:
+    """The entries of report.json for the result of the method on tables with this name."""
+    return {"result_hash": hashlib.sha256(result).hexdigest(), name: msgspec.json.decode(result)}
+
+
+def shown_statistics(figures: Mapping[str, Any]) -> ShownStatistics | None:
+    """The statistics in the contents of a report.json; None if it has none. Raises ConfigError if they are damaged."""
+    if _KEY not in figures:
+        return None
+    try:
+        result = msgspec.convert(figures[_KEY], Statistics)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"the statistics in report.json are damaged ({error}); run the course again") from error
+    least, by = result.min_rows, f", by {result.by}" * bool(result.by)
+    legend = f"<{least} stands for 1 to {least - 1} rows. A value is hidden if it would give such a count away."
+    tables = (_groups(result), _numbers(result), *_parts(result), _separation(result), _pairs(result), _sites(result))
+    return ShownStatistics(
+        f"{counted(result.rows[0], 'row')} of {counted(result.site_count, 'site')}{by}",
+        legend if least > 1 else "No small count is hidden.",
+        result.notes,
+        [_without_empty_columns(each) for each in tables if each.rows],
+    )
+
+
+def outcome_line(figures: Mapping[str, Any]) -> str:
+    """The hash by which nodes can compare what a run has made."""
+    return f"final model {figures['model_hash']}" if "model_hash" in figures else f"result {figures['result_hash']}"
+
+
+def print_statistics(display: Display, figures: Mapping[str, Any]) -> None:
+    """Print the tables in the contents of a report.json, if it has any, and then their notes."""
+    if (shown := shown_statistics(figures)) is None:
+        return
+    display.line(shown.sentence)
+    for each in shown.tables:
+        display.table(table(each.title, each.columns, each.rows))
+    display.line(shown.legend)
+    for note in shown.notes:
+        display.line(f"note: {note}")
+
+
+def _without_empty_columns(whole: TextTable) -> TextTable:
+    kept = [place for place in range(len(whole.columns)) if any(row[place] for row in whole.rows)]
+    return TextTable(whole.title, [whole.columns[at] for at in kept], [[row[at] for at in kept] for row in whole.rows])
+
+
+def _group_names(result: Statistics) -> list[str]:
+    return ["all", *(f"{result.by} = {name}" for name in result.groups)]
+
+
+def _groups(result: Statistics) -> TextTable:
+    rows = [[name, _count(size, result.rows[0])] for name, size in zip(_group_names(result), result.rows, strict=True)]
+    return TextTable("Groups", ["group", "rows"], rows[1:])
+
+
+def _numbers(result: Statistics) -> TextTable:
+    rows = []
+    for column in (column for column in result.columns if column.kind != "categories"):
+        for group, name in enumerate(_group_names(result)):
+            missing, deviation = column.parts[-1].counts[group], column.deviation[group]
+            mean = "" if missing == result.rows[group] else _value(column, column.mean[group], deviation) or HIDDEN
+            rows.append(
+                [
+                    "" if group else column.name,
+                    name if result.groups else "",
+                    _count(missing),
+                    "" if column.kind == "date" else _count(column.zeros[group]),
+                    mean,
+                    _number(deviation) + " days" * (column.kind == "date" and deviation is not None),
+                    *(_value(column, value, deviation) for value in column.quantiles[group]),
+                ]
+            )
+    shares = ["median" if share == 0.5 else f"{share:.0%}" for share in QUANTILES]
+    return TextTable("Numbers", ["column", "group", "missing", "zeros", "mean", "deviation", *shares], rows)
+
+
+def _parts(result: Statistics) -> Iterator[TextTable]:
+    for title, heading in (("Categories", "value"), ("Bins", "range")):
+        rows = []
+        for column in (each for each in result.columns if (each.kind == "categories") == (heading == "value")):
+            for place, part in enumerate(column.parts):
+                if part.kind != "missing" or part.counts[0]:
+                    counts = (_count(count, size) for count, size in zip(part.counts, result.rows, strict=True))
+                    difference = _fixed(part.difference) if heading == "value" else ""
+                    label = _label(column, part, column.parts[place - 1].upper if place else None)
+                    rows.append(["" if place else column.name, label, *counts, difference, _fixed(part.evidence)])
+        names = _group_names(result) if result.groups else ["rows"]
+        yield TextTable(title, ["column", heading, *names, "std. difference", "weight of evidence"], rows)
+
+
+def _label(column: ColumnStatistics, part: ColumnPart, lower: float | None) -> str:
+    if part.kind != "bin":
+        return part.name if part.kind == "category" else f"({part.kind})"
+    low, high = (_value(column, edge, column.deviation[0]) for edge in (lower, part.upper))
+    return " ".join(filter(None, (low and f"over {low}", high and f"{'' if low else 'up '}to {high}"))) or "any"
+
+
+def _separation(result: Statistics) -> TextTable:
+    ranked = sorted(result.columns, key=lambda each: (-(each.information_value or 0), -abs(each.difference or 0)))
+    rows = [[each.name, _fixed(each.difference), _fixed(each.information_value)] for each in ranked]
+    columns = ["column", "std. difference", "information value"]
+    return TextTable("How the groups differ", columns, [row for row in rows if any(row[1:])])
+
+
+def _pairs(result: Statistics) -> TextTable:
+    names, whole = result.correlated, result.correlations[0]
+    pairs = [(one, other) for other in range(len(names)) for one in range(other) if whole[one][other] is not None]
+    pairs.sort(key=lambda pair: -abs(whole[pair[0]][pair[1]] or 0))
+    rows = [
+        [f"{names[one]} and {names[other]}", *(_fixed(matrix[one][other]) for matrix in result.correlations)]
+        for one, other in pairs[:_STRONGEST]
+    ]
+    return TextTable("Strongest correlations", ["columns", *_group_names(result)], rows)
+
+
+def _sites(result: Statistics) -> TextTable:
+    sites = result.sites
+    rows = [["rows", "", *(_count(site.rows) for site in sites)]] if sites else []
+    for place, column in enumerate(result.columns if sites else ()):
+        told = [(site.columns[place], site.rows if isinstance(site.rows, int) else 0) for site in sites]
+        lines = {}
+        if column.kind != "categories":
+            lines["mean"] = [
+                "" if own.missing == size else _value(column, own.mean, column.deviation[0]) or HIDDEN
+                for own, size in told
+            ]
+        if any(own.missing for own, _ in told):
+            lines["missing"] = [_count(own.missing, size) for own, size in told]
+        if column.kind == "number" and any(own.zeros for own, _ in told):
+            lines["zeros"] = ["" if own.zeros is None else _count(own.zeros, size) for own, size in told]
+        rows += [["" if at else column.name, name, *cells] for at, (name, cells) in enumerate(lines.items())]
+    return TextTable("Sites", ["column", "", *(site.name for site in sites)], rows)
+
+
+def _count(count: Count, size: int = 0) -> str:
+    """A count, with its share of `size` rows."""
+    if isinstance(count, str):
+        return count
+    return f"{count:,} ({count / size:.0%})" if count and size else f"{count:,}"
+
+
+def _fixed(value: float | None) -> str:
+    return "" if value is None else f"{value:.3f}"
+
+
+def _value(column: ColumnStatistics, value: float | None, deviation: float | None) -> str:
+    """A value of a column: a day, or a number with enough digits to show its deviation."""
+    if value is not None and column.kind == "date" and -719_162 <= value <= 2_932_896:  # the years 1 to 9999
+        return str(date(1970, 1, 1) + timedelta(math.floor(value)))
+    return _number(value, deviation)
+
+
+def _number(value: float | None, deviation: float | None = None) -> str:
+    """A number with four digits, or with as many more as its whole part and its deviation need.
+
+    >>> [_number(*each) for each in ((53.09729,), (1234567.8,), (2019.512, 0.5), (0.0,), (2.5e-9,), (None,))]
+    ['53.1', '1,234,568', '2,019.51', '0', '2.5e-09', '']
+    """
+    if value is None:
+        return ""
+    size = math.log10(abs(value)) if value else 0.0
+    digits = max(_DIGITS, math.floor(size) + 1 if size < 15 else 0)
+    if deviation:
+        digits = max(digits, math.floor(size) - math.floor(math.log10(abs(deviation))) + 2)
+    return f"{value:,.{min(digits, 15)}g}"

@@ -1,0 +1,259 @@
+"""Runs a method on tables: asks all sites its questions, commits each round, and gives every node the result.
+
+With a server, seat 0 adds and advances. Among peers, every site does so by itself, and all reach the same bytes. A lost
+site is awaited, because going on without it would show its share as a difference.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from p2pfl.errors import (
+    AggregationAborted,
+    CourseError,
+    LinkError,
+    RemoteProtocolError,
+    RemoteUnready,
+    require,
+)
+from p2pfl.journal.state import State
+from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer, require_seat
+from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand, Total
+from p2pfl.rounds.algorithm import Algorithm, SeatContext
+from p2pfl.rounds.durable import RoundStore
+from p2pfl.rounds.offload import offload
+from p2pfl.rounds.sums.adder import SumAdder
+from p2pfl.rounds.sums.contributor import Contributor, SumDesk, SumRules
+from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
+from p2pfl.rounds.sums.messages import ResultTaken, TakeResult
+from p2pfl.rounds.sums.method import Question, TableMethod, TableSettings, Told
+from p2pfl.topology.graph import Topology
+
+__all__ = ["TableNode", "table_algorithm"]
+
+_TOPIC = "course"
+_PEERS = "full"
+_ROUND_BYTES = 4  # a question begins with the number of its round
+_WORK = 64  # an answer takes as long as so many passes over the table
+_RETRY_SECONDS = 0.5
+
+
+class TableNode(SumDesk):
+    """The role of every seat. It answers if it has a table, and adds if it is the server or a peer."""
+
+    def __init__(self, context: SeatContext, method: TableMethod, holders: Sequence[int]) -> None:
+        """`holders`: the seats that have tables."""
+        super().__init__()
+        graph = context.topology.union
+        self._seat, self._seats, self._holders = context.seat, range(graph.n), holders
+        self._adders = self._seats if graph.family == _PEERS else range(1)
+        self._settings: TableSettings = context.settings
+        self._method, self._table, self._floors = method, context.table, context.floors or Floors()
+        self._store = RoundStore(context.journal)
+        self._round, self._question = 0, method.start()
+        self.result = b""
+        """The result of the method as a JSON object; empty until the end."""
+        self._ended = asyncio.Event()
+        self._through = {context.seat}  # the seats that have the result
+
+    def state(self) -> State:
+        """The next question, or the result."""
+        question = msgspec.json.encode(self._question).decode()
+        return {"round": self._round, "question": "" if self.result else question, "result": self.result.decode()}
+
+    def resume(self, state: State) -> None:
+        """Go on after a committed round."""
+        self._round, self.result = int(state["round"]), str(state["result"]).encode()
+        if self.result:
+            self._ended.set()
+        else:
+            self._question = msgspec.json.decode(str(state["question"]), type=Question)
+
+    async def run(self, node: Node) -> None:
+        """Run the method to its end. Raises CourseError, and ConfigError if this site's table has changed."""
+        others = [seat for seat in self._adders if seat != self._seat]
+        askers = set[str]() if self.result else {peer.id for peer in await node.meet(others)}
+        if self._table is not None:
+            self._serve(node, lambda peer_id: peer_id in askers or node.members.seat_of(peer_id) in others)
+        if self._seat not in self._adders:
+            with node.waiting("the questions of the server, and its result"):
+                await self._ended.wait()
+        elif not self.result:
+            await self._add(node)
+        node.emit(ResultKnown(self.result))
+        node.emit(CourseEnded(self._round, "all sums are done"))
+        if self._seat in self._adders:
+            async with asyncio.TaskGroup() as group:
+                for seat in self._seats:
+                    group.create_task(self._conclude(node, seat))
+
+    # -- answering -------------------------------------------------------------------------------------------------
+
+    def _serve(self, node: Node, may_ask: Callable[[str], bool]) -> None:
+        table, method, floors = self._table, self._method, self._floors
+        assert table is not None, "only a site with a table answers"
+        size = _WORK * len(table) * len(table.columns)
+
+        async def answer(question: bytes) -> Summand:
+            if floors.record is not None:
+                floors.record.begin(floors.sessions_per_hour)
+            with self._answering(node, question) as content:
+                return await offload(size, method.answer, content, table)
+
+        async def tell(question: bytes) -> bytes:
+            with self._answering(node, question) as content:
+                return await offload(size, method.tell, content, table, floors.min_rows)
+
+        rules = SumRules(may_ask, partial(self._check, node))
+        contributor = Contributor(self._store.run, _TOPIC, node.transport.signer, rules, answer, tell)
+        if self._store.journal is not None:
+            contributor.remember_in(self._store.journal, table.digest())
+        contributor.serve(node)
+
+    @contextmanager
+    def _answering(self, node: Node, question: bytes) -> Iterator[bytes]:
+        try:
+            yield question[_ROUND_BYTES:]
+        except msgspec.DecodeError as error:
+            raise CourseError(f"the question is malformed: {error}") from error
+        if self._seat not in self._adders:
+            node.emit(QuestionAnswered(int.from_bytes(question[:_ROUND_BYTES])))
+
+    async def _check(self, node: Node, sites: tuple[str, ...], masked: bool) -> None:
+        """Refuse a sum that differs from the course, which the policy of this site has accepted."""
+        if masked != (self._settings.privacy == "masked"):
+            raise AggregationAborted(f"course.privacy is {self._settings.privacy!r}, but this sum is not")
+        if len(sites) != len(self._holders) or node.id not in sites:
+            raise AggregationAborted(f"this sum is not over all {len(self._holders)} sites of the course")
+        known = {node.id, *(member.id for seat in self._adders if (member := node.members.at(seat)) is not None)}
+        if masked and (
+            strangers := tuple(site for site in sites if not (site in known or node.transport.admits(site)))
+        ):
+            raise AggregationAborted("is on the list of sites, but is not admitted here", culprits=strangers)
+
+    # -- adding ----------------------------------------------------------------------------------------------------
+
+    async def _add(self, node: Node) -> None:
+        others = [seat for seat in self._holders if seat != self._seat]
+        ids = dict(zip(others, (peer.id for peer in await node.meet(others)), strict=True)) | {self._seat: node.id}
+        sites = {ids[seat]: _name(node, ids[seat], seat) for seat in self._holders}
+        adder = SumAdder(node, self._store.run, _TOPIC, sites, masked=self._settings.privacy == "masked")
+        while not self.result:
+            node.emit(RoundStarted(self._round + 1, len(sites)))
+            following = await self._advanced(adder, sites, self._question)
+            while isinstance(following, Question) and following.same_round:
+                following = await self._advanced(adder, sites, following)
+            self._round += 1
+            if isinstance(following, bytes):
+                self.result = following
+            elif self._round < self._settings.rounds:
+                self._question = following
+            else:
+                raise CourseError(f"there is no result after {self._round} rounds; raise course.rounds")
+            await self._store.commit(node, self._round, self.state(), {}, final=bool(self.result))
+            node.emit(RoundEnded(self._round, len(sites) if len(self._adders) == 1 else 1))
+        self._ended.set()
+
+    async def _advanced(self, adder: SumAdder, names: dict[str, str], question: Question) -> Question | bytes:
+        asked = (self._round + 1).to_bytes(_ROUND_BYTES) + question.content
+        total: Total | list[Told]
+        if question.summed:
+            total = await adder.total(asked)
+        else:
+            notes = await adder.collect(asked)
+            total = [Told(name, notes[site]) for site, name in names.items()]
+        try:
+            return await offload(_WORK * _WORK * len(question.content), self._method.advance, question.state, total)
+        except (ArithmeticError, LookupError, ValueError) as error:
+            raise CourseError(
+                f"the total of round {self._round + 1} is impossible ({error!r}), so a site has answered wrongly; "
+                "install the same p2pfl on all hosts"
+            ) from error
+
+    # -- the end ---------------------------------------------------------------------------------------------------
+
+    async def _conclude(self, node: Node, seat: int) -> None:
+        """Tell a seat of the end, and stay until it has the result, or has been away for too long."""
+        request = TakeResult(self._store.run, self._round, b"" if seat in self._adders else self.result)
+        clock = asyncio.get_running_loop().time
+        until = clock() + self._settings.rejoin_seconds
+        with node.waiting(f"seat {seat}, until it has the result"):
+            while seat not in self._through:
+                node.want([seat])
+                if (peer := node.at(seat)) is not None:
+                    with suppress(LinkError, RemoteUnready):
+                        await peer.ask(request)
+                        return
+                    until = clock() + self._settings.rejoin_seconds
+                elif clock() >= until:
+                    return
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_RETRY_SECONDS):
+                        await node.change()
+
+    @TakeResult.handler
+    async def concluded(self, ask: TakeResult, peer: Peer) -> ResultTaken:
+        seat = require_seat(peer, *self._adders)
+        if ask.run != self._store.run:
+            raise CourseError("this node takes part in another run")
+        self._through.add(seat)
+        if self._seat in self._adders:
+            await self._ended.wait()
+        elif not self._ended.is_set():
+            try:
+                self._method.check_result(ask.result)
+            except (msgspec.DecodeError, UnicodeDecodeError) as error:
+                raise RemoteProtocolError(f"the result is malformed: {error}") from error
+            self._round, self.result = min(max(1, ask.rounds), self._settings.rounds), ask.result
+            await self._store.conclude(peer.node, self._round, self.state(), self._ended.set)
+        return ResultTaken()
+
+
+def _name(node: Node, peer_id: str, seat: int) -> str:
+    member = node.members.get(peer_id)
+    return member.name if member is not None and member.name else f"seat {seat}"
+
+
+def _learners(topology: Topology) -> Sequence[int]:
+    return range(topology.family != _PEERS, topology.n)
+
+
+def _needs(topology: Topology) -> str | None:
+    return None if topology.family in ("star", _PEERS) else "all sites go into each sum; choose the family star or full"
+
+
+def table_algorithm(name: str, settings: type[TableSettings], method: Callable[[Any], TableMethod]) -> Algorithm:
+    """Declare a method on tables. `method` makes it from its settings."""
+
+    def holders(context: SeatContext) -> Sequence[int]:
+        return algorithm.holders(context.topology.union, context.settings)
+
+    def play(context: SeatContext) -> tuple[object, ...]:
+        return (TableNode(context, method(context.settings), holders(context)),)
+
+    def check(context: SeatContext) -> None:
+        given: TableSettings = context.settings
+        require(
+            given.privacy == "plain" or len(holders(context)) >= MIN_MASKED,
+            f"course.privacy is 'masked', which needs {MIN_MASKED} sites, but the course has {len(holders(context))}; "
+            "raise topology.n, or set course.privacy to 'plain', with which whoever adds sees each site's sums",
+        )
+        if context.table is not None:
+            require(
+                len(context.table) >= max(1, given.min_rows),
+                f"course.min_rows is {given.min_rows}, but seat {context.seat} has only {len(context.table)} rows; "
+                "give it more rows, or lower course.min_rows",
+            )
+            method(given).check(context.table)
+
+    algorithm = Algorithm(name, settings, (TableNode,), play, _learners, "star", _needs, check=check, of_tables=True)
+    return algorithm

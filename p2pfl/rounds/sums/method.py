@@ -1,0 +1,90 @@
+"""What a method on tables is made of: pure functions that answer a question, and that advance by the total."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
+from typing import Literal, Protocol
+
+from p2pfl.errors import require
+from p2pfl.learn.columns.site_table import SiteTable
+from p2pfl.privacy.policy import MIN_ROWS
+from p2pfl.privacy.protocols.exact import Summand, Total
+
+__all__ = ["Question", "TableMethod", "TableSettings", "Told"]
+
+
+@dataclass(frozen=True, slots=True)
+class TableSettings:
+    """The settings that all methods on tables share (table [course])."""
+
+    name: str = ""
+    rounds: int = 100
+    """The maximum number of rounds."""
+    _: KW_ONLY
+    privacy: Literal["masked", "plain"] = "masked"
+    """`masked`: whoever adds sees only the totals of all sites; this needs three sites. `plain`: it sees each site's
+    sums."""
+    min_rows: int = MIN_ROWS
+    """The fewest rows behind a published value. Each site needs so many rows, and its policy can raise the limit."""
+    server_trains: bool = False
+    """Seat 0 has rows too, which count like those of any site."""
+    rejoin_seconds: float = 30.0
+    """At the end, a node that is cut off has this much time to reconnect for the result. Until then, a lost site is
+    awaited without a limit."""
+
+    def __post_init__(self) -> None:
+        require(self.rounds >= 1, f"course.rounds is {self.rounds}; it must be at least 1")
+        require(self.min_rows >= 0, f"course.min_rows is {self.min_rows}; it must not be negative")
+        require(self.rejoin_seconds >= 0, f"course.rejoin_seconds is {self.rejoin_seconds}; it must not be negative")
+
+    @property
+    def exposed(self) -> str:
+        """What others can learn, for the user."""
+        seen = "every total" if self.privacy == "masked" else "the sums of each single site"
+        return f"whoever adds the sums sees {seen}, small cells included; min_rows hides them only in the result"
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """The next question of a method. Sites get `content`; `state` stays with whoever adds."""
+
+    state: bytes
+    content: bytes
+    summed: bool = True
+    """Whether sites `answer` it. Otherwise each `tell`s something of its own, without masks."""
+    same_round: bool = False
+    """Whether it belongs to the round of the question before. A restart repeats a round from its first question."""
+
+
+@dataclass(frozen=True, slots=True)
+class Told:
+    """What one site has told. Nothing has checked the content yet."""
+
+    site: str
+    content: bytes
+
+
+class TableMethod(Protocol):
+    """A method without any state of its own. Equal arguments give equal bytes, so peers can advance by themselves.
+
+    Questions and answers come from other nodes: raise CourseError or msgspec.DecodeError for a bad one.
+    """
+
+    def check(self, table: SiteTable) -> None:
+        """Raise ConfigError if the settings do not suit a site's table."""
+
+    def start(self) -> Question:
+        """The first question."""
+
+    def answer(self, question: bytes, table: SiteTable) -> Summand:
+        """The share of one site in a sum."""
+
+    def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
+        """What a site tells without masks. `min_rows`: the limit of its policy."""
+
+    def advance(self, state: bytes, total: Total | Sequence[Told]) -> Question | bytes:
+        """The next question, or the result as a JSON object. `total`: the sum, or what sites have told, by seat."""
+
+    def check_result(self, result: bytes) -> None:
+        """Raise msgspec.DecodeError unless this can be a result of the method."""

@@ -143,7 +143,8 @@ async def test_sites_that_require_a_secure_sum_train_a_sensible_model(tmp_path):
     for name in HOSPITALS:
         sent = nodes.sent(name)
         assert sent.count(Reveals.MASKED_UPDATE.value) == 10
-        assert set(sent) <= {Reveals.MASKED_UPDATE.value, Reveals.DESCRIPTION.value, Reveals.COURSE.value}
+        hidden = (Reveals.MASKED_UPDATE, Reveals.MASKED_SUMS, Reveals.DESCRIPTION, Reveals.COURSE)
+        assert set(sent) <= {kind.value for kind in hidden}
 
 
 async def test_a_hub_that_restarts_with_a_plain_course_gets_nothing(tmp_path):
@@ -165,7 +166,7 @@ async def test_a_hub_that_restarts_with_a_plain_course_gets_nothing(tmp_path):
         sent = nodes.sent(name)
         assert Reveals.MASKED_UPDATE.value in sent
         assert not {Reveals.UPDATE.value, Reveals.METRICS.value} & set(sent)
-    assert nodes.sent("cleveland").count(Reveals.DESCRIPTION.value) == 1
+    assert nodes.sent("cleveland").count(Reveals.DESCRIPTION.value) == 2  # both in the first run
 
 
 async def test_a_fresh_run_at_the_hub_does_not_reset_sessions_per_hour(tmp_path):

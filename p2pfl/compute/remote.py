@@ -74,7 +74,8 @@ def users_modules(model: Model) -> set[ModuleType]:
     """Modules with code of the model that are not installed. A worker may be unable to import them."""
     names = {getattr(thing, "__module__", "") for thing in (model.loss, *map(type, model.module.modules()))}
     modules = {sys.modules[name] for name in names if name in sys.modules and name.partition(".")[0] != "p2pfl"}
-    installed = tuple(map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib")))
+    places = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib"))
+    installed = tuple(str(Path(place).resolve()) for place in places)  # an environment may be behind a symbolic link
     files = {module: getattr(module, "__file__", None) for module in modules}
     return {module for module, file in files.items() if file and not str(Path(file).resolve()).startswith(installed)}
 

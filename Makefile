@@ -10,11 +10,13 @@ unexport PYTHONDONTWRITEBYTECODE
 demo: .venv/package
 	$(BIN)/python examples/demo.py
 
+PYTEST := $(BIN)/python -m pytest -n auto --dist loadgroup --durations 15
+
 test: .venv/installed lint # one of the tests is `make types`
-	$(BIN)/python -m pytest -n auto --dist loadgroup
+	$(PYTEST)
 
 test-all: .venv/installed lint
-	$(BIN)/python -m pytest -n auto --dist loadgroup -m ""
+	$(PYTEST) -m "" --hypothesis-profile thorough
 
 lint: .venv/installed
 	$(BIN)/ruff check .

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import random
 import secrets
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 
 import hypothesis
@@ -19,8 +20,26 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for e
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
 # Hosts that tests start keep their privacy ledgers here, and never where the user has theirs.
 os.environ["XDG_DATA_HOME"] = _DATA_HOME = f"{tempfile.gettempdir()}/p2pfl-tests-{os.getpid()}"
-hypothesis.settings.register_profile("p2pfl", deadline=None)  # a host may be busy
-hypothesis.settings.load_profile("p2pfl")
+hypothesis.settings.register_profile("thorough", deadline=None, max_examples=100)  # no deadline: a host may be busy
+hypothesis.settings.register_profile("quick", deadline=None, max_examples=25)
+hypothesis.settings.load_profile("quick")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Imports make many objects and little garbage, so the garbage collector pauses meanwhile."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frozen_objects() -> None:
+    """Hide what is there so far from the garbage collector. Each of its full runs would take a second otherwise."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)
@@ -48,6 +67,7 @@ def pytest_asyncio_loop_factories(
     return {"virtual": VirtualLoop}
 
 
+@pytest.hookimpl(tryfirst=True)  # older versions of xdist read the groups in the same hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests with real sockets wait for real time: two at once would make each other late. So one worker has them all.
 

@@ -93,6 +93,7 @@ def test_a_report_compares_within_a_repetition() -> None:
     assert flower == "flower: not measured, the package flwr is missing"
 
 
+@pytest.mark.full
 def test_the_command_skips_what_is_missing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["digits-10", "--subjects", BASELINE, "--compute", "abacus", "--repeat", "1", "--rounds", "1"]
     assert main([*arguments, "--json", str(tmp_path / "measured.json")]) == 0
@@ -136,6 +137,7 @@ def test_the_first_round_that_reaches_a_target_is_what_it_took() -> None:
     assert compare.row("x", [2.0, math.inf, 2.5], 5.0) == "| x | 2 | never | 2.5 | 2.5 | 0.50 |"
 
 
+@pytest.mark.full
 def test_neighbors_are_worth_something() -> None:
     alone, heard = (graphs.accuracy("polblogs", 0.1, seed=1, hops=hops, edges="sums") for hops in (0, 1))
     assert heard > 0.8 > alone  # of a blog alone nothing is known but which it is

@@ -19,6 +19,7 @@ import pytest_asyncio
 from p2pfl import Node
 from tests.chaos.cluster import Cluster, cluster, cpu_seconds, resident_bytes
 from tests.end_to_end.process import Running, launch, limited
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.sockets, pytest.mark.asyncio(loop_scope="module")]
 
@@ -42,7 +43,7 @@ SILENCE_SECONDS = 5 + 3  # until a silent peer is found out, and a margin for a 
 STOP_SECONDS = 5 + 3
 
 
-@pytest_asyncio.fixture(loop_scope="module", scope="module", params=["uvloop", "asyncio"])
+@pytest_asyncio.fixture(loop_scope="module", scope="module", params=["uvloop", full("asyncio")])
 async def nodes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """A hub and four clients, on one kind of loop. They come to know no address but those of their proxies."""
     options = ("--loop", request.param, "--fresh")

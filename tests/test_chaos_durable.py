@@ -18,6 +18,7 @@ import pytest_asyncio
 from tests.chaos.cluster import HUB, Cluster, cluster
 from tests.chaos.record import committed, undisturbed
 from tests.end_to_end.process import Running, limited
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.sockets, pytest.mark.asyncio(loop_scope="module")]
 
@@ -37,7 +38,9 @@ CLIENTS = "abc"
 PATIENCE_SECONDS = 4
 
 
-@pytest_asyncio.fixture(loop_scope="module", scope="module", params=[("uvloop", "asyncio"), ("asyncio", "uvloop")])
+@pytest_asyncio.fixture(
+    loop_scope="module", scope="module", params=[("uvloop", "asyncio"), full(("asyncio", "uvloop"))]
+)
 async def nodes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """A hub and three clients. The last one gives up soon."""
     first, others = request.param

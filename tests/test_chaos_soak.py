@@ -19,6 +19,7 @@ from tests.end_to_end.process import launch
 pytestmark = pytest.mark.sockets
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 async def test_a_course_comes_through_kills(name: str, tmp_path: Path) -> None:
     ordeal = Ordeal(name, clients=3, seconds=5.0, rounds=120)
@@ -48,6 +49,7 @@ family = "full"
 """
 
 
+@pytest.mark.full
 async def test_who_was_killed_plays_to_the_end_although_the_others_are_through(tmp_path: Path) -> None:
     async with cluster(tmp_path, STRAGGLER) as nodes:
         await (await nodes.start_hub()).row("node")

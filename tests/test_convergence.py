@@ -8,18 +8,19 @@ from functools import cache
 import pytest
 
 from tests.benchmarks.compare import STUDIES, cost, ended, played
+from tests.sweeps import full
 
 
 @pytest.mark.parametrize(
     ("study", "course", "seed", "rounds", "target"),
     [
         ("drift", "scaffold", 1, 25, 0.9),
-        ("drift", "feddyn", 1, 25, 0.9),
-        ("drift", "fedopt", 1, 25, 0.9),
-        ("ring", "d2", 2, 65, 0.9),
+        full("drift", "feddyn", 1, 25, 0.9),
+        full("drift", "fedopt", 1, 25, 0.9),
+        full("ring", "d2", 2, 65, 0.9),
         ("ring", "gradtrack", 2, 65, 0.9),
-        ("ring", "qgm", 2, 40, 0.9),
-        ("tree", "relaysgd", 1, 65, 0.85),
+        full("ring", "qgm", 2, 40, 0.9),
+        full("tree", "relaysgd", 1, 65, 0.85),
     ],
 )
 def test_it_is_there_in_rounds_in_which_its_baseline_is_not(
@@ -35,7 +36,7 @@ def test_who_takes_more_steps_does_not_count_for_more() -> None:
     assert normalized > plain + 0.05
 
 
-@pytest.mark.parametrize("course", ["fedbuff", "timeup"])
+@pytest.mark.parametrize("course", ["fedbuff", full("timeup")])
 def test_who_does_not_wait_for_stragglers_is_there_in_half_the_time(course: str) -> None:
     asked = STUDIES["stragglers"].unit
     waiting = cost(played("stragglers", "fedavg", 1, 30), 0.9, asked)
@@ -57,11 +58,11 @@ def ends(study: str, course: str, seed: int, rounds: int) -> list[float]:
 @pytest.mark.parametrize(
     ("study", "course", "seed", "rounds"),
     [
-        ("personal", "ditto", 1, 40),
-        ("personal", "pfedme", 1, 40),
-        ("personal", "apfl", 1, 40),
-        ("heads", "fedrep", 1, 40),
-        ("scaled", "fedbn", 1, 10),
+        full("personal", "ditto", 1, 40),
+        full("personal", "pfedme", 1, 40),
+        full("personal", "apfl", 1, 40),
+        full("heads", "fedrep", 1, 40),
+        full("scaled", "fedbn", 1, 10),
         ("turned", "ifca", 1, 20),
     ],
 )

@@ -14,6 +14,7 @@ from p2pfl.errors import ConfigError
 from tests.end_to_end.process import execute, node
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
+from tests.sweeps import sweep
 
 ALGORITHMS = {
     "server": ["--course.name", "fedavg", "--metrics.own", "f1"],
@@ -42,7 +43,7 @@ def play(folder: Path, *options: str) -> dict[str, Any]:
     return report
 
 
-@pytest.mark.parametrize("course", ALGORITHMS)
+@pytest.mark.parametrize("course", sweep(ALGORITHMS, ["server", "gossip", "personal with state"]))
 def test_a_course_ends_with_the_same_model(
     course: str, device: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 import subprocess
 import sys
 import tomllib
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.course.config import load_config
+from tests.sweeps import sweep
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 
@@ -39,6 +41,9 @@ TELLING = {
     "vote.py": r"^more tea is accepted\n(more cake: .*\n){3,4}more cake is rejected$",
     "without_torch.py": r"^round 12  accuracy 0\.[89]",
 }
+# `make test` gives these a process of their own, and runs the next ones in its own, which saves the imports.
+ALONE = ("demo.py", "hello.py", "kmeans.py", "vote.py", "without_torch.py")
+HERE = [name for name in TELLING if name not in (*ALONE, "gossip_privacy.py", "privacy.py")]
 
 
 def test_each_example_has_its_telling_line() -> None:
@@ -53,7 +58,7 @@ def test_examples_are_short_and_say_what_they_show(name: str) -> None:
 
 
 @pytest.mark.sockets(patient=True)
-@pytest.mark.parametrize("name", TELLING)
+@pytest.mark.parametrize("name", sweep(TELLING, ALONE))
 def test_an_example_runs(name: str, tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-W", "error", "-X", "dev", str(EXAMPLES / name)],
@@ -64,6 +69,18 @@ def test_an_example_runs(name: str, tmp_path: Path) -> None:
     # Development mode tells of steps of a loop that take over 0.1 s, such as the first import of aiohttp.
     said = [line for line in done.stderr.splitlines() if not re.match(r"Executing <.*> took [\d.]+ seconds$", line)]
     assert not said
+
+
+@pytest.mark.sockets(patient=True)
+@pytest.mark.parametrize("name", HERE)
+def test_an_example_runs_in_this_process(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", [name])
+    runpy.run_path(str(EXAMPLES / name), run_name="__main__")
+    said = capfd.readouterr().out
+    assert re.search(TELLING[name], said, re.MULTILINE), said
 
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.rglob("*.toml")), ids=lambda path: path.stem)

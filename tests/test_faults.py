@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Any
@@ -26,6 +25,7 @@ from p2pfl.sim.loop import VirtualLoop
 from p2pfl.sim.world import World
 from p2pfl.topology.families import build
 from tests.rounds.without_torch import MIXED
+from tests.sweeps import SEEDS, full
 
 Case = tuple[str | Algorithm, dict[str, Any], dict[str, Any]]
 SECRET = {"privacy": CONSISTENT, "weights": "equal", "secagg": SecAggSpec(bits=20)}
@@ -45,7 +45,6 @@ CASES: dict[str, Case] = {  # course, settings, topology
     "regular": ("adpsgd", {}, {"family": "regular", "n": 8, "degree": 3}),
     "full": ("pushsum", {}, {"family": "full", "n": 4}),
 }
-SEEDS = int(os.environ.get("P2PFL_SEEDS", "200"))
 COST = {  # of so many seeds one is run
     "arrays": 10, "secret": 8, "trains": 10, "trains in secret": 20, "varying": 4, "torus": 4, "summed": 25,
     "regular": 4,
@@ -90,9 +89,10 @@ def settled() -> Iterator[None]:
         yield
 
 
+@pytest.mark.parametrize("seeds", [10, full(SEEDS)])
 @pytest.mark.parametrize("case", CASES)
-def test_what_must_hold_holds_whatever_goes_wrong(case: str) -> None:
-    for seed in range(SEEDS // COST.get(case, 1)):
+def test_what_must_hold_holds_whatever_goes_wrong(case: str, seeds: int) -> None:
+    for seed in range(max(1, seeds // COST.get(case, 1))):
         if failure := try_seed(trial(case), trial(case).bears, seed):
             pytest.fail(f"P2PFL_SEED={seed} on {trial(case).topology!r}\n" + "\n".join(failure.lines()))
 
@@ -162,6 +162,7 @@ def ended_in_step(subject: Trial, seat: int, step: int, how: str) -> tuple[Histo
         return history, end.begun, loop.steps
 
 
+@pytest.mark.parametrize("stride", [7, full(1)])
 @pytest.mark.parametrize(
     ("name", "family", "seat", "how"),
     [
@@ -176,7 +177,7 @@ def ended_in_step(subject: Trial, seat: int, step: int, how: str) -> tuple[Histo
     ],
 )
 def test_a_node_that_ends_in_any_step_leaves_nothing_behind_and_the_others_go_on(
-    name: str, family: str, seat: int, how: str, monkeypatch: pytest.MonkeyPatch
+    name: str, family: str, seat: int, how: str, stride: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """F31: whatever it awaits in that step. Who has not begun may wait for it in vain."""
     monkeypatch.setattr("p2pfl.app.simulation.fault_trial._PATIENCE_SECONDS", 150.0)
@@ -185,7 +186,7 @@ def test_a_node_that_ends_in_any_step_leaves_nothing_behind_and_the_others_go_on
     go_on = ({0} if subject.leading else set(range(subject.n))) - {seat}
     _, _, steps = ended_in_step(subject, seat, -1, "nothing")
     assert steps > 50
-    for step in range(1, steps):
+    for step in range(1, steps, stride):
         history, begun, _ = ended_in_step(subject, seat, step, how)
         assert not history.leftovers, f"step {step}"
         assert history.failure is None, f"step {step}"

@@ -1,13 +1,12 @@
 """Every course, wherever it is played, through what may happen to it. tests/matrix/table.py has the courses.
 
-Between processes, one course of each engine is played, and two whose nodes remember something on their own disks.
-`make test-all` plays all the others there, too.
+`make test` simulates each course once, and takes representatives of the engines through the rest. `make test-all` takes
+all courses through everything.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 
@@ -15,19 +14,14 @@ import pytest
 
 from tests.matrix.places import Hashes, in_memory, on_hosts, simulated
 from tests.matrix.table import ALGORITHMS, KNOWN, engines, prepared
+from tests.sweeps import algorithms, sweep
 
-every_course = pytest.mark.parametrize("name", ALGORITHMS)
 WAITING = {name for name, line in ALGORITHMS.items() if line.in_step and line.family in ("star", "hierarchy")}
 """Who lead these are waited for when they are killed: it changes nothing, which says more than an undisturbed run."""
-IN_PROCESSES = {*engines().values(), "scaffold", "choco"}
+of_each_engine = pytest.mark.parametrize("name", algorithms(ALGORITHMS, *engines().values()))
+represented = pytest.mark.parametrize("name", algorithms(ALGORITHMS))
 ROUNDS, PAUSE = 3, 1
 MANY = 12  # rounds, so that it is in the midst of them that something happens
-
-
-def between_processes(names: Iterable[str]) -> pytest.MarkDecorator:
-    """Parametrizes a test by these courses. Most are left to `make test-all`."""
-    marks = {name: () if name in IN_PROCESSES else pytest.mark.full for name in names}
-    return pytest.mark.parametrize("name", [pytest.param(name, marks=mark) for name, mark in marks.items()])
 
 
 @cache
@@ -52,11 +46,12 @@ def agrees(name: str, found: Hashes, rounds: int = ROUNDS) -> None:
         assert len(found) == len(undisturbed(name, rounds)) and all(found)
 
 
-@every_course
 class TestInASimulation:
+    @pytest.mark.parametrize("name", ALGORITHMS)
     def test_plain(self, name):
         assert all(undisturbed(name))
 
+    @of_each_engine
     def test_a_node_is_lost(self, name):
         setup = prepared(name, **tolerant(name))
         lost = setup.topology.n - 1
@@ -64,7 +59,7 @@ class TestInASimulation:
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
 
-@every_course
+@represented
 class TestOverLinksInMemory:
     def test_plain(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS)))
@@ -81,19 +76,19 @@ class TestOverLinksInMemory:
 
 @pytest.mark.sockets(patient=True)
 class TestBetweenProcesses:
-    @between_processes(sorted(ALGORITHMS.keys() - WAITING))
+    @pytest.mark.parametrize("name", sweep(sorted(ALGORITHMS.keys() - WAITING), ["dpsgd", "fedbuff"]))
     async def test_plain(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=ROUNDS), tmp_path)
         await asyncio.to_thread(agrees, name, found)  # the simulation has a loop of its own
 
-    @between_processes(ALGORITHMS)
+    @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["fedavg", "pushsum"]))
     async def test_a_node_is_lost(self, name, tmp_path: Path):
         setup = prepared(name, **tolerant(name))
         lost = setup.topology.n - 1
         found = await on_hosts(setup, tmp_path, lost=lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
-    @between_processes(ALGORITHMS)
+    @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["scaffold", "choco", "vertical-logistic"]))
     async def test_resumed_in_the_middle(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=MANY), tmp_path, again=0)
         assert all(found)

@@ -7,8 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from p2pfl import Message, Node, Peer, Request
-
-NODES = 200
+from tests.sweeps import full
 
 
 class Answer(Message):
@@ -26,17 +25,18 @@ class Echo:
 
 
 @pytest.mark.sockets
-async def test_two_hundred_nodes_find_each_other_and_answer() -> None:
+@pytest.mark.parametrize("n", [30, full(200)])
+async def test_many_nodes_find_each_other_and_answer(n: int) -> None:
     async with AsyncExitStack() as stack:
         hub = await stack.enter_async_context(Node(listen="127.0.0.1:0", seat=0))
-        others = [Node(Echo(), listen="127.0.0.1:0", peers=hub.addresses, seat=seat) for seat in range(1, NODES)]
+        others = [Node(Echo(), listen="127.0.0.1:0", peers=hub.addresses, seat=seat) for seat in range(1, n)]
         for node in others:  # all dial at once
             await stack.enter_async_context(node)
-        peers = await hub.meet(range(1, NODES))
+        peers = await hub.meet(range(1, n))
         async with hub.ask_all(peers, Question(7)) as replies:
             answered = [peer.seat async for peer, answer in replies if answer == Answer(7)]
-        assert sorted(filter(None, answered)) == list(range(1, NODES))
+        assert sorted(filter(None, answered)) == list(range(1, n))
         first, last = others[0], others[-1]  # told one address each, they know everybody
-        [found] = await first.meet([NODES - 1])
+        [found] = await first.meet([n - 1])
         assert found.id == last.id
         assert await found.ask(Question(8)) == Answer(8)

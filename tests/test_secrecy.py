@@ -16,6 +16,7 @@ from torch import Tensor
 from p2pfl.rounds.learner import seed_of
 from tests.end_to_end.secrecy import CLIENTS, KILLED, MAX_EXAMPLES, ROUNDS, course
 from tests.rounds.kit import Played, fit
+from tests.sweeps import full
 
 ROOT = Path(__file__).parents[1]
 COUNTS = "reveal"  # the stage in which who is killed has given its update already
@@ -33,7 +34,7 @@ def averaged(played: Played, params: Tensor, seats: list[int], round: int) -> Te
 
 
 @pytest.mark.sockets
-@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+@pytest.mark.parametrize("loop", [full("asyncio"), "uvloop"])
 async def test_of_twelve_processes_three_are_killed_in_the_middle_of_a_session(loop: str) -> None:
     """F5: the sum is that of those who had given their update, and all who are left go on."""
     arguments = (sys.executable, "-W", "error", "-m", "tests.end_to_end.secrecy", "2", loop)

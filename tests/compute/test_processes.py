@@ -32,6 +32,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.sim.backlog import Backlog
 from p2pfl.sim.devices import Device, DeviceSpec
 from tests.compute.kit import Call, blobs, check_compute, fit_job
+from tests.sweeps import full
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
@@ -246,7 +247,12 @@ asyncio.run(main())
 
 @pytest.mark.parametrize(
     ("then", "number"),
-    [("os.kill(os.getpid(), 9)", -9), ("pass", 0), ("await compute.close()", 0), ("os.kill(os.getpid(), 2)", None)],
+    [
+        ("os.kill(os.getpid(), 9)", -9),
+        full("pass", 0),
+        full("await compute.close()", 0),
+        full("os.kill(os.getpid(), 2)", None),
+    ],
     ids=["killed", "forgotten", "closed", "interrupted"],
 )
 def test_no_worker_outlives_the_parent(then, number):

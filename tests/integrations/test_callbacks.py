@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from p2pfl.errors import ConfigError
 from tests.app.client.test_training_loop import hub, mine
+from tests.sweeps import full
 
 pytestmark = [
     pytest.mark.sockets,
@@ -108,7 +109,7 @@ async def test_a_trainer_plays_a_course_to_its_end(make: Any, every: int | None,
     assert json.loads((folder / "run.json").read_bytes())["ended"]
 
 
-@pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
+@pytest.mark.parametrize("make", [full(transformers_trainer), lightning_trainer])
 async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with hub(tmp_path) as (address, _):
         train, _, _ = make(address, tmp_path, 2)

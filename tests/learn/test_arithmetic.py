@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.sweeps import full
+
 PRODUCTS = """
 import torch
 {before}
@@ -16,7 +18,7 @@ print(torch.get_num_threads())
 """
 
 
-@pytest.mark.parametrize("known", ["", "AVX2"])
+@pytest.mark.parametrize("known", ["", full("AVX2")])
 def test_products_do_not_depend_on_where_in_memory_they_are(known: str) -> None:
     environment = {name: value for name, value in os.environ.items() if name not in ("MKL_CBWR", "OMP_NUM_THREADS")}
     code = PRODUCTS.format(before="from p2pfl.learn.arithmetic import make_reproducible; make_reproducible()")

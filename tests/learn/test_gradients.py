@@ -18,6 +18,7 @@ from p2pfl.learn.training import fused as fused
 from p2pfl.learn.training.backends import fit_all, tier_of
 from p2pfl.learn.training.batches import batches
 from p2pfl.learn.training.train import Fit
+from tests.sweeps import sweep
 
 WIDTH, CLASSES, ROWS = 6, 3, 23
 
@@ -265,7 +266,7 @@ def large(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
 
 
 @pytest.mark.parametrize("tier", ["auto", "plain", "functional"])
-@pytest.mark.parametrize("group", range(4))
+@pytest.mark.parametrize("group", sweep(range(4), [0]))
 @pytest.mark.usefixtures("large")
 @pytest.mark.filterwarnings("ignore:Full backward hook", "ignore:There is a performance drop", "ignore:.*weight_norm")
 def test_every_backend_trains_as_torch_does(tier: str, group: int) -> None:

@@ -62,6 +62,7 @@ def test_a_direct_link_takes_over_and_outlives_the_relay(net: Internet, routers:
     nothing_is_lost(a, b)
 
 
+@pytest.mark.full
 def test_a_symmetric_nat_stays_relayed(net: Internet) -> None:
     net.rule("core", "filter", "forward", f"{BETWEEN} counter")
     _, a, b = net.node(0), net.node(1, "keeps ports"), net.node(2, "symmetric")

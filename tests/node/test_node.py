@@ -39,6 +39,7 @@ from tests.node.kit import (
     steps,
     until,
 )
+from tests.sweeps import scaled
 
 # -- entering ----------------------------------------------------------------------------------------------------------
 
@@ -453,4 +454,4 @@ async def ask_some(node: Node, takes: int) -> None:
 
 
 TestAnything = Anything.TestCase
-TestAnything.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
+TestAnything.settings = settings(max_examples=scaled(40), stateful_step_count=30, deadline=None)

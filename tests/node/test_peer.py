@@ -18,6 +18,7 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request
 from tests.node.kit import QUIET, SETTLED, Echo, Gated, Log, Note, Ping, Stranger, linked, make, steps, until
+from tests.sweeps import full
 
 
 def open_links(network: MemoryNetwork) -> int:
@@ -340,9 +341,10 @@ async def meet_head_on(seed: int) -> None:
         assert a.peer("b").connection().link.channel_id == b.peer("a").connection().link.channel_id
 
 
-def test_a_thousand_times_two_nodes_dial_each_other_at_once() -> None:
+@pytest.mark.parametrize("seeds", [60, full(1000)])
+def test_two_nodes_dial_each_other_at_once(seeds: int) -> None:
     async def main() -> None:
-        for seed in range(1000):
+        for seed in range(seeds):
             try:
                 await meet_head_on(seed)
             except BaseException as error:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.published.fedprox import PUBLISHED, draw, played
 
 ROUNDS = 8
 
 
+@pytest.mark.full
 def test_stragglers_help_and_a_pull_towards_the_model_helps_more(tmp_path: Path) -> None:
     source = tmp_path / "synthetic.npz"
     draw(source, seed=1)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.published.flamby import PATIENTS, PUBLISHED, Patients, played
+from tests.sweeps import sweep
 
 SEED = 43
 MOST = 2
@@ -20,7 +21,7 @@ def test_the_data_are_those_of_the_authors() -> None:
     assert [int((patients.hospital[~patients.test] == hospital).sum()) for hospital in range(4)] == [199, 172, 30, 85]
 
 
-@pytest.mark.parametrize("strategy", PUBLISHED)
+@pytest.mark.parametrize("strategy", sweep(PUBLISHED, ["FedAvg", "Scaffold"]))
 def test_a_strategy_gives_what_was_published(strategy: str, tmp_path: Path) -> None:
     found = played(strategy, SEED, tmp_path)
     differences = [abs(ours - theirs) for ours, theirs in zip(found, PUBLISHED[strategy][SEED], strict=True)]

@@ -36,7 +36,7 @@ def examples(ending: str) -> list[Any]:
                     continue  # the first has its own test, and the second is the model of compare/fedbn.toml
                 content = archive.extractfile(member).read()  # type: ignore[union-attr] # it is a file
                 if (name, content) not in seen:
-                    repeated = release == SECOND and any(name == earlier for earlier, _ in seen)
+                    repeated = any(name == earlier for earlier, _ in seen)
                     marks = () if is_quick(name) and not repeated else pytest.mark.full
                     found.append(pytest.param(release, name, id=f"{release.name}-{name}", marks=marks))
                 seen.add((name, content))

@@ -53,6 +53,7 @@ from p2pfl.rounds.secure_settings import CONSISTENT
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import check_course
+from tests.sweeps import algorithms
 
 COMPRESS = CompressSpec(UpSpec(select="top-k", values="qsgd", bits=4), DownSpec(values="uniform"))
 COMPRESSED = replace(FEDAVG, play=lambda place: FEDAVG.play(replace(place, compress=COMPRESS)))
@@ -158,6 +159,6 @@ def test_conformance_where_the_server_does_not_learn(course, settings):
     check_course(course, settings, build("star", 5), still=(0,))
 
 
-@pytest.mark.parametrize(("course", "settings", "topology"), ALGORITHMS.values(), ids=ALGORITHMS)
-def test_conformance(course, settings, topology):
-    check_course(course, settings, topology)
+@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "fedavg, secagg"))
+def test_conformance(name):
+    check_course(*ALGORITHMS[name])

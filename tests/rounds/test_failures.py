@@ -38,6 +38,7 @@ from p2pfl.wire.message import Message, Request
 from tests.compute.kit import Gate
 from tests.node.kit import Echo, Ping, Pong, linked
 from tests.rounds.kit import Played
+from tests.sweeps import algorithms, full
 
 LIVELY = NodeSettings(report_seconds=math.inf, backoff_most_seconds=2.0)  # with pings: a link that is silent ends
 LIMIT_SECONDS = 7.0
@@ -123,13 +124,13 @@ def rounds(played: Played) -> dict[int, list[int]]:
     ("ill", "words"),
     [
         (ZeroDivisionError("no batches"), "local training failed: ZeroDivisionError: no batches"),
-        (RuntimeError("[enforce fail] not enough memory"), "RuntimeError: [enforce fail] not enough memory"),
-        (MemoryError(), "local training failed: MemoryError"),
+        full(RuntimeError("[enforce fail] not enough memory"), "RuntimeError: [enforce fail] not enough memory"),
+        full(MemoryError(), "local training failed: MemoryError"),
         (FOREVER, "it took longer than train.limit_seconds = 7"),
     ],
     ids=["raises", "torch has no memory", "python has no memory", "hangs"],
 )
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "elected"))
 def test_training_that_fails_costs_its_node_one_round(name: str, ill: Exception | None, words: str) -> None:
     played = stricken(name, {1: ill}).play()
     sick = f"seat {played.sick}"
@@ -328,7 +329,7 @@ def keep(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
 # -- F21: clocks -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "elected"))
 def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_been(name: str) -> None:
     """The loop of all of them stands still: nobody blames anybody for the silence, and nothing is lost."""
     course, settings, family, n = ALGORITHMS[name]
@@ -356,7 +357,7 @@ def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_
         assert slept.bytes == plain.bytes
 
 
-@pytest.mark.parametrize("name", ["fedavg", "elected", "dpsgd", "adpsgd", "pushsum"])
+@pytest.mark.parametrize("name", ["fedavg", full("elected"), "dpsgd", full("adpsgd"), full("pushsum")])
 def test_one_host_that_sleeps_for_ten_minutes_is_done_without_and_welcome_afterwards(name: str) -> None:
     """To the others it falls silent; what was under way arrives when it is awake, over links that they have ended."""
     course, settings, family, n = ALGORITHMS[name]

@@ -1,6 +1,5 @@
 import asyncio
 import math
-import os
 from dataclasses import replace
 from functools import cache
 from types import SimpleNamespace
@@ -37,6 +36,7 @@ from p2pfl.topology.weights import topology_weights
 from p2pfl.wire.codec import unpack
 from p2pfl.wire.tensor import Tensors, TensorSpec
 from tests.rounds.kit import At, Played, check_course, fit
+from tests.sweeps import SEEDS, sweep
 
 STILL = TrainSpec(lr=0.0)
 
@@ -273,7 +273,7 @@ def test_a_deadline_ends_the_round_with_what_has_arrived():
         assert not mixer._mailbox, "models that came too late are kept"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", sweep(range(4), [0]))
 @pytest.mark.parametrize("topology", [RING, ONE_WAY], ids=repr)
 def test_links_that_break_while_nobody_looks_stall_nobody(topology, seed):
     """What was lost with a link is said again over the next: else two nodes would wait for each other for ever."""
@@ -572,8 +572,6 @@ async def test_a_model_that_is_being_hashed_is_waited_for(signing, monkeypatch):
 
 # -- whatever goes wrong, nobody honest gives two models, and so nobody is convicted -----------------------------------
 
-SEEDS = int(os.environ.get("P2PFL_SEEDS", "200"))
-
 
 @cache
 def trial():
@@ -602,6 +600,7 @@ def test_a_restarted_node_whose_neighbours_differ_gives_no_second_model_of_a_rou
     assert stated_twice(history) == [(0, 1)] and list(history.of(Equivocated)), "without its pledge it is convicted"
 
 
+@pytest.mark.full
 def test_nobody_honest_is_convicted_whatever_goes_wrong():
     withheld = 0
     with settled_memory():

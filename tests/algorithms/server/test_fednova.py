@@ -18,6 +18,7 @@ from p2pfl.topology.families import build
 from tests.algorithms.server.test_fedopt import trained
 from tests.rounds.kit import Played
 from tests.rounds.quadratics import apart, quadratics
+from tests.sweeps import sweep
 
 SKEWED = {"train": TrainSpec(lr=0.2, batch_size=4, epochs=2), "split": PartitionSpec("lognormal", sigma=1.2)}
 
@@ -83,7 +84,7 @@ def test_who_takes_more_steps_counts_for_more_only_without_it():
     assert (played.params[0] - plain.params[0]).abs().max() > 1e-2
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", sweep(range(6), [0]))
 def test_on_quadratics_it_comes_to_the_optimum_where_averaging_does_not(seed):
     """A client goes 1 - (1 - lr)^steps of the way to where it wants to be; who goes further counts for more, unless
     that is divided by its steps. What then remains is of the order of lr, as theorem 1 says.

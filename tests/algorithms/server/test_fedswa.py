@@ -9,6 +9,7 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
 from tests.rounds.quadratics import apart, quadratics
+from tests.sweeps import sweep
 
 
 def averaged(rounds, **settings):
@@ -47,7 +48,7 @@ def test_settings_that_make_no_sense(wrong):
         FedSwaSettings(**wrong)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sweep(range(3), [0]))
 def test_where_steps_are_noisy_the_average_is_nearer_to_the_optimum_than_the_last_model(seed):
     """Steps of one example each keep a model at a distance, in another direction every few rounds."""
     wanted, train = torch.randn(2, 16, generator=torch.Generator().manual_seed(seed)), TrainSpec(lr=0.5, batch_size=1)

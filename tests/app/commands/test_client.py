@@ -30,6 +30,7 @@ from p2pfl.data.schema import DataKind
 from p2pfl.errors import ConfigError, CourseError
 from tests.chaos.record import committed
 from tests.end_to_end.process import Running, node, places
+from tests.sweeps import full
 
 COURSE = """
 seed = 7
@@ -167,7 +168,7 @@ async def address(host: TrainerNode) -> str:
 
 
 @pytest.mark.sockets
-@pytest.mark.parametrize("library", ["numpy", "jax"])
+@pytest.mark.parametrize("library", ["numpy", full("jax")])
 async def test_a_process_without_torch_takes_part_and_the_model_is_the_same(library: str, tmp_path: Path) -> None:
     """Seat 2 trains by softmax regression in numpy, with the derivatives written out, or in JAX; in the simulation
     torch trains it."""

@@ -14,6 +14,7 @@ import pytest
 
 from p2pfl.app.commands.main import COMMANDS, loading, main
 from p2pfl.app.terminal.exit_codes import EXIT_CODES
+from tests.sweeps import full
 
 DIGITS = str(Path(__file__).parents[3] / "examples" / "digits.toml")
 
@@ -148,7 +149,7 @@ def test_an_interrupt_while_torch_is_loaded_is_not_swallowed(monkeypatch: pytest
 RUN = [sys.executable, "-c", "from p2pfl.app.commands.main import run; run()", "simulate", DIGITS]
 
 
-@pytest.mark.parametrize("options", [["--json", "--course.rounds", "2"], ["--help"]], ids=["json", "help"])
+@pytest.mark.parametrize("options", [full(["--json", "--course.rounds", "2"]), ["--help"]], ids=["json", "help"])
 def test_who_reads_no_further_gets_no_traceback(tmp_path: Path, options: list[str]) -> None:
     command = [*RUN, "--runs", str(tmp_path), *options]
     reading, writing = os.pipe()
@@ -159,7 +160,7 @@ def test_who_reads_no_further_gets_no_traceback(tmp_path: Path, options: list[st
     assert done.stderr == ""
 
 
-@pytest.mark.parametrize("options", [["--json"], []], ids=["json", "text"])
+@pytest.mark.parametrize("options", [["--json"], full([])], ids=["json", "text"])
 def test_a_run_goes_on_while_the_disk_behind_stdout_is_full(tmp_path: Path, options: list[str]) -> None:
     command = [*RUN, "--runs", str(tmp_path), "--run", "a", "--course.rounds", "2", *options]
     with Path("/dev/full").open("w") as full:

@@ -20,6 +20,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from tests.matrix.table import ALGORITHMS as LINES
 from tests.matrix.table import tables_of
+from tests.sweeps import full
 
 DIGITS = Path(__file__).parents[3] / "examples" / "digits.toml"
 # Beside the lines of the matrix: what else remembers something between rounds.
@@ -64,7 +65,7 @@ def prepared(name, rounds=5):
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("stopped_at", [0, 1])
+@pytest.mark.parametrize("stopped_at", [full(0), 1])
 def test_a_resumed_run_has_the_bytes_of_an_uninterrupted_one(name, stopped_at, tmp_path):
     saved: list[Checkpoint] = []
     whole = simulate(prepared(name), start=Checkpoint(RunTotals(every=2)), saved=saved.append)

@@ -11,6 +11,7 @@ from p2pfl.learn.compression.pipeline import chain
 from p2pfl.learn.compression.quantize import bfloat16, float16, qsgd, sign, uniform
 from p2pfl.wire.tensor import schema_bytes
 from tests.learn.compression.test_pipeline import rng, there_and_back
+from tests.sweeps import full
 
 SEEDS = st.integers(0, 10_000)
 
@@ -66,7 +67,7 @@ def test_qsgd_by_hand_where_nothing_is_left_to_chance():
     assert exact == -2.5, "a single number is its own norm"
 
 
-@pytest.mark.parametrize("bits", [2, 4, 8])
+@pytest.mark.parametrize("bits", [2, full(4), full(8)])
 def test_qsgd_is_unbiased_within_the_variance_of_the_paper(bits):
     vector, draws = drawn(3, 64), 3000
     (stage,) = chain(64, qsgd(bits, 64)).stages

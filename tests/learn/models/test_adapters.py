@@ -32,6 +32,7 @@ from p2pfl.learn.training.accelerator import Accelerator
 from p2pfl.learn.training.train import fit
 from tests.learn.kit import VOCABULARY, save_encoder, save_language_model
 from tests.learn.pretend_device import BACKEND, DEVICE
+from tests.sweeps import full, sweep
 
 _ = PADDING
 X = torch.tensor([[4, 5, 6, _, 7, 6, _], [5, 4, 6, 7, _, 8, 9]])
@@ -96,7 +97,7 @@ def test_modules_of_a_built_in_model_need_no_permission(name: str, asked: bool) 
     assert any(each.field == "model.parameters.modules" for each in references(to_mapping(config))) == asked
 
 
-@pytest.mark.parametrize("course", ["fedem", "fedproto", "fedrep"])
+@pytest.mark.parametrize("course", [full("fedem"), "fedproto", "fedrep"])
 def test_algorithms_that_wrap_or_freeze_a_model_find_its_adapters(course: str, tmp_path: Path) -> None:
     bert, notes = str(save_encoder(tmp_path / "bert")), tmp_path / "notes.csv"
     notes.write_text("note,ward\n" + "to be or not to be,a\nthat is the question,b\n" * 20)
@@ -122,7 +123,7 @@ def test_names_first_weights_and_digest_are_those_of_stored_runs(llama: str) -> 
     model.module.load_state_dict(former.state_dict())
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", sweep(METHODS, ["ia3"]))
 def test_smaller_bases_learn(method: str, llama: str) -> None:
     models = [made(llama, method=method, base=base) for base in ("float32", "bfloat16", "int8", "nf4")]
     sizes = [sum(each.nbytes for each in model.module.parameters() if not each.requires_grad) for model in models]
@@ -132,7 +133,7 @@ def test_smaller_bases_learn(method: str, llama: str) -> None:
         learned(model)
 
 
-@pytest.mark.parametrize(("method", "base"), [("lora", "nf4"), ("ia3", "bfloat16")])
+@pytest.mark.parametrize(("method", "base"), [full("lora", "nf4"), ("ia3", "bfloat16")])
 def test_a_classifier_learns_on_a_smaller_base(method: str, base: str, tmp_path: Path) -> None:
     data = Dataset("texts", torch.tensor([[4, 5, 6], [7, 8, 9]]), BOTH * 0, ("a", "b"), BOTH, BOTH)
     settings = {"pretrained": str(save_encoder(tmp_path)), "method": method, "base": base, "checkpointing": True}
@@ -153,7 +154,7 @@ def test_a_quantized_layer_has_nearly_the_same_outputs_and_gradients(form: str, 
         assert 0 < (found - expected).norm() / expected.norm() < error
 
 
-@pytest.mark.parametrize("method", ["lora", "ia3", "prompt"])
+@pytest.mark.parametrize("method", ["lora", full("ia3"), full("prompt")])
 def test_checkpointing_keeps_less_and_learns_the_same(method: str, llama: str) -> None:
     def kept(model: Model) -> int:
         sizes: list[int] = []
@@ -170,8 +171,8 @@ def test_checkpointing_keeps_less_and_learns_the_same(method: str, llama: str) -
 @pytest.mark.parametrize(
     "settings",
     [
-        *({"method": each} for each in METHODS),
-        *({"base": each} for each in ("bfloat16", "int8", "nf4")),
+        *(full({"method": each}) for each in METHODS),
+        *sweep(({"base": each} for each in ("bfloat16", "int8", "nf4")), [{"base": "nf4"}]),
         {"checkpointing": True},
     ],
     ids=str,

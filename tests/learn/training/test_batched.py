@@ -20,6 +20,7 @@ from p2pfl.learn.training import batched as batched
 from p2pfl.learn.training.batched import suits, together, width_of
 from p2pfl.learn.training.linear_chain import LinearChain, chain_of
 from p2pfl.learn.training.train import Fit, FitResult, fit, fit_plainly
+from tests.sweeps import full, scaled
 
 ACTIVATIONS = [nn.ReLU, nn.Tanh, nn.Sigmoid, nn.GELU, nn.LeakyReLU, nn.ELU, nn.SiLU, nn.Identity]
 
@@ -111,7 +112,7 @@ specs = st.builds(
 )
 
 
-@settings(max_examples=120, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=scaled(120), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     spec=specs,
     widths=st.lists(st.integers(1, 40), min_size=2, max_size=4),
@@ -175,7 +176,7 @@ def test_large_weights_are_multiplied_and_copied_in_pieces(given: dict[str, floa
         assert torch.equal(work.params, before)
 
 
-@pytest.mark.parametrize("many", [2, 37, 100])
+@pytest.mark.parametrize("many", [2, 37, full(100)])
 @pytest.mark.parametrize("widths", [[64, 128, 10], [784, 62], [300, 7, 200, 3], [70, 513, 257, 3]])
 @pytest.mark.parametrize("batch_size", [5, 16])
 def test_one_hundred_or_one(widths: list[int], batch_size: int, many: int) -> None:

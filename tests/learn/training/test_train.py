@@ -303,6 +303,7 @@ def test_mistakes(digits: Dataset, spec: TrainSpec, words: str) -> None:
         fit(model.initial, model, small(digits), spec, 0)
 
 
+@pytest.mark.full
 def test_federated_averaging_learns_the_digits(digits: Dataset) -> None:
     """Eight clients with Dirichlet(0.3) labels. Known accuracies: about 0.41, 0.88, 0.94 after 1, 5, 10 rounds."""
     shards = partition(digits, PartitionSpec(scheme="dirichlet", alpha=0.3), clients=8, seed=2)

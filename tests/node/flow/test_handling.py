@@ -17,6 +17,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 from tests.node.kit import WEIGHT, Gated, Load, Log, Note, Ping, Pong, linked, make, steps, until
+from tests.sweeps import full
 
 
 class Rumour(Message):
@@ -66,7 +67,7 @@ async def everybody_linked(*roles: object, ring: bool = False) -> AsyncIterator[
 
 
 @pytest.mark.parametrize("heavy", [False, True])
-@pytest.mark.parametrize(("count", "ring"), [(4, False), (8, True)])
+@pytest.mark.parametrize(("count", "ring"), [(4, False), full(8, True)])
 async def test_everybody_hears_every_rumour(heavy: bool, count: int, ring: bool) -> None:
     roles = [Gossiper() for _ in range(count)]
     async with everybody_linked(*roles, ring=ring) as nodes:

@@ -13,13 +13,14 @@ from p2pfl.crypto.shares import PRIME
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.secagg import Dealt, Revealed
 from tests.privacy.session import STAGES, digest, play
+from tests.sweeps import full, scaled
 
 
 def lost_at(stages: tuple[str | None, ...]) -> dict[str, list[int]]:
     return {name: [seat for seat, stage in enumerate(stages) if stage == name] for name in STAGES}
 
 
-@pytest.mark.parametrize("active", [False, True])
+@pytest.mark.parametrize("active", [full(False), True])
 def test_every_way_in_which_five_can_be_lost(active: bool) -> None:
     """Each client may be lost at any stage, or not at all. The result is the survivors' exact sum, or nothing."""
     ends, rng = Counter[str](), Random(5)
@@ -37,7 +38,7 @@ def test_every_way_in_which_five_can_be_lost(active: bool) -> None:
     assert ends["summed"] >= 6 and ends["aborted"] > 100
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(40), deadline=None)
 @given(st.integers(3, 26), st.booleans(), st.sampled_from([16, 24]), st.data())
 def test_the_sum_is_that_in_the_clear(n: int, active: bool, bits: int, data: st.DataObject) -> None:
     few = st.one_of(st.none(), st.none(), st.none(), st.none(), st.sampled_from(STAGES))

@@ -21,6 +21,7 @@ from p2pfl.rounds.election.consensus import (
     same_round,
 )
 from tests.rounds.election.paxos import RUN, Net, peer, sign, verify
+from tests.sweeps import scaled
 
 
 def certificate(round=0, term=1, model="m", run=RUN):
@@ -250,7 +251,7 @@ class Rounds(RuleBasedStateMachine):
 
 
 TestRounds = Rounds.TestCase
-TestRounds.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)
+TestRounds.settings = settings(max_examples=scaled(100), stateful_step_count=40, deadline=None)
 
 
 def explore(net, candidates, crashes, most_rounds=1, most=10**6):
@@ -280,6 +281,7 @@ def following(net, candidates, crashes, most_rounds):
             yield net.crash(seat)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("candidates", "crashes", "states"),
     [({1: 2}, (0,), 9000), ({1: 2, 2: 2}, (), 10000)],

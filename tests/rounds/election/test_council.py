@@ -13,6 +13,7 @@ from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.node.node import Node
 from p2pfl.rounds.election.council import Council
 from tests.rounds.election.voters import Counting, count
+from tests.sweeps import sweep
 
 OTHERS = {1, 2, 3, 4}
 
@@ -223,7 +224,7 @@ def test_what_a_quorum_may_have_endorsed_is_what_the_next_coordinator_commits(st
             assert world.history[round].aggregate_hash == endorsed[0]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", sweep(range(12), [0, 1]))
 def test_anything_may_happen_to_a_minority_and_to_the_network(seed):
     rng = Random(seed)
 

@@ -10,6 +10,7 @@ from p2pfl.rounds.gossip.consensus_step import carried, step_of_differences, ste
 from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import Played
+from tests.sweeps import sweep
 
 COMPRESSED = {
     "four bits": UpSpec(values="uniform", bits=4),
@@ -35,16 +36,19 @@ def left(kind, spec, gamma, rounds=150):
     return float((x - x.mean(0)).norm() / (first - first.mean(0)).norm())
 
 
-@pytest.mark.parametrize("spec", COMPRESSED.values(), ids=COMPRESSED)
-def test_nodes_that_send_differences_agree(spec):
+@pytest.mark.parametrize("name", sweep(COMPRESSED, ["signs"]))
+def test_nodes_that_send_differences_agree(name):
+    spec = COMPRESSED[name]
     assert left(Replicated, spec, step_of_differences(spec)) < 0.5
 
 
-@pytest.mark.parametrize("spec", COMPRESSED.values(), ids=COMPRESSED)
-def test_nodes_that_send_whole_models_do_not_drift_apart(spec):
+@pytest.mark.parametrize("name", sweep(COMPRESSED, ["a tenth"]))
+def test_nodes_that_send_whole_models_do_not_drift_apart(name):
+    spec = COMPRESSED[name]
     assert left(Squeezing, spec, step_of_models(spec)) < 1
 
 
+@pytest.mark.full
 def test_they_do_if_they_go_further():
     tenth = COMPRESSED["a tenth"]
     assert left(Replicated, tenth, 1.0) > 1

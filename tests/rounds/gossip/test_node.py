@@ -25,6 +25,7 @@ from p2pfl.topology.families import build
 from tests.node.kit import QUIET, Log
 from tests.node.tunnelling import HUB, apart, carrier, hub
 from tests.rounds.kit import Played
+from tests.sweeps import full, sweep
 
 RING = build("ring", 6)
 LIVELY = NodeSettings(report_seconds=math.inf, backoff_most_seconds=2.0)  # with pings: a link that is silent ends
@@ -39,6 +40,11 @@ ALGORITHMS = {
     "pushsum, free": (PUSHSUM, PushsumSettings, {"pace": "free"}),
 }
 each_course = pytest.mark.parametrize("name", ALGORITHMS)
+
+
+def mainly(*usual):
+    """As `each_course`, for long tests. They share the courses out between them."""
+    return pytest.mark.parametrize("name", sweep(ALGORITHMS, usual))
 
 
 def gossip(name, rounds, topology=RING, **more):
@@ -137,7 +143,11 @@ BY_SILENCE = [
 
 
 @pytest.mark.parametrize(
-    ("name", "settings"), [*((name, LIVELY) for name in ALGORITHMS), *((name, None) for name in BY_SILENCE)]
+    ("name", "settings"),
+    [
+        *((name, LIVELY) if name == "dpsgd" else full(name, LIVELY) for name in ALGORITHMS),
+        *((name, None) if name == "swift" else full(name, None) for name in BY_SILENCE),
+    ],
 )
 def test_both_sides_of_a_partition_go_on_and_come_together_after_it(name, settings):
     """0 1 2 and 3 4 5 of a ring, apart from second 10 to 40."""
@@ -174,7 +184,7 @@ def spread(played):
 # -- nodes that go, and come back --------------------------------------------------------------------------------------
 
 
-@each_course
+@mainly("dpsgd, deadline", "pushsum, free", "swift")
 def test_a_node_that_is_gone_for_good_stalls_nobody(name):
     played = gossip(name, 15)
     played.world.mortal = True
@@ -188,7 +198,7 @@ def test_a_node_that_is_gone_for_good_stalls_nobody(name):
     assert all(len(rounds_of(played, seat)) == 15 for seat in (0, 2, 3, 4, 5))
 
 
-@each_course
+@mainly("dpsgd", "adpsgd")
 def test_a_node_that_was_killed_and_comes_back_without_a_state_takes_part_within_five_seconds(name):
     played = gossip(name, 40)
     played.world.mortal = True
@@ -209,7 +219,7 @@ def test_a_node_that_was_killed_and_comes_back_without_a_state_takes_part_within
     assert ended(played) == set(range(6))
 
 
-@each_course
+@mainly("pushsum")
 def test_a_node_that_comes_back_while_another_is_gone_for_good_does_not_wait_for_that_one(name):
     played = gossip(name, 30)
     played.world.mortal = True
@@ -227,7 +237,7 @@ def test_a_node_that_comes_back_while_another_is_gone_for_good_does_not_wait_for
     assert ended(played) == {0, 1, 3, 4, 5}
 
 
-@each_course
+@mainly("dpsgd", "gossip-learning")
 def test_a_node_that_goes_on_from_its_state_is_heard_again(name):
     played = gossip(name, 30)
     played.world.mortal = True
@@ -280,7 +290,7 @@ def deserted(name, killed, kept):
     return played
 
 
-@each_course
+@mainly("dpsgd", "swift")
 def test_a_node_that_comes_back_to_nobody_goes_on_alone(name):
     kept = []
     played = deserted(name, 4.0, kept)
@@ -291,7 +301,7 @@ def test_a_node_that_comes_back_to_nobody_goes_on_alone(name):
     assert ended(played) == {1, 3, 4, 5}
 
 
-@each_course
+@mainly("dpsgd", "adpsgd")
 def test_a_node_that_comes_when_all_have_left_plays_alone(name):
     played = deserted(name, 4.0, None)
     assert [alone.round for alone in played.told(WentOnAlone, 1)] == [1]
@@ -299,7 +309,10 @@ def test_a_node_that_comes_when_all_have_left_plays_alone(name):
     assert ended(played) == {1, 3, 4, 5}
 
 
-@pytest.mark.parametrize("name", [name for name in ALGORITHMS if name not in ("adpsgd", "swift", "pushsum, free")])
+@pytest.mark.parametrize(
+    "name",
+    sweep([name for name in ALGORITHMS if name not in ("adpsgd", "swift", "pushsum, free")], ["pushsum, deadline"]),
+)
 def test_a_node_that_was_cut_off_for_long_goes_on_where_its_neighbours_are(name):
     played = gossip(name, 40)
 

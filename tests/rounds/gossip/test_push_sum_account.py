@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from p2pfl.rounds.gossip.push_sum_account import MassShare, PushSumAccount, WeightLedger, whole
 from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
+from tests.sweeps import scaled
 
 
 def purses(x, weights=None):
@@ -178,7 +179,7 @@ class Nodes:
             self.purses[receiver].take(seat, share)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scaled(150), deadline=None)
 @given(actions)
 def test_mass_is_kept_whatever_is_lost_and_comes_again(actions):
     nodes = Nodes()

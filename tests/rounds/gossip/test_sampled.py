@@ -14,6 +14,7 @@ from p2pfl.rounds.gossip.sampled import SamplingSettings, _mean
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
+from tests.sweeps import full
 
 
 def course_of(course, n=6, recast=lambda seat, roles: roles, **more):
@@ -44,7 +45,7 @@ def killed(played, seats, since):
     return weather()
 
 
-@pytest.mark.parametrize("since", [0.5, 2.0, 3.5])
+@pytest.mark.parametrize("since", [full(0.5), 2.0, full(3.5)])
 @pytest.mark.parametrize("which", range(6))
 @pytest.mark.parametrize("course", [PLEXUS, TELEPORTATION], ids=lambda course: course.name)
 def test_whoever_dies_in_whatever_round_the_others_come_to_the_end(course, which, since):

@@ -161,6 +161,7 @@ def test_nothing_that_leaves_a_client_tells_of_it() -> None:
     assert sizes[0] == sizes[1]
 
 
+@pytest.mark.full
 def test_two_hundred_clients() -> None:
     """With neighbours by the rule: 30 for each."""
     spec = SecAggSpec(most_examples=4, bits=20, dropouts=0.05)

@@ -16,6 +16,7 @@ from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.streaming.exchange import ChangeExchange
 from tests.matrix.places import in_memory, on_hosts, simulated
 from tests.rounds.kit import fit
+from tests.sweeps import full
 
 TABLES = {
     "course": {"name": "gossip-diloco", "rounds": 40, "fragments": 2, "evaluate_every": 1000},
@@ -77,7 +78,7 @@ def test_it_computes_the_formulas_of_the_manual():
     assert torch.allclose(played(**changes)[0].params, common + 1.2 * sent.mean(0), atol=1e-5)
 
 
-@pytest.mark.parametrize("family", ["full", "ring", "chain", "random-matching"])
+@pytest.mark.parametrize("family", [full("full"), "ring", full("chain"), full("random-matching")])
 def test_each_change_reaches_each_node_once_and_nobody_waits(family, calls):
     outcome, events = played(topology={"family": family, "n": 6})
     assert outcome.rounds[-1].metrics["accuracy"] > 0.88
@@ -88,7 +89,7 @@ def test_each_change_reaches_each_node_once_and_nobody_waits(family, calls):
 
 
 @pytest.mark.parametrize(("history", "whole"), [(32, False), (8, True)])
-@pytest.mark.parametrize(("since", "until"), [(5, 22), (28, 48)])
+@pytest.mark.parametrize(("since", "until"), [(5, 22), full(28, 48)])
 def test_a_node_that_returns_needs_a_model_only_after_a_long_absence(history, whole, since, until, calls, tmp_path):
     _, events = played(course={"history": history, "rejoin_seconds": 60}, availability=absent(tmp_path, since, until))
     assert calls["_adopt"] == whole
@@ -112,7 +113,7 @@ def test_training_waits_for_links_that_are_too_slow(calls):
     assert outcome.virtual_seconds > 60 and not calls["_adopt"]
 
 
-@pytest.mark.parametrize("family", ["full", "ring"])
+@pytest.mark.parametrize("family", ["full", full("ring")])
 def test_links_that_break_lose_nothing(family):
     outcome, _ = played(network={"loss_every_seconds": 10}, topology={"family": family})
     assert outcome.rounds[-1].metrics["accuracy"] > 0.85
@@ -134,12 +135,13 @@ def test_nodes_agree_after_a_pause_and_without_a_killed_one():
     assert len(set(simulated(course(), lost=3)[:3])) == 1
 
 
-@pytest.mark.parametrize("seeds", ["--seeds=8", "--seed=92"])  # 92: a node restarts when the others have finished
+@pytest.mark.parametrize("seeds", [full("--seeds=8"), "--seed=92"])  # 92: a node restarts when the others have finished
 def test_it_ends_under_random_faults(seeds, tmp_path):
     (tmp_path / "c.toml").write_text(course_text(course(course={"history": 8}).config))
     assert main(["fuzz", str(tmp_path / "c.toml"), "--topologies", "full:4", seeds]) == 0
 
 
+@pytest.mark.full
 @pytest.mark.sockets(patient=True)
 async def test_four_processes_end_with_one_model_though_one_is_killed_and_restarted(tmp_path):
     hashes = await on_hosts(course(course={"rounds": 150, "rejoin_seconds": 120}), tmp_path, again=2)

@@ -47,6 +47,7 @@ from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import Crash, Cut, Fault
 from p2pfl.topology.families import build
 from p2pfl.wire.packet import Packet
+from tests.sweeps import full
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -81,7 +82,9 @@ def sentences(violations: Sequence[Violation]) -> str:
 
 
 @pytest.mark.parametrize("course", [FEDAVG, DPSGD, ADPSGD], ids=lambda course: course.name)
-@pytest.mark.parametrize("faults", [(), (Cut(0.5, 0.5, 0, 1),), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"])
+@pytest.mark.parametrize(
+    "faults", [full(()), full((Cut(0.5, 0.5, 0, 1),)), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"]
+)
 def test_where_no_bug_is_planted_all_are_silent(course: Algorithm, faults: tuple[Fault, ...]) -> None:
     assert not found(trial(course), *faults)
 
@@ -173,7 +176,9 @@ def secret(*invariants: str, recast: Callable[[object], object] = lambda role: r
     return Trial(changed, settings, build("star", 7), invariants or checked(FEDAVG, settings))
 
 
-@pytest.mark.parametrize("faults", [(), (Cut(0.5, 0.5, 0, 1),), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"])
+@pytest.mark.parametrize(
+    "faults", [full(()), full((Cut(0.5, 0.5, 0, 1),)), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"]
+)
 def test_where_updates_are_hidden_all_are_silent(faults: tuple[Fault, ...]) -> None:
     assert not found(secret(), *faults)
 
@@ -236,7 +241,7 @@ def private(mode: str, *invariants: str, course: Algorithm = FEDAVG, **spec: Any
 CRASH = Crash(0.5, 0.9, 1)
 
 
-@pytest.mark.parametrize("mode", ["cdp", "ldp", "ddp"])
+@pytest.mark.parametrize("mode", [full("cdp"), "ldp", full("ddp")])
 def test_where_noise_is_paid_for_all_are_silent(mode: str) -> None:
     assert "I5" in private(mode).invariants and "I12" not in private(mode).invariants
     assert not found(private(mode), CRASH)

@@ -24,6 +24,7 @@ from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import Crash, Rot
 from p2pfl.topology.families import build
 from tests.matrix.table import tables_of
+from tests.sweeps import algorithms
 
 COMPRESSED = CompressSpec(up=UpSpec(select="top-k"))
 OF_ROWS = [name for name, entry in CATALOGUE.items() if entry.kind not in ("vertical", "tables")]  # as in a trial
@@ -48,7 +49,7 @@ def beyond_the_common(algorithm: Algorithm, *settings: Any) -> set[str]:
 
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(20, marks=pytest.mark.full)])
-@pytest.mark.parametrize("name", OF_ROWS)
+@pytest.mark.parametrize("name", algorithms(OF_ROWS, "gradtrack"))
 def test_an_algorithm_keeps_its_invariants(name: str, seeds: int) -> None:
     subject = trial(name)
     for seed in range(seeds):

@@ -103,6 +103,7 @@ class TrainerNode:
                     course = None if config is None else course_hash(config)
                     if (told := print_saved_report(self._options, node.id, self._display, course)) is not None:
                         return told
+                    self._show_command()
                     enrolled = await self._enrolment(config).enrol()
                     held.callback(enrolled.close)
                     held.enter_context(tracked(enrolled.kept.folder.path, self._options.track, self._display.line))
@@ -171,8 +172,11 @@ class TrainerNode:
         return TrainSpecs.of(config.train, config.nodes, config.metrics.groups)[seat].checkpoint_seconds
 
     def _begin_status(self, enrolled: Enrolled, roles: tuple[object, ...]) -> None:
+        self._process.board.begin(facts_of(enrolled.setup, enrolled.kept.mark.seat, roles), enrolled.kept.folder)
+
+    def _show_command(self) -> None:
+        """Show on the page how others join. A hub may wait for them before its course is complete."""
         board, node, options = self._process.board, self.node, self._options
-        board.begin(facts_of(enrolled.setup, enrolled.kept.mark.seat, roles), enrolled.kept.folder)
         if options.invite:  # the invitation itself contains the network key
             board.command = "p2pfl join INVITATION"
         elif node.addresses and not options.peers:

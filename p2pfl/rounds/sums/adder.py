@@ -157,7 +157,7 @@ class SumAdder:
 
     async def _try(self, site: str, request: _Asked) -> Message:
         try:
-            return cast("Message", await self._node.peer(site).ask(request))  # type: ignore[misc]  # replies differ
+            return cast("Message", await self._node.peer(site).ask(request))
         except (LinkError, RemoteUnready):
             return NoContributor()
         except UnknownRequest as error:

@@ -62,6 +62,7 @@ class TableNode(SumDesk):
         self._round, self._question = 0, method.start()
         self.result = b""
         """The result of the method as a JSON object; empty until the end."""
+        self._answered = 0  # the round of the last question
         self._ended = asyncio.Event()
         self._through = {context.seat}  # the seats that have the result
 
@@ -125,8 +126,9 @@ class TableNode(SumDesk):
             yield question[_ROUND_BYTES:]
         except msgspec.DecodeError as error:
             raise CourseError(f"the question is malformed: {error}") from error
-        if self._seat not in self._adders:
-            node.emit(QuestionAnswered(int.from_bytes(question[:_ROUND_BYTES])))
+        if self._seat not in self._adders and (round := int.from_bytes(question[:_ROUND_BYTES])) != self._answered:
+            self._answered = round
+            node.emit(QuestionAnswered(round))
 
     async def _check(self, node: Node, sites: tuple[str, ...], masked: bool) -> None:
         """Refuse a sum that differs from the course, which the policy of this site has accepted."""

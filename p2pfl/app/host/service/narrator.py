@@ -100,7 +100,7 @@ class Narrator:
             case events.RoundAsked(round) if self._ended != round - 1:  # else the end of the round gives its line
                 self._round(round, "training for ", {})
             case QuestionAnswered(round):
-                self._round(round, "answering in ", {})
+                self._round(round, "answering ", {})
             case events.RoundAsked() | ResultKnown():
                 pass
             case _ if not isinstance(event, _ROUTINE):

@@ -106,7 +106,7 @@ def reading_notes(
     numbers = [column for column in columns if column.kind == "number"]
     largest = max(numbers, key=lambda column: column.size, default=None)
     if largest is not None and largest.size > LARGE and not standardised:
-        mend = f"{why_not}; give public figures in data.ranges" if why_not else "set data.standardise to true"
+        mend = f"{why_not}; give public statistics in data.ranges" if why_not else "set data.standardise to true"
         told.append(
             f"column {largest.name!r} is {largest.describe()}, and most models learn badly from numbers far from 1; "
             f"{mend}"

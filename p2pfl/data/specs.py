@@ -141,7 +141,7 @@ class DataSpec:
     nodes can join only then."""
     ranges: dict[str, tuple[float, float]] = field(default_factory=dict)
     """Tables: public ranges of numeric columns, as in {age = [0, 100]}. They scale features and label, and fill missing
-    cells, in place of figures from the data. A course with noise has no other common scale."""
+    cells, in place of statistics from the data. A course with noise has no other common scale."""
     files: tuple[str, ...] = ()
     """In a simulation with partition.scheme = "own": the file of each seat that trains, in place of data.source."""
 

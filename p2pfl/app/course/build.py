@@ -286,13 +286,13 @@ def data_notes(setup: Setup) -> list[str]:
     scales = " and ".join(what for what, by in (("features", dataset.scaling), ("labels", dataset.label_scale)) if by)
     if scales:
         pooled = (
-            f"the pooled figures of {dataset.pooled_rows} rows" if dataset.pooled_rows else "one mean and deviation"
+            f"the pooled statistics of {dataset.pooled_rows} rows" if dataset.pooled_rows else "one mean and deviation"
         )
         by = "data.ranges" if config.data.ranges else f"{pooled} for all hosts"
         read.append(f"{scales} are standardised by {by}; data.standardise = false leaves them as they are")
     if dataset.standardised is not None and config.partition.scheme == "own" and not setup.parts:
         read.append(
-            "each site standardises by its own figures, so the model predicts differently at each; see data.ranges"
+            "each site standardises by its own statistics, so the model predicts differently at each; see data.ranges"
         )
     return [*summary(dataset.columns), *read, *crossing_notes(dataset, config.partition)]
 

@@ -30,6 +30,7 @@ from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.pooling import JointPreparation
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
 from p2pfl.app.host.resume import OpenRun, StoredRun, begin, begun, concluded, left_behind, resume_run
+from p2pfl.app.host.service.contact import remember
 from p2pfl.app.host.service.network_access import by_ip_address, directions, offer
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, different_sources, sources_of
@@ -38,7 +39,6 @@ from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.status.budget import budget_warning
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.terminal.words import counted
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
@@ -170,7 +170,7 @@ class Enrolment:
             # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
             await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
             with self.node.waiting(f"the client in seat {holders[0]}, which describes its data"):
-                await inquiry.until(lambda: inquiry.course.data is not None or not inquiry.course.draft)
+                await inquiry.described()
             if enrolled is not None:
                 return enrolled
             self.node.add(courier := CourseServer(inquiry.course))
@@ -192,12 +192,7 @@ class Enrolment:
         if raw is not None and seat in inquiry.holders:
             await pooling.contribute(raw.dataset, journal)
             offers[seat] = Offer(self.node.id, inquiry.course.kind)
-        awaited = pooling.awaited(len(inquiry.holders))
-        with self.node.waiting("sites") as reword:
-            while (here := len(offers)) < awaited:
-                reword(f"{counted(awaited - here, 'more site')}, to prepare the data together")
-                await inquiry.until(lambda here=here: len(offers) > here)  # type: ignore[misc]  # binds the number
-        return await pooling.agree(dict(offers), None if raw is None else raw.dataset)
+        return await pooling.agree(await pooling.present(offers, len(inquiry.holders)), raw and raw.dataset)
 
     def _receive(self, config: Config[Any], course: CourseText, own: OwnSeat, journal: Journal) -> Registrar:
         """Give seats to others, if this node began the run, and print the command with which others join."""
@@ -327,7 +322,7 @@ class Enrolment:
                 course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
             course = await self._of_run(course, draft)
             if course.draft and course.data is not None:
-                setup, course = await self._pool(config, course, own.seat if trains else None, setup, kept.journal)
+                setup, course = await self._pool(config, course, own.seat if trains else None, setup, kept)
             if course.draft:
                 raise RunReplaced("the hub has begun another run")
             setup = await self._bounded(await self._fitted(course, own.seat, setup), own.seat, course.run)
@@ -339,17 +334,22 @@ class Enrolment:
             raise
 
     async def _pool(
-        self, config: Config[Any], draft: CourseText, seat: int | None, raw: Setup | None, journal: Journal
+        self, config: Config[Any], draft: CourseText, seat: int | None, raw: Setup | None, kept: OpenRun
     ) -> tuple[Setup | None, CourseText]:
         """Take part in the joint preparation. `seat`: None if this node does not train, and only waits."""
         kind = None
         if seat is not None:
             raw = raw or await self._prepared(config, seat, likeness_of(draft), describes=True)
             if not self.site.is_raw(raw):
-                raise CourseError("the hub asks for pooled figures, but its course does not pool such data")
-            await JointPreparation(self.node, config, self.options, draft).contribute(raw.dataset, journal)
+                raise CourseError("the hub asks for pooled statistics, but its course does not pool such data")
+            await JointPreparation(self.node, config, self.options, draft).contribute(raw.dataset, kept.journal)
             kind = self.site.description(raw, seat)
-        return raw, await self._of_run(await offer_data(self.node, draft, kind), draft)
+        self.display.line(f"seat {kept.mark.seat} waits for the other sites, to prepare the data together")
+        remembering = asyncio.create_task(remember(self.node, kept.mark, kept.folder))
+        try:
+            return raw, await self._of_run(await offer_data(self.node, draft, kind), draft)
+        finally:
+            remembering.cancel()
 
     async def _of_run(self, course: CourseText, draft: CourseText) -> CourseText:
         """The course, if the hub vouches for it as a later state of its draft. Raises RunReplaced."""

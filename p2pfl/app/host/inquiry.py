@@ -98,14 +98,14 @@ class Inquiry:
         async with self._turn:
             if seat in self.holders:
                 self.offers[seat] = Offer(peer.id, request.kind)
-            self._turn.notify_all()
+            peer.node.notify_change()
             await self._turn.wait_for(lambda: not self.course.draft)
             return self.course
 
-    async def until(self, holds: Callable[[], bool]) -> None:
-        """Wait until a condition on the course or the offers holds."""
+    async def described(self) -> None:
+        """Wait until the course has at least the outline of the data."""
         async with self._turn:
-            await self._turn.wait_for(holds)
+            await self._turn.wait_for(lambda: self.course.data is not None or not self.course.draft)
 
     async def complete(self, course: CourseText) -> None:
         """Send the complete course to all that wait for it."""

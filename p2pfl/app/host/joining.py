@@ -114,15 +114,24 @@ async def offer_data(node: Node, draft: CourseText, kind: DataKind | None) -> Co
     Raises RunReplaced if the hub has begun another run, and RemoteError if it refuses.
     """
     with node.waiting("the other sites, to prepare the data together"):
-        try:
-            course = await ask_registrar(node, draft.registrar, OfferData(kind))
-        except RemoteError:  # a restarted hub may be past this step
-            course = await fetch_from_hub(node, draft.registrar, drafts=True)
-            if course.draft and course.run == draft.run:
-                raise
+        while (course := await _offered(node, draft, kind)) is None:
+            await node.change()  # raises if this node is the one that stops
     if course.draft or (course.run, course.hash) != (draft.run, draft.hash):
         raise RunReplaced("the hub has begun another run")
     return course
+
+
+async def _offered(node: Node, draft: CourseText, kind: DataKind | None) -> CourseText | None:
+    """The hub's answer to an offer; None if it has stopped, and may come back."""
+    with suppress(LinkClosed):
+        try:
+            return await ask_registrar(node, draft.registrar, OfferData(kind))
+        except RemoteError:  # a restarted hub may be past this step, or have another run
+            course = await fetch_from_hub(node, draft.registrar, drafts=True)
+            if course.draft and course.run == draft.run:
+                raise
+            return course
+    return None
 
 
 async def _answer_of(node: Node, registrar: str, ask: Callable[[Peer], Awaitable[AnswerT]]) -> AnswerT:

@@ -14,6 +14,7 @@ from p2pfl.app.course.config import Config
 from p2pfl.app.course.preparation import agreed, hides_figures
 from p2pfl.app.host.inquiry import Offer
 from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.terminal.words import counted
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.pooled import Sums, is_total, summand
 from p2pfl.data.schema import DataKind
@@ -58,14 +59,23 @@ class JointPreparation:
         counted = [site for site in sites if not self.policy.sum_rules or site != self.draft.registrar]
         least = self.policy.floors.min_cohort - (self.node.id == self.draft.registrar and len(counted) < len(sites))
         if not masked or len(counted) < least:
-            raise CourseError(f"this site adds its figures only to a masked sum of at least {least} sites")
+            raise CourseError(f"this site adds its statistics only to a masked sum of at least {least} sites")
         if not all(site == self.node.id or self.node.transport.admits(site) for site in sites):
             raise CourseError("the sum has a site that is not admitted here")
 
-    def awaited(self, holders: int) -> int:
-        """The number of sites that the hub waits for: those that round 1 needs, and enough for a hidden sum."""
-        least = getattr(self.config.course, "min_clients", 0) or holders
-        return min(holders, max(least, MIN_MASKED if hides_figures(self.config) else 1))
+    async def present(self, offers: Mapping[int, Offer], holders: int) -> dict[int, Offer]:
+        """Wait for the offers of as many linked sites as round 1 needs, and as a hidden sum needs."""
+        node, least = self.node, getattr(self.config.course, "min_clients", 0) or holders
+        least = min(holders, max(least, MIN_MASKED if hides_figures(self.config) else 1))
+        with node.waiting("sites") as reword:
+            while True:
+                here = {
+                    at: each for at, each in offers.items() if each.peer == node.id or node.peer(each.peer).connected
+                }
+                if len(here) >= least:
+                    return here
+                reword(f"{counted(least - len(here), 'more site')}, to prepare the data together")
+                await node.change()
 
     async def agree(self, offers: Mapping[int, Offer], own: Dataset | None) -> DataKind:
         """Add the sums of the sites, and return the description for all. Raises CourseError and ConfigError.
@@ -75,7 +85,9 @@ class JointPreparation:
         outline = self.draft.kind
         sites = {offer.peer: offer.kind for _, offer in sorted(offers.items()) if offer.kind is not None}
         if hides_figures(self.config) and len(sites) < MIN_MASKED:
-            raise CourseError(f"only {len(sites)} sites offer data, too few to hide their figures; start with --fresh")
+            raise CourseError(
+                f"only {len(sites)} sites offer data, too few to hide their statistics; start with --fresh"
+            )
         if sites:
             masked = len(sites) >= MIN_MASKED and self.node.transport.signer is not None
             total: Sums = (await SumAdder(self.node, self.draft.run, _TOPIC, sites, masked=masked).total(b"")).reals

@@ -14,7 +14,7 @@ from p2pfl.app.host.options import LocalData
 from p2pfl.app.host.registrar import FetchCourse, Join
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.data.likeness import kind_of
-from p2pfl.errors import AggregationAborted, ConfigError, PolicyError, RemoteError
+from p2pfl.errors import AggregationAborted, ConfigError, PolicyError, RemoteError, RunReplaced
 from p2pfl.rounds.sums.adder import SumAdder
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, patients
@@ -86,21 +86,39 @@ async def test_late_and_restarted_sites_take_the_stored_figures(tmp_path):
         assert not again["late"].setup.dataset.x[:, 2:].any() and Reveals.DESCRIPTION not in sites.told["late"]
 
 
-async def test_a_hub_that_restarts_before_the_sum_prepares_again(tmp_path):
+@pytest.mark.parametrize("fresh", [False, True])
+async def test_a_waiting_site_outlasts_a_restart_of_the_hub(tmp_path, fresh):
     files = tables(tmp_path, range(3))
     sites = Sites(tmp_path, course(files[0], **TRAINS))
     async with sites.node("a") as a:
         joining = asyncio.create_task(sites.enrol(a, files[1]))
         async with sites.node("hub") as hub:
-            founding = asyncio.create_task(sites.enrol(hub))
+            await sites.found(hub)
             while not any("other sites" in what for what, _ in a.waits()):
-                await a.change() if not a.peers else await asyncio.sleep(0.01)
-            joining.cancel(), founding.cancel()
-            await asyncio.wait([joining, founding])
-    async with AsyncExitStack() as stack:
-        hosts = await enrol(stack, sites, hub="", a=files[1], b=files[2])
-        assert {host.setup.dataset.pooled_rows for host in hosts.values()} == {144}
-    assert len(list((tmp_path / "hub").glob("fedavg-*"))) == 1
+                await asyncio.wait([joining], timeout=0.01)
+        async with sites.node("hub") as hub, sites.node("b") as b:
+            await sites.found(hub, fresh=fresh)
+            if fresh:
+                with pytest.raises(RunReplaced):
+                    await joining
+            else:
+                hosts = [await sites.enrol(b, files[2]), await joining]
+                assert {host.setup.dataset.pooled_rows for host in hosts} == {144}
+
+
+async def test_a_site_that_has_left_is_not_awaited_in_the_sum(tmp_path):
+    files = tables(tmp_path, range(4))
+    sites = Sites(tmp_path, course(files[0], course={"min_clients": 2}))
+    async with sites.node("hub") as hub, AsyncExitStack() as stack:
+        founding = await sites.found(hub)
+        async with sites.node("gone") as gone:
+            leaving = asyncio.create_task(sites.enrol(gone, files[1]))
+            while not any("OfferData" in what for what, _ in gone.waits()):
+                await asyncio.wait([leaving], timeout=1)
+            leaving.cancel()
+            await asyncio.wait([leaving])
+        await enrol(stack, sites, a=files[2], b=files[3])
+        assert (await founding).setup.dataset.pooled_rows == 96
 
 
 async def test_a_site_fits_its_own_export_and_keeps_how(tmp_path):

@@ -150,6 +150,7 @@ class Enrolment:
         draft = draft_of(config, self.node.id if own.grant is None else own.grant.registrar, run)
         outline = None if raw is None else self.site.description(raw, own.seat)
         enrolled: Enrolled | None = None
+        ended = asyncio.Event()
 
         async def finish(kind: DataKind, whose: str) -> CourseText:
             nonlocal enrolled
@@ -166,23 +167,25 @@ class Enrolment:
             await Agreement(DataKind(), config.data.standardise, config.data.prepare).keep(kept.journal)
             office = self._receive(config, draft, own, kept.journal)
             told = (draft if outline is None else draft.describing(outline)).signed(signer)
-            self.node.add(inquiry := Inquiry(told, holders, office.seat_of, adopt))
+            self.node.add(inquiry := Inquiry(told, holders, office.seat_of, adopt, ended=ended))
             # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
             await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
-            with self.node.waiting(f"the client in seat {holders[0]}, which describes its data"):
-                await inquiry.described()
+            if outline is None:
+                with self.node.waiting(f"the client in seat {holders[0]}, which describes its data"):
+                    await inquiry.described.wait()
             if enrolled is not None:
                 return enrolled
             self.node.add(courier := CourseServer(inquiry.course))
             await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
             kind = await self._pooled(config, inquiry, raw, own.seat, kept.journal)
-            courier.course = await finish(kind, "the course")
-            await inquiry.complete(courier.course)
+            courier.course = inquiry.course = await finish(kind, "the course")
             assert enrolled is not None, "`finish` has made it"
             return replace(enrolled, courier=courier)
         except BaseException:
             kept.folder.close()
             raise
+        finally:
+            ended.set()
 
     async def _pooled(
         self, config: Config[Any], inquiry: Inquiry, raw: Setup | None, seat: int, journal: Journal

@@ -36,7 +36,10 @@ class DescribeData(Request[CourseText], reveals=Reveals.DESCRIPTION):
 
 
 class OfferData(Request[CourseText], reveals=Reveals.DESCRIPTION):
-    """My data are of this kind, and I add to the sum that prepares them. Answer with the complete course."""
+    """My data are of this kind, and I add to the sum that prepares them. Answer with the complete course.
+
+    A hub that stops answers with the draft.
+    """
 
     kind: DataKind | None
     """None: I have no data, or code of my own reads them."""
@@ -64,7 +67,11 @@ class Inquiry:
     adopt: Callable[[DataKind, bool], Awaitable[CourseText]]
     """Makes the course, or the outlined draft, for data of this kind. Raises ConfigError if they have no model."""
     offers: dict[int, Offer] = field(default_factory=dict)
-    _turn: asyncio.Condition = field(default_factory=asyncio.Condition)
+    described: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when a client has described its data."""
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    """The hub sets it when the course is complete, or when it stops. Then all offers are answered."""
+    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @FetchDraft.handler
     async def fetch(self, request: FetchDraft, peer: Peer) -> CourseText:
@@ -83,7 +90,7 @@ class Inquiry:
                     raise CourseError(
                         f"the course cannot begin with the data that this client described: {error}"
                     ) from error
-                self._turn.notify_all()
+                self.described.set()
             return self.course
 
     @OfferData.handler
@@ -95,20 +102,8 @@ class Inquiry:
                 request.kind.check()
         except ConfigError as error:
             raise CourseError(f"the data that this client described cannot be used: {error}") from error
-        async with self._turn:
-            if seat in self.holders:
-                self.offers[seat] = Offer(peer.id, request.kind)
+        if seat in self.holders:
+            self.offers[seat] = Offer(peer.id, request.kind)
             peer.node.notify_change()
-            await self._turn.wait_for(lambda: not self.course.draft)
-            return self.course
-
-    async def described(self) -> None:
-        """Wait until the course has at least the outline of the data."""
-        async with self._turn:
-            await self._turn.wait_for(lambda: self.course.data is not None or not self.course.draft)
-
-    async def complete(self, course: CourseText) -> None:
-        """Send the complete course to all that wait for it."""
-        async with self._turn:
-            self.course = course
-            self._turn.notify_all()
+        await self.ended.wait()
+        return self.course

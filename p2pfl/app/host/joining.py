@@ -27,6 +27,7 @@ __all__ = ["OwnSeat", "ask_registrar", "fetch_course", "fetch_from_hub", "offer_
 AnswerT = TypeVar("AnswerT", bound=Message)
 
 _HEAD_START_SECONDS = 3.0  # for the peers that the user has named, before others may offer the run that was begun
+_PAUSE_SECONDS = 1.0
 
 
 async def fetch_course(
@@ -114,15 +115,17 @@ async def offer_data(node: Node, draft: CourseText, kind: DataKind | None) -> Co
     Raises RunReplaced if the hub has begun another run, and RemoteError if it refuses.
     """
     with node.waiting("the other sites, to prepare the data together"):
-        while (course := await _offered(node, draft, kind)) is None:
-            await node.change()  # raises if this node is the one that stops
+        while (course := await _offered(node, draft, kind)).draft and course.run == draft.run:
+            with suppress(TimeoutError):  # the hub stops, and may come back
+                async with asyncio.timeout(_PAUSE_SECONDS):
+                    await node.change()  # raises if this node is the one that stops
     if course.draft or (course.run, course.hash) != (draft.run, draft.hash):
         raise RunReplaced("the hub has begun another run")
     return course
 
 
-async def _offered(node: Node, draft: CourseText, kind: DataKind | None) -> CourseText | None:
-    """The hub's answer to an offer; None if it has stopped, and may come back."""
+async def _offered(node: Node, draft: CourseText, kind: DataKind | None) -> CourseText:
+    """The hub's answer to an offer; the draft itself if the hub has stopped."""
     with suppress(LinkClosed):
         try:
             return await ask_registrar(node, draft.registrar, OfferData(kind))
@@ -131,7 +134,7 @@ async def _offered(node: Node, draft: CourseText, kind: DataKind | None) -> Cour
             if course.draft and course.run == draft.run:
                 raise
             return course
-    return None
+    return draft
 
 
 async def _answer_of(node: Node, registrar: str, ask: Callable[[Peer], Awaitable[AnswerT]]) -> AnswerT:

@@ -92,7 +92,7 @@ EVASIVE_MODULE = re.compile(r"(^|_)(utils?|common|helpers?|misc|base_\w+)$")
 class Module:
     path: Path
 
-    @property
+    @cached_property
     def name(self) -> str:
         """Dotted, below p2pfl: "wire.codec"; "wire" for a package; "__init__" for p2pfl itself."""
         parts = self.path.relative_to(ROOT / "p2pfl").with_suffix("").parts
@@ -102,7 +102,7 @@ class Module:
     def folder(self) -> str:
         return self.name.partition(".")[0]
 
-    @property
+    @cached_property
     def package(self) -> str:
         """The folder that holds the file, named as `name` does."""
         return ".".join(self.path.parent.relative_to(ROOT / "p2pfl").parts)
@@ -155,7 +155,7 @@ def _imports(node: ast.AST, *, eager: bool, typing_only: bool) -> Iterator[tuple
         elif isinstance(child, ast.ImportFrom):
             assert child.level == 0, "imports are absolute"
             yield from ((f"{child.module}.{alias.name}", eager, typing_only) for alias in child.names)
-        else:
+        elif not isinstance(child, ast.expr):  # which holds no statement
             within = isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef)
             checking = isinstance(child, ast.If) and ast.unparse(child.test) == "TYPE_CHECKING"
             yield from _imports(child, eager=eager and not within, typing_only=typing_only or checking)

@@ -102,6 +102,7 @@ def test_the_command_skips_what_is_missing(tmp_path: Path, capsys: pytest.Captur
     assert (tmp_path / "measured.json").stat().st_size > 100
 
 
+@pytest.mark.full
 @pytest.mark.sockets
 async def test_a_flood_is_measured_and_an_honest_peer_asks_meanwhile() -> None:
     survived = await flood("bulk", peers=2, seconds=1.5)

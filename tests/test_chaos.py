@@ -100,6 +100,7 @@ async def test_peers_that_vanish_or_do_not_read_are_found_out(nodes: Cluster) ->
     assert resident_bytes(hub.pid) - memory < 20e6
 
 
+@pytest.mark.full
 async def test_who_is_slow_misses_deadlines_and_holds_nobody_up(nodes: Cluster) -> None:
     """F12: 10 kB/s are 15 s for a model."""
     await nodes.whole()
@@ -143,6 +144,7 @@ async def test_without_file_descriptors_rounds_go_on_and_newcomers_wait(nodes: C
             since = await quorum(hub, 3, since)
 
 
+@pytest.mark.full
 async def test_without_file_descriptors_nothing_spins(nodes: Cluster) -> None:
     """F24: the loop that accepts pauses for a second, and says so in a few lines. Rounds take what they took before."""
     await nodes.whole()

@@ -92,6 +92,7 @@ async def test_a_client_that_dies_counts_once(nodes: Cluster) -> None:
     await rounds_more(nodes, 3)
 
 
+@pytest.mark.full
 async def test_an_update_or_its_receipt_that_is_lost_counts_once(nodes: Cluster) -> None:
     """F3: one client is heard and does not hear, another hears and is not heard; both are asked again."""
     await nodes.whole()

@@ -28,6 +28,7 @@ async def test_a_course_comes_through_kills(name: str, tmp_path: Path) -> None:
     assert problems(ordeal, outcome, await asyncio.to_thread(undisturbed, ordeal.course, ordeal.rounds)) == []
 
 
+@pytest.mark.full
 async def test_stops_and_cuts_change_no_model(tmp_path: Path) -> None:
     plan = [("client-1", endurance.Fault("stop", 0.5)), ("hub", endurance.Fault("cut", 0.5))]
     found = await endurance.endure(tmp_path, plan, 3, 1.0, launch)

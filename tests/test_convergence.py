@@ -18,7 +18,7 @@ from tests.sweeps import full
         full("drift", "feddyn", 1, 25, 0.9),
         full("drift", "fedopt", 1, 25, 0.9),
         full("ring", "d2", 2, 65, 0.9),
-        ("ring", "gradtrack", 2, 65, 0.9),
+        full("ring", "gradtrack", 2, 65, 0.9),
         full("ring", "qgm", 2, 40, 0.9),
         full("tree", "relaysgd", 1, 65, 0.85),
     ],
@@ -31,12 +31,14 @@ def test_it_is_there_in_rounds_in_which_its_baseline_is_not(
     assert cost(played(study, baseline, seed, rounds), target, "rounds") == math.inf
 
 
+@pytest.mark.full
 def test_who_takes_more_steps_does_not_count_for_more() -> None:
     plain, normalized = (ended(played("unequal", course, 5, 30), "accuracy") for course in ("fedavg", "fednova"))
     assert normalized > plain + 0.05
 
 
-@pytest.mark.parametrize("course", ["fedbuff", full("timeup")])
+@pytest.mark.full
+@pytest.mark.parametrize("course", ["fedbuff", "timeup"])
 def test_who_does_not_wait_for_stragglers_is_there_in_half_the_time(course: str) -> None:
     asked = STUDIES["stragglers"].unit
     waiting = cost(played("stragglers", "fedavg", 1, 30), 0.9, asked)

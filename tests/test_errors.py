@@ -22,7 +22,9 @@ def hinted() -> set[str]:
     """Every requirement that the package gives to `pip_install`, alone or from a table of its module."""
     found: set[str] = set()
     for path in (ROOT / "p2pfl").rglob("*.py"):
-        tree = ast.parse(path.read_text("utf-8"))
+        if "pip_install" not in (text := path.read_text("utf-8")):
+            continue
+        tree = ast.parse(text)
         tables = {ast.unparse(each.targets[0]): each.value for each in tree.body if isinstance(each, ast.Assign)}
         calls = (
             each for each in ast.walk(tree) if isinstance(each, ast.Call) and ast.unparse(each.func) == "pip_install"

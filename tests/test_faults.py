@@ -89,7 +89,7 @@ def settled() -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize("seeds", [10, full(SEEDS)])
+@pytest.mark.parametrize("seeds", [5, full(SEEDS)])
 @pytest.mark.parametrize("case", CASES)
 def test_what_must_hold_holds_whatever_goes_wrong(case: str, seeds: int) -> None:
     for seed in range(max(1, seeds // COST.get(case, 1))):
@@ -167,13 +167,13 @@ def ended_in_step(subject: Trial, seat: int, step: int, how: str) -> tuple[Histo
     ("name", "family", "seat", "how"),
     [
         ("fedavg", "star", 1, "cancel"),
-        ("fedavg", "star", 1, "kill"),
-        ("fedavg", "star", 0, "cancel"),
+        full("fedavg", "star", 1, "kill"),
+        full("fedavg", "star", 0, "cancel"),
         ("fedavg", "star", 0, "kill"),
-        ("hierarchical", "hierarchy", 1, "cancel"),
+        full("hierarchical", "hierarchy", 1, "cancel"),
         ("hierarchical", "hierarchy", 1, "kill"),
         ("dpsgd", "ring", 1, "cancel"),
-        ("dpsgd", "ring", 1, "kill"),
+        full("dpsgd", "ring", 1, "kill"),
     ],
 )
 def test_a_node_that_ends_in_any_step_leaves_nothing_behind_and_the_others_go_on(

@@ -18,8 +18,6 @@ from tests.sweeps import algorithms, sweep
 
 WAITING = {name for name, line in ALGORITHMS.items() if line.in_step and line.family in ("star", "hierarchy")}
 """Who lead these are waited for when they are killed: it changes nothing, which says more than an undisturbed run."""
-of_each_engine = pytest.mark.parametrize("name", algorithms(ALGORITHMS, *engines().values()))
-represented = pytest.mark.parametrize("name", algorithms(ALGORITHMS))
 ROUNDS, PAUSE = 3, 1
 MANY = 12  # rounds, so that it is in the midst of them that something happens
 
@@ -51,7 +49,7 @@ class TestInASimulation:
     def test_plain(self, name):
         assert all(undisturbed(name))
 
-    @of_each_engine
+    @pytest.mark.parametrize("name", sweep(ALGORITHMS, engines().values()))
     def test_a_node_is_lost(self, name):
         setup = prepared(name, **tolerant(name))
         lost = setup.topology.n - 1
@@ -59,17 +57,19 @@ class TestInASimulation:
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
 
-@represented
 class TestOverLinksInMemory:
+    @pytest.mark.parametrize("name", algorithms(ALGORITHMS))
     def test_plain(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS)))
 
+    @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["fedavg", "dpsgd"]))
     def test_a_node_is_lost(self, name):
         setup = prepared(name, **tolerant(name))
         lost = setup.topology.n - 1
         found = in_memory(setup, lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
+    @pytest.mark.parametrize("name", algorithms(ALGORITHMS))
     def test_resumed_in_the_middle(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS), pause=PAUSE))
 

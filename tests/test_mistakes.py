@@ -10,6 +10,7 @@ import pytest
 from p2pfl.app.commands.main import main
 from p2pfl.app.terminal.exit_codes import Exit
 from tests.end_to_end.process import Forked, Running, free_port, launch, node, places
+from tests.sweeps import full
 
 ROWS = [f"{age},{age % 7},{'ill' if age % 2 else 'well'}" for age in range(20, 60)]
 
@@ -178,7 +179,8 @@ UNLIKE = {
 
 
 @pytest.mark.sockets
-async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", [2, full(len(UNLIKE))])
+async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(count: int, tmp_path: Path) -> None:
     """One server refuses, one after the other, clients whose data are unlike its own."""
     course = tmp_path / "course.toml"
     for seat in (0, 1):
@@ -188,7 +190,7 @@ async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(tmp
     async with node(tmp_path / "hub", "--course", str(course), "--listen", "127.0.0.1:0") as hub:
         address = await hub.address()
         await hub.row("event", "links to 2 more")  # it has read its data, and waits for clients
-        for name, (data, words) in UNLIKE.items():
+        for name, (data, words) in list(UNLIKE.items())[:count]:
             (tmp_path / "2.csv").write_text(data)
             simulated = await refusal("simulate", str(course), "--runs", str(tmp_path / "runs"))
             source = str(tmp_path / "2.csv")

@@ -36,6 +36,7 @@ def course(folder: Path, rounds: int, n: int = 2, name: str = "fedavg") -> str:
     return str(folder / "course.toml")
 
 
+@pytest.mark.full
 @pytest.mark.sockets
 async def test_the_address_that_is_typed_decides_who_gets_the_updates(tmp_path: Path) -> None:
     """A client has left a run of one hub, and is started with the address of another."""

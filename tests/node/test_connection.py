@@ -302,7 +302,7 @@ async def test_an_unknown_request_is_answered_and_forgiven() -> None:
         assert b.statistics().violations == 0
 
 
-MANY = list(range(100_000))
+MANY = [10**15] * 16_000  # more bytes than the head of a packet may have
 
 
 async def test_what_the_link_does_not_take_costs_no_place() -> None:

@@ -38,7 +38,7 @@ from p2pfl.wire.message import Message, Request
 from tests.compute.kit import Gate
 from tests.node.kit import Echo, Ping, Pong, linked
 from tests.rounds.kit import Played
-from tests.sweeps import algorithms, full
+from tests.sweeps import algorithms, full, sweep
 
 LIVELY = NodeSettings(report_seconds=math.inf, backoff_most_seconds=2.0)  # with pings: a link that is silent ends
 LIMIT_SECONDS = 7.0
@@ -198,7 +198,7 @@ def test_a_coordinator_whose_own_training_fails_goes_on_to_coordinate() -> None:
     assert {event.reason for event in played.told(CourseEnded)} == {"all 4 rounds are done"}
 
 
-@pytest.mark.parametrize("name", GOSSIP)
+@pytest.mark.parametrize("name", sweep(GOSSIP, ["dpsgd", "adpsgd", "pushsum"]))
 def test_a_node_that_has_never_trained_says_so_in_the_end(name: str) -> None:
     played = stricken(name, {round: OSError("no such file") for round in range(4)})
     with pytest.raises(
@@ -329,7 +329,7 @@ def keep(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
 # -- F21: clocks -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "elected"))
+@pytest.mark.parametrize("name", sweep(ALGORITHMS, ["elected", "dpsgd", "pushsum"]))
 def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_been(name: str) -> None:
     """The loop of all of them stands still: nobody blames anybody for the silence, and nothing is lost."""
     course, settings, family, n = ALGORITHMS[name]

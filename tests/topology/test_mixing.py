@@ -10,6 +10,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.topology import Topology, build, fixed, topology_weights, varying
 from p2pfl.topology import mixing as m
 from p2pfl.topology.random_graphs import regular, watts_strogatz
+from tests.sweeps import scaled
 
 # Spectral gap under Metropolis weights, and rounds to 1e-3.
 TABLE = [
@@ -79,7 +80,7 @@ def test_uniform_weights_are_biased_on_a_star_and_say_so() -> None:
 connected = st.builds(lambda n, seed: watts_strogatz(n, 4, 0.3, seed), st.integers(5, 20), st.integers(0, 20))
 
 
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 @given(connected, st.sampled_from(["default", "metropolis", "lazy", "max-degree", "best-constant"]))
 def test_symmetric_rules_are_doubly_stochastic(topology: Topology, rule: str) -> None:
     matrix = m.mixing_matrix(topology, rule)
@@ -103,7 +104,7 @@ def test_best_constant_beats_all_constants(topology: Topology) -> None:
     assert best <= m.sigma_2(m.mixing_matrix(topology, "max-degree")) + 1e-9
 
 
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 @given(connected, st.data())
 def test_target_weights_keep_the_weighted_mean(topology: Topology, data: st.DataObject) -> None:
     masses = data.draw(st.lists(st.floats(1, 20), min_size=topology.n, max_size=topology.n))
@@ -138,7 +139,7 @@ def test_weighted_push_sum_is_exact() -> None:
     assert np.abs(values / masses - expected).max() < 1e-13
 
 
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 @given(connected, st.data())
 def test_links_lost_at_both_ends_keep_the_mean(topology: Topology, data: st.DataObject) -> None:
     """Rule "self": dropping edges from the row of both ends leaves a doubly stochastic matrix."""

@@ -65,6 +65,7 @@ def test_the_mean_stays_whatever_is_under_way(topology, network):
     assert not played.missing
 
 
+@pytest.mark.full
 def test_on_the_complete_graph_the_disagreement_shrinks_as_theory_says():
     """Random pairwise gossip: the sum of squares is multiplied by 1 - 1/(n-1) in each exchange, on average."""
     n, rounds, rates = 12, 5, []

@@ -62,6 +62,7 @@ def consensus(gamma, rounds, spec=TENTH):
     return spread[1] / spread[0], float((found.mean(0) - mean).norm() / mean.norm())
 
 
+@pytest.mark.full
 def test_eight_on_a_ring_agree_with_a_tenth_of_the_numbers_and_not_if_they_go_too_far():
     """In float32, where 1e-11 of the square is what rounding leaves."""
     agreed, moved = consensus(0.2, 300)
@@ -81,6 +82,7 @@ def test_without_compression_and_all_the_way_it_is_dpsgd():
     np.testing.assert_allclose(last_models(played), x, atol=2e-5)
 
 
+@pytest.mark.full
 def test_a_tenth_of_the_bytes_learns_as_much_as_all_of_them_on_skewed_digits():
     """The example, within a point of D-PSGD."""
     config = load_config(EXAMPLES / "choco.toml")

@@ -132,6 +132,7 @@ def test_it_is_the_algorithm_that_the_paper_has(topology, order):
     np.testing.assert_allclose(ends(played), by_hand(played), atol=2e-5)
 
 
+@pytest.mark.full
 def test_it_learns_digits_on_a_ring():
     played = dpsgd(
         build("ring", 8),

@@ -109,6 +109,7 @@ def test_on_a_regular_graph_it_is_dpsgd():
     np.testing.assert_allclose(ends(pushsum(topology, rounds=3).play()), ends(plain), atol=2e-5)
 
 
+@pytest.mark.full
 def test_it_learns_digits_on_a_one_way_graph():
     played = pushsum(
         build("exponential", 8), rounds=30, evaluators=-1, evaluate_every=30, seed=1, data=load_dataset(DataSpec(), 1),

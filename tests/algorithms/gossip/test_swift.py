@@ -156,6 +156,7 @@ def test_both_sides_of_a_partition_go_on_and_come_together_after_it():
     assert spread(torch.stack(played.params)) < 0.1 * spread(apart[0])
 
 
+@pytest.mark.full
 def test_it_learns_digits():
     played = swift(
         build("torus", 9), rounds=30, evaluators=-1, evaluate_every=30, seed=1, data=load_dataset(DataSpec(), 1),

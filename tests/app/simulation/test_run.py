@@ -20,6 +20,7 @@ from p2pfl.sim.backlog import Backlog
 from p2pfl.sim.devices import Device
 from tests.learn.kit import save_language_model
 from tests.matrix.places import in_memory, simulated
+from tests.sweeps import sweep
 
 
 @pytest.fixture(autouse=True)
@@ -198,7 +199,7 @@ def test_seats_that_train_otherwise_do_so_over_links_too() -> None:
     assert there[0] == model_hash(simulate(setup).params)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sweep(range(3), [0]))
 @pytest.mark.parametrize("name", ["dpsgd", "pushsum", "adpsgd", "swift", "epidemic", "relaysgd", "plexus"])
 def test_gossip_comes_to_its_end_though_neighbours_are_hardly_ever_there_together(name: str, seed: int) -> None:
     """Each is online for 5 s in 45: some come when others have begun, or have ended and left."""

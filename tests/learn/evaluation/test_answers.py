@@ -26,6 +26,7 @@ from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.stopping import Goal
 from tests.learn.kit import VOCABULARY, save_language_model
+from tests.sweeps import full
 
 SIGNS = "$?!\n. ABCabcdefg"
 
@@ -73,7 +74,7 @@ def test_rouge_is_that_of_the_reference_package() -> None:
     assert [OVERLAPS["exact_match"](said, "a b") for said in (" a  b\n", "A b", "a b c")] == [1, 0, 0]
 
 
-@pytest.mark.parametrize("method", ["lora", "prefix", "prompt"])
+@pytest.mark.parametrize("method", ["lora", "prefix", full("prompt")])
 def test_answers_are_those_of_one_token_after_the_other(
     method: str, speller: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,7 +14,7 @@ from p2pfl.rounds.gossip.sampled import SamplingSettings, _mean
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
-from tests.sweeps import full
+from tests.sweeps import full, sweep
 
 
 def course_of(course, n=6, recast=lambda seat, roles: roles, **more):
@@ -46,7 +46,7 @@ def killed(played, seats, since):
 
 
 @pytest.mark.parametrize("since", [full(0.5), 2.0, full(3.5)])
-@pytest.mark.parametrize("which", range(6))
+@pytest.mark.parametrize("which", sweep(range(6), [0, 2, 4]))
 @pytest.mark.parametrize("course", [PLEXUS, TELEPORTATION], ids=lambda course: course.name)
 def test_whoever_dies_in_whatever_round_the_others_come_to_the_end(course, which, since):
     played = course_of(course, devices=DeviceSpec(examples_per_second=20), patience_seconds=5.0, wait_seconds=5.0)

@@ -32,6 +32,7 @@ from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.topology.families import build
 from tests.rounds.kit import At, Played, Roles
+from tests.sweeps import full
 
 TORUS = build("torus", 9)
 FINE = HoodSpec(bits=24, clip=1.0)
@@ -60,7 +61,7 @@ def recast(played: Played, kind: type[SummingMixer], *seats: int) -> Played:
     ("topology", "settings"),
     [
         (TORUS, {}),
-        (build("watts-strogatz", 9, degree=6, seed=1), {"order": "combine"}),  # where weights differ
+        full(build("watts-strogatz", 9, degree=6, seed=1), {"order": "combine"}),  # where weights differ
         (build("full", 5), {"private": ("1.bias",)}),
     ],
 )

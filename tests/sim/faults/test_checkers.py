@@ -106,7 +106,7 @@ COMPRESSED = CompressSpec(up=UpSpec(select="top-k", fraction=0.1), down=DownSpec
 
 
 @pytest.mark.parametrize(
-    ("course", "compress"), [(FEDAVG, COMPRESSED), (SCAFFOLD, CompressSpec()), (FEDOPT, CompressSpec())]
+    ("course", "compress"), [(FEDAVG, COMPRESSED), (SCAFFOLD, CompressSpec()), full(FEDOPT, CompressSpec())]
 )
 def test_i2_sees_it_whatever_is_made_of_the_updates(
     course: Algorithm, compress: CompressSpec, monkeypatch: pytest.MonkeyPatch

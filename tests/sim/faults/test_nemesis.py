@@ -242,8 +242,8 @@ def test_no_deadline_depends_on_a_wall_clock() -> None:
         for folder in DEADLINES
         for path in (root / folder).rglob("*.py")
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-        if isinstance(node, ast.Attribute) and ast.unparse(node.value) in ("time", "datetime", "datetime.datetime")
-        if node.attr in ("time", "time_ns", "now", "utcnow", "today", "monotonic")
+        if isinstance(node, ast.Attribute) and node.attr in ("time", "time_ns", "now", "utcnow", "today", "monotonic")
+        if ast.unparse(node.value) in ("time", "datetime", "datetime.datetime")
     }
     assert {use for use in used if use[:2] != ("sim", "process.py")} <= STAMPS
 

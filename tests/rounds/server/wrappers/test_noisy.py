@@ -43,6 +43,7 @@ from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, dataset
 from tests.rounds.test_durable import Told
+from tests.sweeps import full
 
 CLIP, ROUNDS = 0.5, 3
 SETTINGS = FedAvgSettings(rounds=ROUNDS, weights="equal")
@@ -298,7 +299,7 @@ def test_a_whole_course_charges_every_round(mode: str) -> None:
 SECRET = {"privacy": "secagg+consistency", "secagg": {"dropouts": 0.25, "bits": 20}}
 
 
-@pytest.mark.parametrize("privacy", ["secagg", "secagg+consistency"])
+@pytest.mark.parametrize("privacy", ["secagg", full("secagg+consistency")])
 def test_shares_of_noise_add_up_to_noise_in_the_sum(privacy: str) -> None:
     """But for its noise, the model is that of a server that clips, and hardly adds any. Two of four count."""
     ddp = {"mode": "ddp", "clip": CLIP, "noise_multiplier": 2.0}
@@ -358,7 +359,7 @@ def test_who_has_spent_its_budget_gives_no_share() -> None:
     assert any("the privacy budget is spent" in sentence for sentence in told)
 
 
-@pytest.mark.parametrize("name", ["fedprox", "fedopt", "feddyn"])
+@pytest.mark.parametrize("name", [full("fedprox"), "fedopt", full("feddyn")])
 def test_relatives_of_fedavg_share_noise_too(name: str) -> None:
     setup = prepared({"mode": "ddp", **NOISY}, course={"name": name, **SECRET})
     assert simulate(setup).params.isfinite().all()
@@ -563,6 +564,7 @@ def _audit_shares(way: Distributed) -> float:
     return _proven(scores)
 
 
+@pytest.mark.full
 def test_an_attack_on_shares_proves_no_more_than_is_claimed_and_more_if_noise_is_halved() -> None:
     """T-D4."""
     way = Distributed(512, 512, CLIP, 2.0, absent=0.0, dishonest=0.0)

@@ -32,6 +32,8 @@ def hinted() -> set[str]:
         for argument in (argument for call in calls for argument in call.args):
             if isinstance(argument, ast.Subscript):
                 found |= set(ast.literal_eval(tables[ast.unparse(argument.value)]).values())
+            elif isinstance(argument, ast.Starred):
+                found |= set(ast.literal_eval(tables[ast.unparse(argument.value)]))
             else:
                 found.add(ast.literal_eval(argument))
     return found

@@ -141,7 +141,6 @@ def test_it_ends_under_random_faults(seeds, tmp_path):
     assert main(["fuzz", str(tmp_path / "c.toml"), "--topologies", "full:4", seeds]) == 0
 
 
-@pytest.mark.full
 @pytest.mark.sockets(patient=True)
 async def test_four_processes_end_with_one_model_though_one_is_killed_and_restarted(tmp_path):
     hashes = await on_hosts(course(course={"rounds": 150, "rejoin_seconds": 120}), tmp_path, again=2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import NamedTuple
 
@@ -170,9 +171,8 @@ async def test_processes_say_the_same(name: str, tmp_path: Path) -> None:
 
 
 UNLIKE = {
-    "other names of classes": (table().replace("well", "healthy"), "data.labels"),
+    "texts for numbers": (re.sub(r"(?m)^\d+,", "old,", table()), "'old'"),
     "a column less": ("\n".join(row.replace(",", ";", 1).partition(";")[2] for row in table().split("\n")), "'age'"),
-    "a column more": ("\n".join(f"{row},{row[:1]}" for row in table().split("\n")).replace(",a", ",size", 1), "'size'"),
     "another name of a column": (table(header="age,ferritin,label"), "'ferritin'"),
 }
 """What one of several hosts has, while the others have `table()`."""
@@ -189,7 +189,7 @@ async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(cou
     course.write_text(text.format(tmp_path / "{seat}.csv"))
     async with node(tmp_path / "hub", "--course", str(course), "--listen", "127.0.0.1:0") as hub:
         address = await hub.address()
-        await hub.row("event", "links to 2 more")  # it has read its data, and waits for clients
+        await hub.row("event", "2 more sites")  # it has read its data, and waits for clients
         for name, (data, words) in list(UNLIKE.items())[:count]:
             (tmp_path / "2.csv").write_text(data)
             simulated = await refusal("simulate", str(course), "--runs", str(tmp_path / "runs"))

@@ -23,7 +23,7 @@ from p2pfl.learn.arithmetic import make_reproducible
 
 __all__ = ["export_command"]
 
-_ONNX = ("onnx", "onnxscript", "onnxruntime")
+_ONNX = ("onnx>=1.17", "onnxscript>=0.5", "onnxruntime>=1.20")
 _FILES = {"torch": "model.pt2", "onnx": "model.onnx"}
 _COLUMNS = "columns.json"
 
@@ -65,7 +65,7 @@ def export_command(arguments: list[str]) -> int:
 def _formats(chosen: str | None) -> tuple[str, ...]:
     """The formats to write. Raises MissingPackage if ONNX is asked for by name, and cannot be written."""
     formats = (chosen,) if chosen else tuple(_FILES)
-    if "onnx" not in formats or all(map(find_spec, _ONNX)):
+    if "onnx" not in formats or all(find_spec(each.partition(">")[0]) for each in _ONNX):
         return formats
     if chosen:
         raise MissingPackage("--format onnx", pip_install(*_ONNX))

@@ -177,3 +177,11 @@ def test_pooled_figures_are_those_of_all_rows_however_they_are_cut(mean, spread,
 def test_classes_of_all_sites_are_united(sites, classes):
     kinds = [DataKind(classes=each, shape=(1,)) for each in sites]
     assert united(kinds[0], kinds).classes == classes
+
+
+def test_a_site_hears_of_classes_that_only_others_have():
+    labels = {1: ["ill", "well"] * 20, 2: ["ILL", "healthy"] * 20}
+    course = {"course": {"name": "fedavg"}, "topology": {"n": 3}, "partition": {"scheme": "own"}}
+    data = {seat: pd.DataFrame({"age": range(40), "label": each}) for seat, each in labels.items()}
+    dataset = prepare(from_mapping(course), data=data).dataset
+    assert dataset.classes == ("healthy", "ill", "well") and any("'healthy'" in note for note in dataset.notes)

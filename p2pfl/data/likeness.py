@@ -51,6 +51,9 @@ class Likeness:
         """
         kind, notes = matched(self.kind, dataset)
         replace(self, kind=kind).check(dataset, whose)
+        own = set(places_of(dataset.classes, kind.classes))
+        if kind.rows and (others := [name for place, name in enumerate(kind.classes) if place not in own]):
+            notes.append(f"only other sites have the classes {listed(others)}; write classes that mean the same alike")
         dataset = replace(
             dataset, notes=(*dataset.notes, *notes), pooled_rows=kind.rows, fills=kind.fills, dates=kind.dates
         )

@@ -10,7 +10,6 @@ import shlex
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from difflib import get_close_matches
 
 __all__ = ["columns_of", "in_order", "lacking", "listed", "matches", "name_key", "places_of", "value_key"]
 
@@ -102,7 +101,15 @@ def lacking(whose: str, missing: Sequence[str], unused: Sequence[str]) -> str:
     sentence = f"{whose} lacks the column{'s' * (len(missing) > 1)} {', '.join(map(repr, missing[:40]))}"
     if not unused:
         return f"{sentence}; add them to the table, or ask the hub to list them in data.drop"
-    cutoff = 0.0 if len(missing) == len(unused) == 1 else 0.7  # a wrong guess would be pasted, too
-    guesses = ((name, get_close_matches(name, unused, 1, cutoff) or ["YOURS"]) for name in missing[:_SHOWN])
-    pairs = " ".join(shlex.quote(f"{name}={own[0]}") for name, own in guesses)
-    return f"{sentence}, and has {listed(unused)} instead; rename those that mean the same, as in --column {pairs}"
+    several = len(missing) + len(unused) > 2
+    guesses = ((name, _meant(name, unused) if several else unused[0]) for name in missing[:_SHOWN])
+    pairs = " ".join(shlex.quote(f"{name}={own}") for name, own in guesses)
+    mend = f"rename those that mean the same in the table, or join with --column {pairs}"
+    return f"{sentence}, and has {listed(unused)} instead; {mend}"
+
+
+def _meant(name: str, unused: Sequence[str]) -> str:
+    """The only column whose name has this one in it, or is in it. A mere likeness would be pasted, too."""
+    key = name_key(name)
+    found = [own for own in unused if own and (key in name_key(own) or name_key(own) in key)]
+    return found[0] if len(found) == 1 else "YOURS"

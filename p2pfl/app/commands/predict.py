@@ -63,6 +63,8 @@ def predict_command(arguments: list[str]) -> int:
     if options.to is not None:  # before minutes of work
         missing = f"--to: there is no folder {options.to.parent}; make it, or name another file"
         require(options.to.parent.is_dir(), missing)
+        other = options.to.suffix.lower() in (".xlsx", ".xls", ".parquet")
+        require(not other, f"--to is {options.to}, but predictions are written as CSV; name it {options.to.stem}.csv")
     make_reproducible()
     joint = is_joint(options.run, options.code)
     require(not (joint and options.dates), "--data.dates is not for vertical runs; write dates like 2024-01-31")

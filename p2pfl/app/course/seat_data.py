@@ -167,7 +167,9 @@ def _divided(config: Config[Any], holders: Sequence[int]) -> SeatData:
     (dataset,) = datasets.values()
     spec = replace(config.partition, scheme="iid")
     shards = partition(dataset, spec, len(holders), config.seed)
-    tests = partition_test(dataset, spec, shards, config.seed) if spec.consistent or config.metrics.pooled else []
+    tests: Sequence[Shard] = partition_test(dataset, spec, shards, config.seed) if spec.consistent else []
+    if config.metrics.pooled and not tests:  # all rows, also those of classes that nobody trains on
+        tests = [Shard(dataset, dataset.test_indices[at :: len(holders)]) for at in range(len(holders))]
     return SeatData(dataset, _BySeat(holders, shards), _BySeat(holders[: len(tests)], tests))
 
 

@@ -43,6 +43,7 @@ def site_tables(
         several = f"data.files has {len(files)} files, but {len(holders)} seats have rows"
         require(len(files) in (0, len(holders)), f"{several}; change topology.n, or name one file for each")
         sources = zip(wanted, files or [spec.source.replace("{seat}", str(each)) for each in wanted], strict=True)
+        spec = SiteSpec.of(spec)  # a site need not have the columns that the course drops
         tables = {each: _read(replace(spec, source=own), None if data is None else data[each]) for each, own in sources}
     else:
         dealt = dict(zip(holders, _dealt(config, _read(spec, data), len(holders)), strict=True))

@@ -17,7 +17,7 @@ __all__ = ["Comparison", "SiteGain", "Verdict"]
 _NAMES = {"auc": "AUC", "rmse": "RMSE", "mae": "MAE", "f1": "F1"}
 _OUTCOMES = {1: "gains", -1: "does better alone", 0: "shows no clear difference"}
 _MAX_LISTED = 4  # sites with a line each
-_MANY_REPEATS = 0.02  # of the held-out rows; real tables have a few equal rows by chance
+_MANY_REPEATS = 0.05  # of the held-out rows; real tables have a few equal rows by chance
 _LOW_RECALL = 0.1
 _FAR = 0.25  # below the accuracy of guessing; a loss that favours a rare class costs less on purpose
 

@@ -56,7 +56,8 @@ def survey(path: Path, spec: DataSpec, *, label: str) -> list[Decision]:
     reading = replace(spec, label=label, drop=(*spec.drop, *unreadable), missing="fill", task="classification")
     columns = read_columns(path, reading, grid=grid)
     decisions += _task(columns.pop(label), spec)
-    columns = {name: column for name, column in columns.items() if name != spec.group and name not in spec.categories}
+    named = {*filter(None, [spec.group]), *spec.categories}
+    columns = {name: column for name, column in columns.items() if name not in named}
     dropped = dict.fromkeys(unreadable, "has lists or bytes in its cells")
     dropped |= {name: why for name, column in columns.items() if (why := _useless(column))}
     mixed = {name: odd for name, column in columns.items() if name not in dropped and (odd := _odd_texts(column))}
@@ -115,8 +116,8 @@ def _counts_rows(column: Column, values: int) -> bool:
     numbers = numbers[~np.isnan(numbers)]
     if wrong is not None or (numbers % 1).any() or not is_of_names(values, len(numbers)):
         return False
-    dense = values == len(numbers) >= _MANY and np.ptp(numbers) < 2 * values
-    return bool(dense) or _NUMBERED.fullmatch(column.name) is not None
+    marked = np.ptp(numbers) < 2 * values or column.name.lower().endswith("id")
+    return bool(values == len(numbers) >= _MANY and marked) or _NUMBERED.fullmatch(column.name) is not None
 
 
 def _odd_texts(column: Column) -> list[str]:

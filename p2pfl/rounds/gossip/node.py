@@ -33,6 +33,8 @@ __all__ = [
     "GossipTraining", "Gossiping", "RoundsDone", "awaited_until", "change_by", "consensus_distance", "neighborhood",
 ]  # fmt: skip
 
+_GREETING_SECONDS = 1.0  # a link that takes longer is not waited for
+
 
 class GossipTraining:
     """A node's training in each round.
@@ -144,18 +146,28 @@ class Gossiping:
         members = {seat: node.members.last_at(seat) for seat in self._neighbors}
         neighbors = {seat: node.peer(member.id) for seat, member in members.items() if member is not None}
         needing = {seat: peer for seat, peer in neighbors.items() if needs_us(peer)}
-        greeting = asyncio.create_task(self._greet(node))
+        greeted = asyncio.Event()
+        greeting = asyncio.create_task(self._greet(node, greeted))
+
+        def relays() -> bool:
+            ends = (end for route in node.relay.routes.values() for end in route.ends)
+            return any(end.seat not in self._ended for end in ends)
+
         try:
+            if self._durable.journal is not None:  # a host may stay for the verdict, so its goodbye is no sign
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_GREETING_SECONDS):
+                        await greeted.wait()
             with node.waiting("neighbours that have not finished"):
                 await self._outlast(node, needing)
             with node.waiting("the end of links that this node relays"), suppress(TimeoutError):
                 async with asyncio.timeout(patience):
-                    while node.relay.routes:
+                    while relays():
                         await node.change()
         finally:
             greeting.cancel()
 
-    async def _greet(self, node: Node) -> None:
+    async def _greet(self, node: Node, greeted: asyncio.Event) -> None:
         """Tell every neighbour that this node has finished, again over every new link."""
         told: dict[int, Connection] = {}
         while True:
@@ -163,6 +175,7 @@ class Gossiping:
             before, told = told, links(node, self._neighbors)
             fresh = [node.peer(link.link.remote) for seat, link in told.items() if link is not before.get(seat)]
             await node.tell_all(fresh, RoundsDone(self._settings.rounds))
+            greeted.set()
             await node.change(looked)
 
     async def _outlast(self, node: Node, neighbors: Mapping[int, Peer]) -> None:

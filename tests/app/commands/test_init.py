@@ -134,3 +134,9 @@ def test_settings_that_an_algorithm_refuses_are_left_out(here: Path, algorithm: 
     messy(here / "t.csv")
     assert main(["init", "--data", "t.csv", "--algorithm", algorithm]) == 0
     assert prepare(load_config("course.toml")).dataset.label_scale is not None
+
+
+def test_row_numbers_without_a_name_and_short_ids_are_dropped(here: Path) -> None:
+    (here / "t.csv").write_text('"",PID,a,y\n' + "".join(f"{n},{n * 37},{n % 5},{n // 30}\n" for n in range(60)))
+    assert main(["init", "--data", "t.csv"]) == 0
+    assert prepare(load_config("course.toml")).dataset.features == ("a",)

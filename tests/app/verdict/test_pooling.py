@@ -172,3 +172,24 @@ async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simul
         assert verdict["quality"]["metrics"] == pytest.approx(simulated["quality"]["metrics"], abs=0.02)
         own = [pytest.approx(site, abs=0.02) for site in simulated["comparison"]["sites"] if site["seat"] == seat]
         assert verdict["comparison"]["sites"] == own and len(own) == (seat > 0)
+
+
+@pytest.mark.sockets
+async def test_peers_that_meet_through_the_hub_get_a_pooled_verdict(tmp_path):
+    for seat in range(3):
+        patients(tmp_path / f"{seat}.csv", 100)
+    tables = {"course": {"name": "dpsgd", "rounds": 2, "rejoin_seconds": 300.0}, "topology": {"n": 3}}
+    config = course(str(tmp_path / "0.csv"), **tables, metrics={"pooled": True})
+    (tmp_path / "course.toml").write_text(course_text(config))
+    options = ["--course", str(tmp_path / "course.toml"), "--listen", ":0", *places(tmp_path / "0")]
+    hub = TrainerNode(*host_command(options))
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        group.create_task(hub.run())
+        await until(lambda: hub.node.seat is not None)
+        for seat in "12":
+            own = ["--data.source", str(tmp_path / f"{seat}.csv"), *places(tmp_path / seat)]
+            group.create_task(TrainerNode(*host_command(["--peers", hub.node.addresses[0], *own])).run())
+    for seat in range(3):
+        assert (
+            orjson.loads((tmp_path / f"{seat}/runs/run/report.json").read_bytes())["verdict"]["quality"]["rows"] == 60
+        )

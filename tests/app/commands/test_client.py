@@ -7,6 +7,7 @@ import importlib.util
 import json
 import sys
 from asyncio.subprocess import PIPE
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -277,4 +278,7 @@ def test_a_function_is_told_how_the_other_hosts_scale_features() -> None:
     course = CourseText("{}", "hash", "hub", "run", columns=["age"], data=kind)
     (note,) = _scaling_notes(course, "auto")
     assert "{'age': (41.0, 9.5)}" in note and "data.standardise to false" in note
-    assert not _scaling_notes(course, standardise=False)
+    assert _scaling_notes(course, standardise=True) == [note]
+    (note,) = _scaling_notes(replace(course, data=DataKind(shape=(1,), label_scale=(7.0, 2.0))), "auto")
+    assert "(label - 7.0) / 2.0" in note
+    assert not _scaling_notes(replace(course, data=DataKind(shape=(1,))), standardise=False)

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.sim.report import Round
@@ -94,6 +93,7 @@ def test_a_report_compares_within_a_repetition() -> None:
     assert flower == "flower: not measured, the package flwr is missing"
 
 
+@pytest.mark.full
 def test_the_command_skips_what_is_missing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["digits-10", "--subjects", BASELINE, "--compute", "abacus", "--repeat", "1", "--rounds", "1"]
     assert main([*arguments, "--json", str(tmp_path / "measured.json")]) == 0
@@ -102,6 +102,7 @@ def test_the_command_skips_what_is_missing(tmp_path: Path, capsys: pytest.Captur
     assert (tmp_path / "measured.json").stat().st_size > 100
 
 
+@pytest.mark.full
 @pytest.mark.sockets
 async def test_a_flood_is_measured_and_an_honest_peer_asks_meanwhile() -> None:
     survived = await flood("bulk", peers=2, seconds=1.5)
@@ -137,6 +138,7 @@ def test_the_first_round_that_reaches_a_target_is_what_it_took() -> None:
     assert compare.row("x", [2.0, math.inf, 2.5], 5.0) == "| x | 2 | never | 2.5 | 2.5 | 0.50 |"
 
 
+@pytest.mark.full
 def test_neighbors_are_worth_something() -> None:
     alone, heard = (graphs.accuracy("polblogs", 0.1, seed=1, hops=hops, edges="sums") for hops in (0, 1))
     assert heard > 0.8 > alone  # of a blog alone nothing is known but which it is
@@ -178,7 +180,7 @@ def test_differences_to_the_baseline_are_taken_seed_by_seed() -> None:
 
 
 def test_every_algorithm_has_a_baseline() -> None:
-    groups = {name: by_name.group_of(name) for name in ALGORITHMS}
+    groups = {name: by_name.group_of(name) for name in by_name.ALGORITHMS}
     assert {groups[name] for name in ("fedavg", "scaffold", "pooled")} == {"server"}
     assert {groups[name] for name in ("dpsgd", "choco", "swift")} == {"gossip"}
     assert {groups[name] for name in ("ditto", "fedper", "local")} == {"personal"}

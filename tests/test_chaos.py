@@ -19,6 +19,7 @@ import pytest_asyncio
 from p2pfl import Node
 from tests.chaos.cluster import Cluster, cluster, cpu_seconds, resident_bytes
 from tests.end_to_end.process import Running, launch, limited
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.sockets, pytest.mark.asyncio(loop_scope="module")]
 
@@ -42,7 +43,7 @@ SILENCE_SECONDS = 5 + 3  # until a silent peer is found out, and a margin for a 
 STOP_SECONDS = 5 + 3
 
 
-@pytest_asyncio.fixture(loop_scope="module", scope="module", params=["uvloop", "asyncio"])
+@pytest_asyncio.fixture(loop_scope="module", scope="module", params=["uvloop", full("asyncio")])
 async def nodes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """A hub and four clients, on one kind of loop. They come to know no address but those of their proxies."""
     options = ("--loop", request.param, "--fresh")
@@ -99,6 +100,7 @@ async def test_peers_that_vanish_or_do_not_read_are_found_out(nodes: Cluster) ->
     assert resident_bytes(hub.pid) - memory < 20e6
 
 
+@pytest.mark.full
 async def test_who_is_slow_misses_deadlines_and_holds_nobody_up(nodes: Cluster) -> None:
     """F12: 10 kB/s are 15 s for a model."""
     await nodes.whole()
@@ -142,6 +144,7 @@ async def test_without_file_descriptors_rounds_go_on_and_newcomers_wait(nodes: C
             since = await quorum(hub, 3, since)
 
 
+@pytest.mark.full
 async def test_without_file_descriptors_nothing_spins(nodes: Cluster) -> None:
     """F24: the loop that accepts pauses for a second, and says so in a few lines. Rounds take what they took before."""
     await nodes.whole()

@@ -18,6 +18,7 @@ import pytest_asyncio
 from tests.chaos.cluster import HUB, Cluster, cluster
 from tests.chaos.record import committed, undisturbed
 from tests.end_to_end.process import Running, limited
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.sockets, pytest.mark.asyncio(loop_scope="module")]
 
@@ -37,7 +38,9 @@ CLIENTS = "abc"
 PATIENCE_SECONDS = 4
 
 
-@pytest_asyncio.fixture(loop_scope="module", scope="module", params=[("uvloop", "asyncio"), ("asyncio", "uvloop")])
+@pytest_asyncio.fixture(
+    loop_scope="module", scope="module", params=[("uvloop", "asyncio"), full(("asyncio", "uvloop"))]
+)
 async def nodes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """A hub and three clients. The last one gives up soon."""
     first, others = request.param
@@ -89,6 +92,7 @@ async def test_a_client_that_dies_counts_once(nodes: Cluster) -> None:
     await rounds_more(nodes, 3)
 
 
+@pytest.mark.full
 async def test_an_update_or_its_receipt_that_is_lost_counts_once(nodes: Cluster) -> None:
     """F3: one client is heard and does not hear, another hears and is not heard; both are asked again."""
     await nodes.whole()

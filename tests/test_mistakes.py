@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,6 +11,7 @@ import pytest
 from p2pfl.app.commands.main import main
 from p2pfl.app.terminal.exit_codes import Exit
 from tests.end_to_end.process import Forked, Running, free_port, launch, node, places
+from tests.sweeps import full
 
 ROWS = [f"{age},{age % 7},{'ill' if age % 2 else 'well'}" for age in range(20, 60)]
 
@@ -169,16 +171,16 @@ async def test_processes_say_the_same(name: str, tmp_path: Path) -> None:
 
 
 UNLIKE = {
-    "other names of classes": (table().replace("well", "healthy"), "data.labels"),
+    "texts for numbers": (re.sub(r"(?m)^\d+,", "old,", table()), "'old'"),
     "a column less": ("\n".join(row.replace(",", ";", 1).partition(";")[2] for row in table().split("\n")), "'age'"),
-    "a column more": ("\n".join(f"{row},{row[:1]}" for row in table().split("\n")).replace(",a", ",size", 1), "'size'"),
     "another name of a column": (table(header="age,ferritin,label"), "'ferritin'"),
 }
 """What one of several hosts has, while the others have `table()`."""
 
 
 @pytest.mark.sockets
-async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", [2, full(len(UNLIKE))])
+async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(count: int, tmp_path: Path) -> None:
     """One server refuses, one after the other, clients whose data are unlike its own."""
     course = tmp_path / "course.toml"
     for seat in (0, 1):
@@ -187,8 +189,8 @@ async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(tmp
     course.write_text(text.format(tmp_path / "{seat}.csv"))
     async with node(tmp_path / "hub", "--course", str(course), "--listen", "127.0.0.1:0") as hub:
         address = await hub.address()
-        await hub.row("event", "links to 2 more")  # it has read its data, and waits for clients
-        for name, (data, words) in UNLIKE.items():
+        await hub.row("event", "2 more sites")  # it has read its data, and waits for clients
+        for name, (data, words) in list(UNLIKE.items())[:count]:
             (tmp_path / "2.csv").write_text(data)
             simulated = await refusal("simulate", str(course), "--runs", str(tmp_path / "runs"))
             source = str(tmp_path / "2.csv")

@@ -53,6 +53,7 @@ from p2pfl.rounds.secure_settings import CONSISTENT
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import check_course
+from tests.sweeps import algorithms
 
 COMPRESS = CompressSpec(UpSpec(select="top-k", values="qsgd", bits=4), DownSpec(values="uniform"))
 COMPRESSED = replace(FEDAVG, play=lambda place: FEDAVG.play(replace(place, compress=COMPRESS)))
@@ -149,7 +150,7 @@ STILL_SERVERS = {"fedproto": (FEDPROTO, FedProtoSettings(rounds=3)), "local": (L
 ALGORITHMS |= {  # those without a line above; vertical ones have no common model
     name: (each, each.settings(rounds=3), build(each.family, 5))
     for name, each in KNOWN.items()
-    if name not in {*ALGORITHMS, *STILL_SERVERS} and each.part is None
+    if name not in {*ALGORITHMS, *STILL_SERVERS} and each.part is None and not each.of_tables
 }
 
 
@@ -158,6 +159,6 @@ def test_conformance_where_the_server_does_not_learn(course, settings):
     check_course(course, settings, build("star", 5), still=(0,))
 
 
-@pytest.mark.parametrize(("course", "settings", "topology"), ALGORITHMS.values(), ids=ALGORITHMS)
-def test_conformance(course, settings, topology):
-    check_course(course, settings, topology)
+@pytest.mark.parametrize("name", algorithms(ALGORITHMS, "fedavg, secagg"))
+def test_conformance(name):
+    check_course(*ALGORITHMS[name])

@@ -48,7 +48,7 @@ def text_of(setup: Setup, hub: str, run: str, kind: DataKind) -> CourseText:
     course = replace(draft_of(setup.config, hub, run), layout=setup.plain_layout, frozen=unsent, draft=False)
     if course.layout:
         course = replace(course, state=_state(setup))
-    if setup.parts:
+    if setup.parts or setup.algorithm.of_tables:
         return course
     return replace(course.describing(kind), shape=setup.model.layout.digest)
 

@@ -52,6 +52,7 @@ from p2pfl.app.host.own_code import (
 from p2pfl.app.host.pooling import JointPreparation
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
 from p2pfl.app.host.resume import OpenRun, StoredRun, begin, begun, concluded, left_behind, resume_run
+from p2pfl.app.host.service.contact import remember
 from p2pfl.app.host.service.network_access import by_ip_address, directions, offer
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, different_sources, sources_of
@@ -60,7 +61,6 @@ from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.status.budget import budget_warning
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.terminal.words import counted
 from p2pfl.data.likeness import Likeness
 from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
@@ -203,7 +203,8 @@ class Enrolment:
         seat = inquiry.holders[0]
         with self.node.waiting(f"the client in seat {seat}, which describes its data or brings the model"):
             while True:
-                await inquiry.until(lambda: inquiry.is_outlined or seat in inquiry.offers)
+                while not (inquiry.is_outlined or seat in inquiry.offers):
+                    await self.node.change()
                 if inquiry.is_outlined:
                     return None
                 if (named := await asyncio.to_thread(named_model, config)) is not None:
@@ -228,6 +229,7 @@ class Enrolment:
         draft = draft_of(config, self.node.id if own.grant is None else own.grant.registrar, run)
         outline = None if raw is None else self.site.description(raw, own.seat)
         enrolled: Enrolled | None = None
+        ended = asyncio.Event()
 
         async def finish(kind: DataKind, whose: str, setup: Setup | None = None) -> CourseText:
             nonlocal enrolled
@@ -244,24 +246,25 @@ class Enrolment:
             await Agreement(DataKind(), config.data.standardise, config.data.prepare).keep(kept.journal)
             office = self._receive(config, draft, own, kept.journal)
             told = (draft if outline is None else draft.describing(outline)).signed(signer)
-            self.node.add(inquiry := Inquiry(told, holders, office.seat_of, adopt))
+            self.node.add(inquiry := Inquiry(told, holders, office.seat_of, adopt, ended=ended))
             # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
             await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
             if (first := await self._first_of_client(config, inquiry)) is not None:
                 bare = await self._bare(config, own.seat, first, DataKind())
-                await inquiry.complete(await finish(DataKind(), "the first client", bare))
+                inquiry.course = await finish(DataKind(), "the first client", bare)
             if enrolled is not None:
                 return enrolled
             self.node.add(courier := CourseServer(inquiry.course))
             await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
             kind = await self._pooled(config, inquiry, raw, own.seat, kept.journal)
-            courier.course = await finish(kind, "the course")
-            await inquiry.complete(courier.course)
+            courier.course = inquiry.course = await finish(kind, "the course")
             assert enrolled is not None, "`finish` has made it"
             return replace(enrolled, courier=courier)
         except BaseException:
             kept.folder.close()
             raise
+        finally:
+            ended.set()
 
     async def _pooled(
         self, config: Config[Any], inquiry: Inquiry, raw: Setup | None, seat: int, journal: Journal
@@ -271,12 +274,7 @@ class Enrolment:
         if raw is not None and seat in inquiry.holders:
             await pooling.contribute(raw.dataset, journal)
             offers[seat] = Offer(self.node.id, inquiry.course.kind)
-        awaited = pooling.awaited(len(inquiry.holders))
-        with self.node.waiting("sites") as reword:
-            while (here := len(offers)) < awaited:
-                reword(f"{counted(awaited - here, 'more site')}, to prepare the data together")
-                await inquiry.until(lambda here=here: len(offers) > here)  # type: ignore[misc]  # binds the number
-        return await pooling.agree(dict(offers), None if raw is None else raw.dataset)
+        return await pooling.agree(await pooling.present(offers, len(inquiry.holders)), raw and raw.dataset)
 
     def _receive(self, config: Config[Any], course: CourseText, own: OwnSeat, journal: Journal) -> Registrar:
         """Give seats to others, if this node began the run, and print the command with which others join."""
@@ -444,7 +442,7 @@ class Enrolment:
                 course = await fetch_course(self.node, self.display.line, self.options.peers, (draft.run, draft.hash))
             course = await self._of_run(course, draft)
             if course.draft and course.data is not None:
-                setup, course = await self._pool(config, course, own.seat if trains else None, setup, kept.journal)
+                setup, course = await self._pool(config, course, own.seat if trains else None, setup, kept)
             if course.draft:
                 raise RunReplaced("the hub has begun another run")
             setup = await self._bounded(await self._fitted(course, own.seat, setup), own.seat, course.run)
@@ -456,17 +454,22 @@ class Enrolment:
             raise
 
     async def _pool(
-        self, config: Config[Any], draft: CourseText, seat: int | None, raw: Setup | None, journal: Journal
+        self, config: Config[Any], draft: CourseText, seat: int | None, raw: Setup | None, kept: OpenRun
     ) -> tuple[Setup | None, CourseText]:
         """Take part in the joint preparation. `seat`: None if this node does not train, and only waits."""
         kind = None
         if seat is not None:
             raw = raw or await self._prepared(config, seat, likeness_of(draft), describes=True)
             if not self.site.is_raw(raw):
-                raise CourseError("the hub asks for pooled figures, but its course does not pool such data")
-            await JointPreparation(self.node, config, self.options, draft).contribute(raw.dataset, journal)
+                raise CourseError("the hub asks for pooled statistics, but its course does not pool such data")
+            await JointPreparation(self.node, config, self.options, draft).contribute(raw.dataset, kept.journal)
             kind = self.site.description(raw, seat)
-        return raw, await self._of_run(await offer_data(self.node, draft, kind), draft)
+        self.display.line(f"seat {kept.mark.seat} waits for the other sites, to prepare the data together")
+        remembering = asyncio.create_task(remember(self.node, kept.mark, kept.folder))
+        try:
+            return raw, await self._of_run(await offer_data(self.node, draft, kind), draft)
+        finally:
+            remembering.cancel()
 
     async def _of_run(self, course: CourseText, draft: CourseText) -> CourseText:
         """The course, if the hub vouches for it as a later state of its draft. Raises RunReplaced."""

@@ -36,7 +36,10 @@ class DescribeData(Request[CourseText], reveals=Reveals.DESCRIPTION):
 
 
 class OfferData(Request[CourseText], reveals=Reveals.DESCRIPTION):
-    """My data are of this kind, and I add to the sum that prepares them. Answer with the complete course."""
+    """My data are of this kind, and I add to the sum that prepares them. Answer with the complete course.
+
+    A hub that stops answers with the draft.
+    """
 
     kind: DataKind | None
     """None: I have no data, or code of my own reads them."""
@@ -64,7 +67,9 @@ class Inquiry:
     adopt: Callable[[DataKind, bool], Awaitable[CourseText]]
     """Makes the course, or the outlined draft, for data of this kind. Raises ConfigError if they have no model."""
     offers: dict[int, Offer] = field(default_factory=dict)
-    _turn: asyncio.Condition = field(default_factory=asyncio.Condition)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    """The hub sets it when the course is complete, or when it stops. Then all offers are answered."""
+    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
     def is_outlined(self) -> bool:
@@ -88,7 +93,7 @@ class Inquiry:
                     raise CourseError(
                         f"the course cannot begin with the data that this client described: {error}"
                     ) from error
-                self._turn.notify_all()
+                peer.node.notify_change()
             return self.course
 
     @OfferData.handler
@@ -100,20 +105,8 @@ class Inquiry:
                 request.kind.check()
         except ConfigError as error:
             raise CourseError(f"the data that this client described cannot be used: {error}") from error
-        async with self._turn:
-            if seat in self.holders:
-                self.offers[seat] = Offer(peer.id, request.kind)
-            self._turn.notify_all()
-            await self._turn.wait_for(lambda: not self.course.draft)
-            return self.course
-
-    async def until(self, holds: Callable[[], bool]) -> None:
-        """Wait until a condition on the course or the offers holds."""
-        async with self._turn:
-            await self._turn.wait_for(holds)
-
-    async def complete(self, course: CourseText) -> None:
-        """Send the complete course to all that wait for it."""
-        async with self._turn:
-            self.course = course
-            self._turn.notify_all()
+        if seat in self.holders:
+            self.offers[seat] = Offer(peer.id, request.kind)
+            peer.node.notify_change()
+        await self.ended.wait()
+        return self.course

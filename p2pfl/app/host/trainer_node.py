@@ -26,7 +26,7 @@ from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.host.options import NODE, LocalData, NodeOptions, Preset, host_command
 from p2pfl.app.host.own_code import OwnCode
-from p2pfl.app.host.play import Played, play, print_saved_report, report
+from p2pfl.app.host.play import Played, play, print_saved_report, report, report_result
 from p2pfl.app.host.service.process import HostProgram, NodeProcess, Preview, run_program
 from p2pfl.app.host.service.supervisor import supervise
 from p2pfl.app.host.site_data import holders_of, terms_of
@@ -60,6 +60,7 @@ from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.rounds.secure_settings import stranger_notes
+from p2pfl.rounds.sums.engine import TableNode
 
 __all__ = ["TrainerNode", "run_host"]
 
@@ -125,10 +126,12 @@ class TrainerNode:
                     course = None if config is None else course_hash(config)
                     if (told := print_saved_report(self._options, node.id, self._display, course)) is not None:
                         return told
+                    self._show_command()
                     enrolled = await self._enrolment(config).enrol()
                     held.callback(enrolled.close)
                     held.enter_context(tracked(enrolled.kept.folder.path, self._options.track, self._display.line))
-                    enrolled.kept.folder.inputs(inputs_of(enrolled.setup, enrolled.export))
+                    if not enrolled.setup.algorithm.of_tables:
+                        enrolled.kept.folder.inputs(inputs_of(enrolled.setup, enrolled.export))
                     if enrolled.setup.model.layout.numel >= HUGE:
                         await asyncio.to_thread(enrolled.setup.model.move_to_disk, enrolled.kept.folder.path)
                     roles = await offload(enrolled.setup.model.layout.numel, self._roles, enrolled)  # reads their state
@@ -145,6 +148,8 @@ class TrainerNode:
                 await self._compute.close()
             if judge is not None:
                 await offload(len(judge.params), self._report, enrolled, played, judge.params, verdict)
+            for role in (role for role in roles if isinstance(role, TableNode)):
+                report_result(enrolled.kept, self._display, played, enrolled.setup.algorithm.name, role.result)
         for reason in self._attempts.hopeless.values():
             at_last(enrolled.kept.folder.end)
             raise CourseError(f"training failed on this node in every round; the last error: {reason}")
@@ -162,7 +167,7 @@ class TrainerNode:
         if seat in setup.shards:
             self._display.detail(f"training is computed by {self._compute!r}")
         exposed: list[str] = []
-        if seat in setup.shards:
+        if seat in setup.shards or seat in setup.tables:
             strangers = stranger_notes(setup.config.course, self._options.policies) if seat else []
             exposed = [*privacy_notes(setup.config), *strangers]
         config = setup.config
@@ -179,7 +184,7 @@ class TrainerNode:
         if secret := self._secret(enrolled):
             compute = SecretSeeds(compute, secret)
         floors = self._options.floors
-        if terms_of(config).sums and seat in setup.shards:
+        if terms_of(config).sums and (seat in setup.shards or seat in setup.tables):
             floors = replace(floors, record=self._options.ledgers.sums(kept.mark.run, self.node.id))
         return setup.roles(
             seat,
@@ -236,8 +241,11 @@ class TrainerNode:
         return TrainSpecs.of(config.train, config.nodes, config.metrics.groups)[seat].checkpoint_seconds
 
     def _begin_status(self, enrolled: Enrolled, roles: tuple[object, ...]) -> None:
+        self._process.board.begin(facts_of(enrolled.setup, enrolled.kept.mark.seat, roles), enrolled.kept.folder)
+
+    def _show_command(self) -> None:
+        """Show on the page how others join. A hub may wait for them before its course is complete."""
         board, node, options = self._process.board, self.node, self._options
-        board.begin(facts_of(enrolled.setup, enrolled.kept.mark.seat, roles), enrolled.kept.folder)
         if options.invite:  # the invitation itself contains the network key
             board.command = "p2pfl join INVITATION"
         elif node.addresses and not options.peers:

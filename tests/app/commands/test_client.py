@@ -7,6 +7,7 @@ import importlib.util
 import json
 import sys
 from asyncio.subprocess import PIPE
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -30,6 +31,7 @@ from p2pfl.data.schema import DataKind
 from p2pfl.errors import ConfigError, CourseError
 from tests.chaos.record import committed
 from tests.end_to_end.process import Running, node, places
+from tests.sweeps import full
 
 COURSE = """
 seed = 7
@@ -167,7 +169,7 @@ async def address(host: TrainerNode) -> str:
 
 
 @pytest.mark.sockets
-@pytest.mark.parametrize("library", ["numpy", "jax"])
+@pytest.mark.parametrize("library", ["numpy", full("jax")])
 async def test_a_process_without_torch_takes_part_and_the_model_is_the_same(library: str, tmp_path: Path) -> None:
     """Seat 2 trains by softmax regression in numpy, with the derivatives written out, or in JAX; in the simulation
     torch trains it."""
@@ -279,4 +281,7 @@ def test_a_function_is_told_how_the_other_hosts_scale_features() -> None:
     course = CourseText("{}", "hash", "hub", "run", columns=["age"], data=kind)
     (note,) = _scaling_notes(course, "auto")
     assert "{'age': (41.0, 9.5)}" in note and "data.standardise to false" in note
-    assert not _scaling_notes(course, standardise=False)
+    assert _scaling_notes(course, standardise=True) == [note]
+    (note,) = _scaling_notes(replace(course, data=DataKind(shape=(1,), label_scale=(7.0, 2.0))), "auto")
+    assert "(label - 7.0) / 2.0" in note
+    assert not _scaling_notes(replace(course, data=DataKind(shape=(1,))), standardise=False)

@@ -17,7 +17,7 @@ DRAFT = CourseText("{}", "hash", "hub", "run", draft=True)
 
 
 def peer(name: str) -> Any:
-    return SimpleNamespace(id=name)
+    return SimpleNamespace(id=name, node=SimpleNamespace(notify_change=lambda: None))
 
 
 async def adopted(kind: DataKind, pools: bool) -> CourseText:

@@ -39,19 +39,32 @@ COURSES: dict[str, dict[str, Any]] = {
         "topology": {"family": "full"},
         "compress": {"up": {"values": "uniform"}},
     },
-    "secagg": {"course": {**STAR, "privacy": "secagg", "secagg": {"bits": 28}}},
+    "secagg": {"course": {**STAR, "privacy": "secagg", "secagg": {"bits": 24}}},
     "ldp": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", "epsilon": 8.0}},
 }
-EXACT = ("fedavg", "dpsgd", "secagg")  # streaming depends on timing, and noise is secret
+WAITING = ("fedavg", "secagg", "ldp")  # their server waits for the killed site; peers go on without it
 
-# Runs the script, and kills it when it has trained for the third time, before it sends the update.
-MORTAL = """
-import os, runpy, signal, sys
+# Runs the script. The mortal site is killed when it has trained for the third time, before it sends the update.
+# The others then stay in round 6 until it trains again, so that there are rounds left.
+RUNNER = """
+import os, pathlib, runpy, signal, sys, time
 from p2pfl.app.client.training_loop import Round
 
-done = Round.done
-Round.done = lambda self, *told: os.kill(os.getpid(), signal.SIGKILL) if self.number == 3 else done(self, *told)
-del sys.argv[0]
+fate, done, back = sys.argv[1], Round.done, pathlib.Path("../back")
+
+
+def watched(round, *told):
+    if fate == "dies" and round.number == 3:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if fate == "returns":
+        back.touch()
+    while fate == "waits" and round.number == 6 and not back.exists():
+        time.sleep(0.1)
+    done(round, *told)
+
+
+Round.done = watched
+del sys.argv[:2]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
@@ -89,13 +102,14 @@ async def python(folder: Path, *arguments: str) -> tuple[int | None, str]:
     finally:
         with suppress(ProcessLookupError):
             process.kill()
+        await process.wait()
     return process.returncode, output.decode()
 
 
 @pytest.mark.full
 @pytest.mark.sockets(patient=True)
-@pytest.mark.parametrize("name", COURSES)
-async def test_a_site_is_killed_and_returns(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("name", "kills"), [*((name, True) for name in COURSES), ("dpsgd", False)])
+async def test_a_course(name: str, kills: bool, tmp_path: Path) -> None:
     hub, file = f"127.0.0.1:{free_port()}", tmp_path / "course.json"
     file.write_text(json.dumps(tables_of(name)))
 
@@ -107,10 +121,11 @@ async def test_a_site_is_killed_and_returns(name: str, tmp_path: Path) -> None:
         place = ("--peers", hub) if number else ("--course", str(file), "--listen", hub)
         while number > 1 and not found(number - 1, "run.json"):  # noqa: ASYNC110 - seats go by arrival
             await asyncio.sleep(0.1)
-        if number == KILLED:
-            code, said = await python(home, "-c", MORTAL, str(SCRIPT), str(number), *place)
+        if kills and number == KILLED:
+            code, said = await python(home, "-c", RUNNER, "dies", str(SCRIPT), str(number), *place)
             assert code == -signal.SIGKILL, said
-        code, said = await python(home, str(SCRIPT), str(number), *place)
+        runner = ("-c", RUNNER, "returns" if number == KILLED else "waits") if kills else ()
+        code, said = await python(home, *runner, str(SCRIPT), str(number), *place)
         assert code == 0, said
         return float(re.findall(r"ends with the accuracy (\S+)", said)[0])
 
@@ -121,7 +136,7 @@ async def test_a_site_is_killed_and_returns(name: str, tmp_path: Path) -> None:
     vectors = [
         torch.cat([final[f"{at}.{part}"].flatten() for at in "02" for part in ("weight", "bias")]) for final in finals
     ]
-    if name in EXACT:
+    if name != "ldp" and (name in WAITING or not kills):  # noise is secret
         expected = await asyncio.to_thread(built_in, name)
         for seat, vector in enumerate(vectors):
             torch.testing.assert_close(vector, expected.own.get(seat, expected.params), atol=1e-4, rtol=0)

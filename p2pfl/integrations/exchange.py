@@ -23,7 +23,7 @@ class Exchange:
 
     def __init__(
         self,
-        peers: str | Sequence[str],
+        peers: str | Sequence[str] | None,
         *,
         every_steps: int | None,
         model: nn.Module | None,

@@ -32,7 +32,7 @@ class FederatedCallback(Callback):
 
     def __init__(
         self,
-        peers: str | Sequence[str],
+        peers: str | Sequence[str] | None = None,
         *,
         every_steps: int | None = None,
         model: nn.Module | None = None,

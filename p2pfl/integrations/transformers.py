@@ -31,7 +31,7 @@ class FederatedCallback(TrainerCallback):
 
     def __init__(
         self,
-        peers: str | Sequence[str],
+        peers: str | Sequence[str] | None = None,
         *,
         every_steps: int | None = None,
         model: nn.Module | None = None,

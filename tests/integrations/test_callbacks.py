@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from p2pfl.errors import ConfigError
+from p2pfl.learn.training.corrected import CorrectedSteps
 from tests.app.client.test_training_loop import COURSE, hub, mine
 
 pytestmark = [
@@ -115,6 +116,26 @@ async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: 
         await asyncio.to_thread(train)
     assert "the course has up to 3 more rounds, but this training ends after 2 of them; raise" in caplog.text
     assert "leaves before the end of the course" in caplog.text
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
+async def test_the_gradients_of_a_trainer_are_corrected_once_in_each_step(
+    make: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    had_gradients, correct = [], CorrectedSteps._correct
+
+    def watched(steps: CorrectedSteps, weights: list[Tensor], scale: None) -> None:
+        had_gradients.append([weight.grad is not None for weight in weights])
+        correct(steps, weights, scale)
+
+    monkeypatch.setattr(CorrectedSteps, "_correct", watched)
+    async with hub(tmp_path, COURSE.replace("fedavg", "fedprox")) as (address, run):
+        train, model, _ = make(address, tmp_path, 10)
+        await asyncio.to_thread(train)
+        told = await run
+    assert had_gradients == [[True, True]] * 9
+    assert np.array_equal(load_file(told.path / "model.safetensors")["1.weight"], model[1].weight.detach().numpy())
 
 
 def test_mistakes(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from p2pfl.app.course.identity import differences
-from p2pfl.app.course.own_code import refuse_own_code
+from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
 from p2pfl.app.host.joining import take_seat
 from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text
 from p2pfl.app.host.own_code import OwnCode, complete_draft, has_first
@@ -34,7 +34,7 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.data.specs import DataSpec
-from p2pfl.errors import CourseError, require
+from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec
@@ -192,7 +192,7 @@ class ArrayClient:
         code = OwnCode(
             fit=self._fit,
             score=self._score,
-            check=self._check or self._show_layout,
+            check=self._check_model,
             entered=self._enter,
             first=None if script is None else script.first,
             hooks=self._hooks,
@@ -233,7 +233,7 @@ class ArrayClient:
             f"clients of this {tables['course']['name']} course need torch, because they do more than train the model "
             "that they receive; install torch, and start the same program again",
         )
-        (self._check or self._show_layout)(course)
+        self._check_model(course)
         if before is not None:  # an earlier release may have stored another hash of the course
             before = before._replace(mark=replace(before.mark, course=course.hash))
             kept = await offload(ArrayLayout(course.layout).numel, resume_run, self._display, before)
@@ -249,9 +249,19 @@ class ArrayClient:
         columns = columns_of(course.columns, self._options)
         return SiteFacts(seat=seat, own_code=True, without_torch=not self._has_torch, columns=columns)
 
-    def _show_layout(self, course: CourseText) -> None:
-        for name, shape in ArrayLayout(course.layout).shapes.items():
-            self._display.detail(f"weights {name!r} {shape}")
+    def _check_model(self, course: CourseText) -> None:
+        """Raise ConfigError if the user's model does not fit the course. Code without a model is told its layout."""
+        if self._check is None:
+            for name, shape in ArrayLayout(course.layout).shapes.items():
+                self._display.detail(f"weights {name!r} {shape}")
+            return
+        try:
+            self._check(course)
+        except ConfigError as error:
+            if (name := checked_tables(course)["model"].get("name")) != ModelSpec().name:
+                raise
+            mend = f"to take the model from the scripts, write model.name = {OWN_MODEL!r} in the hub's course file"
+            raise ConfigError(f"{error}. The course has the built-in model {name}; {mend}") from error
 
     def _enter(self, course: CourseText, kept: OpenRun, trainers: Sequence[int]) -> None:
         tables, seat = checked_tables(course), kept.mark.seat
@@ -291,7 +301,7 @@ def _trains(tables: Mapping[str, Any]) -> TrainSpecs:
 def _scaling_notes(course: CourseText, standardise: object) -> list[str]:
     """Notes on how the training function must scale its data, which it reads itself; none if no scaling is needed."""
     kind, mend, notes = course.kind, "or set data.standardise to false on the hub", []
-    if kind.scaling is not None or (standardise == "auto" and kind.label_scale is None):
+    if standardise and (kind.scaling is not None or (standardise == "auto" and kind.label_scale is None)):
         figures = "its report.json has them" if kind.scaling is None else str(kind.scaling.by_name(course.columns))
         notes.append(
             "this course standardises large features, so your function must do the same: subtract the mean of each "

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import Config
+from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.course_text import likeness_of
 from p2pfl.app.host.enrolment import Enrolment
@@ -60,7 +61,9 @@ async def review_course(enrolment: Enrolment) -> Review:
     has_data = bool(enrolment.data.source or enrolment.config) or config.data.source in SOURCES
     binding = any(each.binding and each.rule == "columns" for each in breaches(options, terms, facts))
     more = enrolment.vetting.changes(terms, course)
-    if has_data and not (options.without_data or binding):
+    if config.model.name == OWN_MODEL:  # a script has the data
+        facts = replace(facts, own_code=True)
+    elif has_data and not (options.without_data or binding):
         seat = holders_of(config)[terms.family == "vertical"] if options.seat is None else options.seat
         try:
             setup = await site.read(config, seat, likeness_of(course))

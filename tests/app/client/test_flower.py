@@ -202,3 +202,16 @@ async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> No
     metrics = reports[0]["metrics"]
     assert metrics["accuracy"] > 0.8 and metrics["client_accuracy"] > 0.8
     assert metrics["client_loss"] < 1.5
+
+
+@pytest.mark.full
+@pytest.mark.sockets(patient=True)
+async def test_apps_gossip_with_an_ordinary_node(tmp_path: Path) -> None:
+    course = tmp_path / "course.toml"
+    peers = COURSE.replace("fedavg", "dpsgd").replace("n = 4", 'n = 3\nfamily = "full"')
+    course.write_text(peers.replace("rounds = 6", "rounds = 6\nrejoin_seconds = 280"))
+    hub = await launch("--course", str(course), "--listen", ":0", *places(tmp_path / "hub"))
+    names = ("with_torch.py:app", "with_messages.py:app")
+    clients = [await joined(tmp_path / name[:9], await hub.address(), name) for name in names]
+    assert [await each.end() for each in (hub, *clients)] == [0, 0, 0]
+    assert all([(await each.row("report"))["metrics"]["accuracy"] > 0.8 for each in (hub, *clients)])

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save_file
 from torch import nn
 
 import p2pfl
@@ -184,6 +184,30 @@ async def test_what_cannot_work_is_refused_with_its_cause(tmp_path: Path) -> Non
             await run
     with pytest.raises(ConfigError, match=r"model\.name.*p2pfl launch"):
         p2pfl.prepare(p2pfl.load_config(file))
+
+
+@sockets
+@pytest.mark.full
+async def test_a_script_is_told_how_a_course_takes_its_model_and_can_read_the_terms(tmp_path: Path) -> None:
+    async with hub(tmp_path, STAR) as (address, _):
+        with pytest.raises(ConfigError, match=r"model\.name = 'own'"):
+            await adding(address, nn.Linear(1, 1), **files(tmp_path, 1))
+    async with hub(tmp_path, STAR + OWN, "--fresh") as (address, _):
+        await TrainerNode(*host_command(["--peers", address, "--dry-run", *places(tmp_path / "2")])).preview()
+
+
+@sockets
+@pytest.mark.full
+async def test_weights_that_each_host_must_bring_are_not_sent(tmp_path: Path) -> None:
+    ours, other = (nn.Sequential(nn.Flatten(), nn.Linear(64, 10)) for _ in "12")
+    save_file({name: tensor.numpy() for name, tensor in ours.state_dict().items()}, tmp_path / "start.safetensors")
+    ours.__dict__["bias"], first = ours[1].bias, ours[1].bias[0].item()
+    course = PEERS + '[model]\nname = "logistic"\nstart = "{home}/start.safetensors"\n'
+    async with hub(tmp_path, course) as (address, run):
+        with pytest.raises(ConfigError, match=r"model\.start"):
+            await adding(address, other, **files(tmp_path, 1))
+        assert (await adding(address, ours, **files(tmp_path, 1)))[0] == first
+        await run
 
 
 def test_weights_that_have_trained_never_pass_as_first_ones() -> None:

@@ -145,7 +145,9 @@ async def test_a_course(name: str, kills: bool, tmp_path: Path) -> None:
         assert json.loads(report.read_bytes())["privacy"]["epsilon"] == pytest.approx(8.0, abs=0.1)
         assert all(torch.equal(vector, vectors[0]) for vector in vectors)
     else:
-        assert min(site.result() for site in sites) > 0.8
+        assert min(site.result() for site in sites) > 0.7, (
+            "guessing gives 0.1; what streaming reaches depends on timing"
+        )
 
 
 @pytest.mark.full

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from p2pfl.app.course.catalogue import entry_of
 from p2pfl.errors import ConfigError
 
 __all__ = ["BY_STEP_LENGTH", "CORRECTING", "OWN_MODEL", "refuse_own_code", "why_not_own_code"]
@@ -37,7 +38,9 @@ def why_not_own_code(algorithm: str, *, hooks: bool) -> str:
         return "it corrects every gradient, which needs a torch module in p2pfl.join or in a callback"
     if not hooks and algorithm in BY_STEP_LENGTH:
         return "it counts the optimizer's steps, which needs a torch module in p2pfl.join or in a callback"
-    return next((reason for names, reason in _REASONS.items() if algorithm in names), "")
+    trains = entry_of(algorithm).kind in ("server", "personal", "gossip", "own")
+    otherwise = "" if trains else "it computes on the tables of the sites, and has no local training"
+    return next((reason for names, reason in _REASONS.items() if algorithm in names), otherwise)
 
 
 def refuse_own_code(tables: Mapping[str, Any], *, hooks: bool) -> None:

@@ -119,7 +119,7 @@ class Enrolment:
     async def enrol(self) -> Enrolled:
         """Become the hub of a course, or join or resume a run. Raises UserError, CourseError."""
         enrolled = await self._enrol()
-        if (office := self._office) is not None and not enrolled.setup.parts:
+        if (office := self._office) is not None and enrolled.setup.model.layout.numel and not enrolled.setup.parts:
             first, withheld = cache(partial(first_model, enrolled.setup)), withheld_start(enrolled.setup)
             self.node.add(FirstModelServer(first, lambda peer: office.seat_of(peer) is not None, True, withheld))
         return enrolled

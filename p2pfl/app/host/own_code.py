@@ -18,7 +18,7 @@ from p2pfl.app.host.joining import ask_registrar, offer_data
 from p2pfl.app.host.offers import vouched
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.resume import OpenRun, StoredRun
-from p2pfl.errors import ConfigError, CourseError, LinkClosed, RemoteError, UserError, require
+from p2pfl.errors import ConfigError, CourseError, LinkClosed, RemoteError, RunReplaced, UserError, require
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Floats, Laid, vector_hash
 from p2pfl.learn.first_model import FirstModel, check_layout
@@ -146,7 +146,7 @@ async def complete_draft(
         node.add(server)
     try:
         return await vouched(node, await offer_data(node, draft, None), draft.registrar)
-    except (LinkClosed, RemoteError):
+    except (LinkClosed, RemoteError, RunReplaced):  # the ways in which the end of the hub shows
         if server.refusal is not None:
             raise server.refusal from None
         raise

@@ -42,7 +42,15 @@ TELLING = {
     "without_torch.py": r"^round 12  accuracy 0\.[89]",
 }
 # `make test` gives these a process of their own, and runs the next ones in its own, which saves the imports.
-ALONE = ("demo.py", "hello.py", "kmeans.py", "vote.py", "without_torch.py")
+ALONE = (
+    "demo.py",
+    "embed_in_aiohttp.py",
+    "embed_in_fastapi.py",
+    "hello.py",
+    "kmeans.py",
+    "vote.py",
+    "without_torch.py",
+)
 HERE = [name for name in TELLING if name not in (*ALONE, "gossip_privacy.py", "privacy.py")]
 
 

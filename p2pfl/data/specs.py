@@ -200,6 +200,8 @@ class SiteSpec(DataSpec):
     own: OwnExport = field(default_factory=OwnExport)
     features: tuple[str, ...] = ()
     """The features of the course, if they are known. Other columns are left out."""
+    first: bool = False
+    """Whether this table decides the columns of the course. Then it must have all that `drop` lists."""
     categorical: Mapping[str, bool] = field(default_factory=dict)
     """For each column behind these features, whether it has categories. The reader fills this in."""
 

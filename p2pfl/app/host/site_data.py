@@ -73,6 +73,7 @@ class SiteData:
 
         def prepared() -> Setup:
             spec = SiteSpec.of(self._own(config), self.export(config, None if blank else seat))
+            spec = replace(spec, first=like is None or (like.outline and not like.kind.shape))
             data = None if raw is None else AlreadyRead(raw.dataset)
             return prepare(replace(config, data=spec), seat, like, blank=blank, data=data)
 

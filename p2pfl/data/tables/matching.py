@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pfl.data.names import columns_of, lacking, listed, matches
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.cells import Grid
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 
 __all__ = ["fitted", "renamed"]
 
@@ -35,11 +35,15 @@ def fitted(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
     named = [name for name in (spec.label * (spec.task != "language"), spec.group, spec.text) if name]
     if not isinstance(spec, SiteSpec):
         return renamed(grid, [*named, *spec.drop, *spec.categories], {}), spec
-    barred = set(matches(spec.own.drop, grid.columns).values())
+    found = matches(spec.own.drop, grid.columns)
+    odd = listed([name for name in spec.own.drop if name not in found])
+    require(not odd, f"--data.drop has {odd}, but {path} has no such column; it has {listed(list(grid.columns))}")
+    barred = set(found.values())
     grid = replace(grid, columns={name: cells for name, cells in grid.columns.items() if name not in barred})
     used = columns_of(spec.features, [*grid.columns, *spec.own.names])
     grid = renamed(grid, [*named, *used, *spec.drop, *spec.categories], spec.own.names)
-    dropped = tuple(name for name in spec.drop if name in grid.columns)
+    gone = matches(spec.drop, barred)
+    dropped = tuple(name for name in spec.drop if name in grid.columns or (spec.first and name not in gone))
     if not used:
         return grid, replace(spec, drop=dropped)
     known = {*named, *used, *dropped}

@@ -154,7 +154,7 @@ def test_without_the_extra_only_the_program_is_written(
     monkeypatch.setattr(export, "find_spec", lambda name: None)
     assert main(["export", str(run), "--format", "onnx"]) == 2
     assert main(["export", str(run)]) == 0
-    assert capsys.readouterr().err.count("pip install onnx") == 2
+    assert capsys.readouterr().err.count("pip install 'onnx") == 2
     assert {file.name for file in (run / "export").iterdir()} == {"model.pt2", "columns.json"}
     x = torch.rand(4, 1, 8, 8, generator=torch.Generator().manual_seed(0))
     np.testing.assert_allclose(by_program(run, x), p2pfl.load_run(run)(x).softmax(1).detach(), rtol=0, atol=1e-5)

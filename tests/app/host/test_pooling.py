@@ -179,3 +179,15 @@ async def test_older_nodes_can_join_data_that_need_no_preparation(tmp_path):
         sites = Sites(tmp_path / name, config)
         async with sites.node("hub") as hub:
             assert "prepare" not in (await sites.enrol(hub)).courier.course.for_peer(placeholders=False).text
+
+
+async def test_a_misspelt_column_to_drop_is_no_column_to_use(tmp_path):
+    file = patients(tmp_path / "t.csv")
+    sites = Sites(tmp_path, course(file, data={"drop": ["presure"]}))
+    async with sites.node("hub") as hub, sites.node("a") as a:
+        with pytest.raises(ConfigError, match=r"data\.drop.*presure"):
+            await sites.enrol(hub)
+        sites.config = course(file)
+        await sites.found(hub)
+        with pytest.raises(ConfigError, match=r"--data\.drop.*presure"):
+            await sites.enrol(a, LocalData(file, drop=("presure",)))

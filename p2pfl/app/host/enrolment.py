@@ -195,7 +195,8 @@ class Enrolment:
         if raw is not None and seat in inquiry.holders:
             await pooling.contribute(raw.dataset, journal)
             offers[seat] = Offer(self.node.id, inquiry.course.kind)
-        return await pooling.agree(await pooling.present(offers, len(inquiry.holders)), raw and raw.dataset)
+        present = await pooling.present(offers, len(inquiry.holders))
+        return await pooling.agree(present, None if raw is None else raw.dataset)
 
     def _receive(self, config: Config[Any], course: CourseText, own: OwnSeat, journal: Journal) -> Registrar:
         """Give seats to others, if this node began the run, and print the command with which others join."""

@@ -135,7 +135,7 @@ def test_steps_made_while_a_neighbour_averages_stay():
                 steps.append(fitted.params.double() - params.double())
                 return fitted
 
-        roles[0]._learner = Watched(*(getattr(learner, item.name) for item in fields(learner) if item.init))
+        roles[0]._learner = Watched(**{item.name: getattr(learner, item.name) for item in fields(learner) if item.init})
         return roles
 
     played.recast = recast

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -172,6 +172,7 @@ async def test_the_same_script_starts_and_joins_and_a_stopped_hub_continues(left
 
 
 @sockets
+@pytest.mark.full
 async def test_what_cannot_work_is_refused_with_its_cause(tmp_path: Path) -> None:
     (file := tmp_path / "course.toml").write_text(STAR.replace("fedavg", "scaffold"))
     with pytest.raises(ConfigError, match=r"course\.name.*torch module"):
@@ -208,6 +209,44 @@ async def test_weights_that_each_host_must_bring_are_not_sent(tmp_path: Path) ->
             await adding(address, other, **files(tmp_path, 1))
         assert (await adding(address, ours, **files(tmp_path, 1)))[0] == first
         await run
+
+
+@sockets
+@pytest.mark.full
+async def test_a_restarted_server_keeps_the_model_of_the_client(tmp_path: Path) -> None:
+    course, listen = STAR.replace("fedavg", "fedprox") + OWN, ("--listen", f"127.0.0.1:{free_port()}")
+    model, seen = nn.Linear(1, 1), []
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    model.bias.data[:] = 5
+    async with AsyncExitStack() as server:
+        address, run = await server.enter_async_context(hub(tmp_path, course, *listen))
+        async with p2pfl.join(address, model, **files(tmp_path, 1)) as rounds:
+            async for round in rounds:
+                seen.append(model.bias.item())
+                if len(seen) == 2:
+                    await server.aclose()
+                    _, run = await server.enter_async_context(hub(tmp_path, course, *listen))
+                optimizer.step()
+                model.bias.data += 1
+                round.done(20)
+        await run
+    assert sorted(set(seen)) == [5, 6, 7]
+    assert model.bias.item() == 8
+
+
+@sockets
+@pytest.mark.full
+async def test_a_script_joins_sites_that_prepare_their_tables_together(tmp_path: Path) -> None:
+    table = np.random.default_rng(0).normal(50, 10, (100, 3))
+    np.savetxt(tmp_path / "table.csv", table, delimiter=",", header="a,b,y", comments="")
+    data = '[data]\nsource = "{home}/table.csv"\nlabel = "y"\ntask = "regression"\n'
+    data += '[partition]\nscheme = "own"\n[model]\nname = "logistic"\n'
+    model = nn.Sequential(nn.Flatten(), nn.Linear(2, 1))
+    model.__dict__["bias"] = model[1].bias
+    async with hub(tmp_path, PEERS + data) as (address, run):
+        assert len(await adding(address, model, **files(tmp_path, 1))) == 2
+        final = load_file((await run).path / "model.safetensors")
+    assert model.bias.item() == pytest.approx(final["1.bias"].item(), abs=1e-6)
 
 
 def test_weights_that_have_trained_never_pass_as_first_ones() -> None:

@@ -225,7 +225,8 @@ class ArrayClient:
         if course.draft:  # the hub must not wait for figures of data that p2pfl never sees
             await take_seat(node, course.registrar, course.run, Join(course.hash, node.name, options.seat))
             allow = partial(self._vetting.check, terms, replace(facts, gives_model=True))
-            course = await complete_draft(node, course, None if self._script is None else self._script.first, allow)
+            with self._vetting.sent.written_to(options.runs):  # the run has no folder yet
+                course = await complete_draft(node, course, None if self._script is None else self._script.first, allow)
         if not course.layout and self._has_torch:
             return None
         require(

@@ -376,9 +376,9 @@ class Enrolment:
         if course.draft:
             giving = replace(self.site.before_reading(config, self.options.seat), gives_model=True)
             await self._seat(course, before)
-            course = await complete_draft(
-                self.node, course, own_first, partial(self.vetting.check, terms_of(config), giving)
-            )
+            allow = partial(self.vetting.check, terms_of(config), giving)
+            with self.vetting.sent.written_to(self.options.runs):  # the run has no folder yet
+                course = await complete_draft(self.node, course, own_first, allow)
             config = self.own_part(course)
         first = await asyncio.to_thread(stored_first, before)
         told = first or await fetch_layout(hub, is_hub=True)

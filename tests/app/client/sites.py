@@ -112,5 +112,6 @@ def rows(home: Path, seat: int, name: str = "metrics.jsonl") -> list[dict[str, A
 
 def sent(home: Path, seat: int) -> set[Reveals]:
     """The kinds of messages that have left a site."""
-    recorded = {row["what"] for row in rows(home, seat, "sent.jsonl")}
+    lines = (line for file in (home / str(seat)).glob("runs/**/sent.jsonl") for line in file.read_text().splitlines())
+    recorded = {json.loads(line)["what"] for line in lines}
     return {kind for kind in Reveals if kind.value in recorded}

@@ -37,6 +37,7 @@ __all__ = [
 
 AnswerT = TypeVar("AnswerT", bound=Message)
 
+_ANSWER_SECONDS = 1.0  # for a refusal to reach the hub, before this node ends
 _LAYOUT, _WEIGHTS = "first-layout", "first-weights"  # entries of the journal
 
 
@@ -101,6 +102,8 @@ class FirstModelServer:
     """See ModelLayout."""
     refusal: UserError | None = None
     """Why it could not give a model when it was asked."""
+    refused: Callable[[], object] = lambda: None
+    """Called after the first such refusal."""
 
     @FetchLayout.handler
     async def layout(self, request: FetchLayout, peer: Peer) -> ModelLayout:
@@ -109,7 +112,9 @@ class FirstModelServer:
         try:
             first = await asyncio.to_thread(self.first)
         except UserError as error:
-            self.refusal = error
+            self.refusal, is_first = error, self.refusal is None
+            if is_first:
+                self.refused()
             return ModelLayout()
         return ModelLayout(first.layout, first.trainable, first.frozen, first.state, self.withheld)
 
@@ -145,8 +150,10 @@ async def complete_draft(
     if not done and not any(isinstance(role, FirstModelServer) for role in node.roles):
         node.add(server)
     try:
-        return await vouched(node, await offer_data(node, draft, None), draft.registrar)
-    except (LinkClosed, RemoteError, RunReplaced):  # the ways in which the end of the hub shows
+        async with asyncio.timeout(None) as limit:  # an offer outlasts the end of its hub
+            server.refused = lambda: done or limit.reschedule(asyncio.get_running_loop().time() + _ANSWER_SECONDS)
+            return await vouched(node, await offer_data(node, draft, None), draft.registrar)
+    except (TimeoutError, LinkClosed, RemoteError, RunReplaced):
         if server.refusal is not None:
             raise server.refusal from None
         raise

@@ -147,7 +147,7 @@ def terms_with(n=4, family="", **settings):
         ({"n": 3, "family": "full"}, {}, {}, []),
         ({"n": 3, "family": "full"}, {"require": "secure-sum"}, {}, ['require = "secure-sum"']),
         ({}, {"sessions_per_hour": 2}, {}, ["sessions_per_hour"]),
-        ({}, {}, {"own_code": True}, ["own code"]),
+        ({}, {}, {"own_code": True, "without_torch": True}, ["own code"]),
     ],
 )
 def test_a_site_refuses_statistics_that_break_its_policy(terms, policy, site, rules):

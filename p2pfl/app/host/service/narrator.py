@@ -94,9 +94,9 @@ class Narrator:
                 pass
             case events.PeerLost(peer) if self._node.peer(peer).has_left:
                 self._goodbyes.append(f"{called(peer, members) or peer[:10]} has left")
-            case events.RoundEnded(round, _, metrics):
+            case events.RoundEnded(round, participants, metrics):
                 self._ended = round
-                self._round(round, "", metrics)
+                self._round(round, "", metrics, f"round {round} ended with {participants}")  # scripts wait for it
             case events.RoundAsked(round) if self._ended != round - 1:  # else the end of the round gives its line
                 self._round(round, "training for ", {})
             case QuestionAnswered(round):
@@ -107,9 +107,10 @@ class Narrator:
                 self._over |= isinstance(event, events.CourseEnded)
                 self._display.line(without_ids(event, members))
 
-    def _round(self, round: int, verb: str, metrics: dict[str, float]) -> None:
+    def _round(self, round: int, verb: str, metrics: dict[str, float], line: str = "") -> None:
         total = self._rounds()
         if verb or round < total or not total:
             self._tell_goodbyes()
-        self._display.progress(f"{verb}round {round_of(round, total)}  {measured(metrics)}".rstrip())
+        line = line or f"{verb}round {round_of(round, total)}"
+        self._display.progress(f"{line}  {measured(metrics)}".rstrip())
         self._display.step(round, f"{verb}round {round}  {measured(metrics, 2)}".rstrip(), total)

@@ -80,7 +80,7 @@ async def test_goodbyes_at_the_end_are_only_logged(capsys: pytest.CaptureFixture
         await peer.stop()
         hub.emit(events.RoundEnded(3, 1, {"loss": 0.5}))
         hub.emit(ended := events.CourseEnded(3, "done"))
-    assert lines(capsys) == ["round 3 of 3  loss 0.5000", str(ended)]
+    assert lines(capsys) == ["round 3 ended with 1  loss 0.5000", str(ended)]
     assert any("is gone" in line for line in log)
 
 

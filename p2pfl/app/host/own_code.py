@@ -151,7 +151,8 @@ async def complete_draft(
         node.add(server)
     try:
         async with asyncio.timeout(None) as limit:  # an offer outlasts the end of its hub
-            server.refused = lambda: done or limit.reschedule(asyncio.get_running_loop().time() + _ANSWER_SECONDS)
+            clock = asyncio.get_running_loop().time
+            server.refused = lambda: None if done else limit.reschedule(clock() + _ANSWER_SECONDS)
             return await vouched(node, await offer_data(node, draft, None), draft.registrar)
     except (TimeoutError, LinkClosed, RemoteError, RunReplaced):
         if server.refusal is not None:

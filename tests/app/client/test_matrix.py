@@ -11,11 +11,10 @@ import torch
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.config import to_mapping
 from p2pfl.app.course.own_code import refuse_own_code
-from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.site.rules import protection_of
+from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
 from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import course, federation, flat, rows, sent
@@ -49,13 +48,12 @@ async def test_a_cell_that_runs(kind: str, name: str, tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_the_other_cells_are_refused(name: str) -> None:
-    setup = prepared(name)
     for kind in ("module", "arrays"):
         if reason := refusal(kind, name):
             with pytest.raises(ConfigError, match=f"course.name is '{name}'") as refused:
-                refuse_own_code(to_mapping(setup.config), hooks=kind == "module")
+                refuse_own_code({"course": {"name": name}}, hooks=kind == "module")
             assert reason in str(refused.value)
-    offered = bool(setup.plain_layout) and not protection_of(terms_of(setup.config))
+    offered = not protection_of(Terms({"course": {"name": name}})) and bool(prepared(name).plain_layout)
     assert offered == (not refusal("without torch", name))
 
 

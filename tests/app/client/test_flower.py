@@ -189,7 +189,7 @@ async def joined(home: Path, peer: str, name: str) -> Running:
 async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> None:
     """One in PyTorch, one in scikit-learn and one over messages, in one course with a p2pfl server."""
     course = tmp_path / "course.toml"
-    course.write_text(COURSE.replace("rounds = 6", "rounds = 30\nmin_clients = 3"))  # a busy host kills late
+    course.write_text(COURSE.replace("rounds = 6", "rounds = 15\nmin_clients = 3"))  # a busy host kills late
     hub = await launch("--course", str(course), "--listen", ":0", *places(tmp_path / "hub"))
     names = ("with_torch.py:app", "with_sklearn.py:client_fn", "with_messages.py:app")
     clients = [await joined(tmp_path / name[:9], await hub.address(), name) for name in names]

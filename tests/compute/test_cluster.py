@@ -55,6 +55,7 @@ pytestmark = pytest.mark.filterwarnings("default:::ray", "ignore::ResourceWarnin
 
 
 @needs_ray
+@pytest.mark.xdist_group("ray")  # one worker starts the cluster
 @pytest.mark.usefixtures("cluster")
 class TestOnTwoWorkers:
     @check_compute

@@ -153,7 +153,8 @@ class Encoding:
         vector *= 2 * self.clip / self.top
         vector -= self.clip * clients
         vector /= weight
-        return Mean(vector, weight, float(figures[1]) / weight * self.most_loss, float(figures[2]) / clients)
+        loss = float(figures[1]) / weight * self.most_loss or math.nan  # 0: no client has reported one
+        return Mean(vector, weight, loss, float(figures[2]) / clients)
 
     def check(self, total: Words, clients: int) -> None:
         """Raise RemoteProtocolError if a sum is larger than `clients` valid vectors can make it."""

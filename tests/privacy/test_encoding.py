@@ -69,7 +69,7 @@ def test_what_is_too_large_is_clipped_and_counted() -> None:
     words = encoding.encode(np.array([-9.0, 0.1, 0.5, 9.0]), 1.0, math.nan, ring, SEED)
     mean = encoding.decode(words, 1)
     assert mean.vector[[0, 3]].tolist() == [-0.5, 0.5]
-    assert mean.clipped == pytest.approx(0.5, abs=1e-4) and mean.loss == 0.0
+    assert mean.clipped == pytest.approx(0.5, abs=1e-4) and math.isnan(mean.loss)
     assert words.max() <= encoding.top
 
 

@@ -16,7 +16,7 @@ from p2pfl.app.host.service.network_access import accept, find_invitation
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.runs.tracker_processes import TrackerName
 from p2pfl.app.site.policy_file import read_policy
-from p2pfl.errors import ConfigError, IdentityError, P2pflError, require, unknown
+from p2pfl.errors import ConfigError, CourseError, IdentityError, P2pflError, require, unknown
 
 __all__ = ["NodeKeywords", "as_keywords", "process_options"]
 
@@ -111,10 +111,15 @@ def as_keywords(error: P2pflError) -> P2pflError:
 
     def keyword(found: re.Match[str]) -> str:
         name = found[1].replace("-", "_")
-        return name if name in NodeKeywords.__annotations__ or name == "peers" else found[0]
+        if name == "fresh":
+            return "fresh=True"
+        if name not in NodeKeywords.__annotations__ and name != "peers":
+            return found[0]
+        return f"{name}={found[2]}" if found[2] else name
 
-    sentence = re.sub(r"--([a-z]+(?:-[a-z]+)*)", keyword, str(error))
-    return type(error)(sentence) if isinstance(error, (ConfigError, IdentityError)) else error
+    sentence = re.sub(r"--([a-z]+(?:-[a-z]+)*)(?: (\d+)\b(?![.:]\d))?", keyword, str(error))
+    advises = isinstance(error, (ConfigError, IdentityError)) or (type(error) is CourseError and sentence != str(error))
+    return type(error)(sentence) if advises else error
 
 
 def _places() -> Iterator[tuple[str, tuple[str, bool]]]:

@@ -70,7 +70,7 @@ class CorrectedSteps:
             if ours and self._lr is not None and not math.isclose(float(group["lr"]), self._lr, rel_tol=1e-5):
                 raise ConfigError(
                     f"the algorithm calculates with train.lr, which is {self._lr:g} in this round, but your optimizer "
-                    f"has {float(group['lr']):g}; give it round.settings.lr, or change train.lr"
+                    f"has {float(group['lr']):g}; set it to round.settings.lr in each round, and use no scheduler"
                 )
             found += ours
         for weight in found:

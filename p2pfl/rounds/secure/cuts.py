@@ -65,10 +65,13 @@ class CutWatch:
 
     def loss(self, node: Node, round: int, encoding: Encoding, loss: float | None) -> None:
         """Check a node's loss. A cut changes the reported `train_loss`, but not the model."""
-        if loss is not None and loss > encoding.most_loss:
+        if loss is None or math.isnan(loss):
+            cause = "this node has no loss, which counts as 0 in train_loss if others have one"
+            self._tell(node, round, "most_loss", cause, "report the loss of each round")
+        elif loss > encoding.most_loss:
             cause = f"this node's loss of {loss:.3g} counts as {encoding.most_loss:g} in train_loss"
             self._tell(node, round, "most_loss", cause, "scale the label, or raise course.secagg.most_loss")
-        elif loss is not None and loss < 0:
+        elif loss < 0:
             cause = f"this node's loss of {loss:.3g} counts as 0 in train_loss"
             self._tell(node, round, "most_loss", cause, "add a constant to model.loss")
 

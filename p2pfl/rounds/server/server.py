@@ -289,6 +289,7 @@ class Server(Leader):
             return  # a pause
         if not self._updates:
             raise CourseError(
-                f"none of {self._round} rounds brought an update; the log says why each client's update is missing"
+                f"none of {self._round} rounds brought an update; the log says why each client's update is missing; "
+                "when that is mended, begin again with --fresh"
             )
         node.emit(CourseEnded(self._round, reason))

@@ -237,12 +237,13 @@ def test_the_methods_of_the_grid(project):
         (SUMS, ["simulate", "app", "--nodes", "0"], "--nodes"),
         (SUMS, ["simulate", "app", "--run-config", "steps=1"], "'step'"),
         (SUMS, ["simulate", "app", "--run-config", "step=[1]"], "step"),
+        (SUMS, ["simulate", "app", "--run-config", "step=0,2"], "step"),
         (SUMS, ["host", "app", "--min-nodes", "3"], "--min-nodes"),
         (SUMS, ["join", "nothing", "app"], "invitation"),
         ("\nimport missing_package", ["simulate", "app"], "app.py, line 2"),
         ("server = client = print", ["simulate", "app"], "ServerApp"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_mistakes(source, arguments, named, project, capsys):
     project(source)

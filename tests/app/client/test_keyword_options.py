@@ -11,7 +11,7 @@ from p2pfl.app.course.options import parse
 from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.crypto.identity import Identity, NetworkKey
-from p2pfl.errors import ConfigError, IdentityError
+from p2pfl.errors import ConfigError, CourseError, IdentityError
 
 
 def test_every_option_is_a_keyword() -> None:
@@ -60,3 +60,5 @@ def test_errors_name_the_keywords() -> None:
     error = as_keywords(IdentityError("--network-key: net.key is missing; see --help"))
     assert isinstance(error, IdentityError)
     assert str(error) == "network_key: net.key is missing; see --help"
+    error = as_keywords(CourseError("allow it with --min-rows 4, or use --fresh"))
+    assert isinstance(error, CourseError) and str(error) == "allow it with min_rows=4, or use fresh=True"

@@ -53,6 +53,11 @@ class FlowerProject:
             if name not in defaults:
                 raise unknown("--run-config", name, defaults)
             require(isinstance(value, Setting), f"{name} is {value!r}; give a number, a text, true or false")
+            usual = defaults[name]
+            require(
+                isinstance(usual, str) or not isinstance(value, str),
+                f"--run-config has {name}={value!r}, which is a text; write it like the app's own value, {usual!r}",
+            )
         name = str(about.get("name", folder.resolve().name))
         return cls(folder, name, str(about.get("version", "")), components, defaults, overrides)
 

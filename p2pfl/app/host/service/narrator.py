@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
@@ -21,6 +23,7 @@ from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
 __all__ = ["Narrator"]
 
 _ROUTINE = (events.PeerNamed, PeerRouted, events.RoundStarted, events.RoundAnswered, RoundCommitted, ClientsEvaluated)
+_QUIET_SECONDS = 30.0
 
 
 class Narrator:
@@ -32,6 +35,7 @@ class Narrator:
         self._nameless: list[str] = []  # peers that have joined, and have neither a name nor a seat yet
         self._goodbyes: list[str] = []  # peers also leave just before a run ends, so these lines wait until it goes on
         self._over = False  # whether the run is over on this node, so that the loss of a peer is no news
+        self._active = -math.inf  # the time of the last news of a round
         self._ended = -1  # the last round whose end this node has reported
 
     def push(self, event: events.Event) -> None:
@@ -44,7 +48,7 @@ class Narrator:
             return
         if display.verbose:
             display.line(line)
-        else:
+        elif not self._is_busy(event):
             self._greet()
             self._tell(event)
 
@@ -82,6 +86,11 @@ class Narrator:
                 self._tell_goodbyes()
                 self._display.line(f"{name} joined")
 
+    def _is_busy(self, event: events.Event) -> bool:
+        """Whether a client reports its wait for the end of the course, although rounds are going on."""
+        usual = isinstance(event, events.Waiting) and event.what == "the end of the course"
+        return usual and time.monotonic() < self._active + _QUIET_SECONDS
+
     def _tell(self, event: events.Event) -> None:
         members = self._node.members
         match event:
@@ -108,7 +117,7 @@ class Narrator:
                 self._display.line(without_ids(event, members))
 
     def _round(self, round: int, verb: str, metrics: dict[str, float], line: str = "") -> None:
-        total = self._rounds()
+        total, self._active = self._rounds(), time.monotonic()
         if verb or round < total or not total:
             self._tell_goodbyes()
         line = line or f"{verb}round {round_of(round, total)}"

@@ -44,7 +44,7 @@ COURSES: dict[str, dict[str, Any]] = {
 }
 WAITING = ("fedavg", "secagg", "ldp")  # their server waits for the killed site; peers go on without it
 
-# Runs the script. The mortal site is killed when it has trained for the third time, before it sends the update.
+# Runs the script. The mortal site is killed in round 3, before it sends the update; later if it has skipped that round.
 # The others then stay in round 6 until it trains again, so that there are rounds left.
 RUNNER = """
 import os, pathlib, runpy, signal, sys, time
@@ -54,11 +54,11 @@ fate, done, back = sys.argv[1], Round.done, pathlib.Path("../back")
 
 
 def watched(round, *told):
-    if fate == "dies" and round.number == 3:
+    if fate == "dies" and round.number >= 3:
         os.kill(os.getpid(), signal.SIGKILL)
     if fate == "returns":
         back.touch()
-    while fate == "waits" and round.number == 6 and not back.exists():
+    while fate == "waits" and round.number >= 6 and not back.exists():
         time.sleep(0.1)
     done(round, *told)
 

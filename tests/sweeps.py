@@ -17,7 +17,7 @@ REPRESENTATIVES = (
     *("dpsgd", "choco", "pushsum", "adpsgd", "epidemic", "plexus"),  # gossip in step, asynchronous, and sampled
 )
 SEEDS = int(os.environ.get("P2PFL_SEEDS", "200"))
-"""How many seeds of faults `make test-all` tries."""
+"""The number of seeds of faults that `make test-all` tries."""
 
 
 def full(*values: Any) -> Any:

@@ -50,7 +50,7 @@ _CORRECTION = "correction"
 
 
 class Correction(NamedTuple):
-    """What an algorithm adds to each gradient: `drift + proximal * (weights - first weights of this training)`."""
+    """An algorithm's term for each gradient: `drift + proximal * (weights - first weights of this training)`."""
 
     drift: Mapping[str, Floats]  # by name; empty if there is none
     proximal: float

@@ -18,7 +18,7 @@ _WHOLE = re.compile(r"([+-]?\d+)[.,]0{0,2}")
 
 
 def name_key(name: str) -> str:
-    """What all spellings of a column's name share.
+    """The key that all spellings of a column's name share.
 
     >>> name_key(" Blood pressure") == name_key("BLOOD_PRESSURE") == name_key("BloodPressure")
     True
@@ -27,7 +27,7 @@ def name_key(name: str) -> str:
 
 
 def value_key(value: str) -> str:
-    """What all spellings of a category or a class share. Releases before 0.3.0 kept quotation marks after a space.
+    """The key for all spellings of a category or class. Releases before 0.3.0 kept quotation marks after a space.
 
     >>> [value_key(value) for value in ("TRUE", "New  York ", "1,0", '"Bern"')]
     ['true', 'new york', '1', 'bern']

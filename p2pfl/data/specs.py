@@ -181,7 +181,7 @@ class DataSpec:
 
 @dataclass(frozen=True, slots=True)
 class OwnExport:
-    """How the table of one site differs from that of the course. Only its user says this, and it stays at the site."""
+    """The differences between a site's table and the course's. Only its user sets them, and they stay at the site."""
 
     names: dict[str, str] = field(default_factory=dict)
     """The site's own name for a column of the course."""

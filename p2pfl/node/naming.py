@@ -30,7 +30,7 @@ def with_name(event: Event, members: Membership) -> str:
 
 
 def called(peer_id: str, members: Membership) -> str:
-    """What people call a node: its name, or else its seat; both if another node has the name too. May be empty."""
+    """A node's name for people: its own, or else its seat; both if another node has the name too. May be empty."""
     member, seat = members.get(peer_id), members.seat_of(peer_id)
     place = "" if seat is None else f"seat {seat}"
     if member is None or not member.name:

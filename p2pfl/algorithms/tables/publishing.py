@@ -22,7 +22,7 @@ _FAR, _CHANCE = 1.0, 4.0  # a site's mean is far from the others: by so many dev
 
 
 class ColumnTotals(Struct, kw_only=True):
-    """What the first two sums have shown of a column. Nothing is hidden yet."""
+    """The totals of a column after the first two sums. Nothing is hidden yet."""
 
     date: bool = False
     counts: list[list[int]] = []

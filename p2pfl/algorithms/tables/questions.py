@@ -188,7 +188,7 @@ def _cells(asked: Enquiry, table: SiteTable, groups: Counts) -> Summand:
 
 
 def own_statistics(asked: Enquiry, table: SiteTable, by: str, least: int) -> SiteStatistics:
-    """What a site tells of itself, after hiding its own small cells. Raises CourseError."""
+    """Return a site's own statistics, after hiding its own small cells. Raises CourseError."""
     chosen, _ = _selected(asked, table, by)
     columns = [_figures(column, chosen.columns[column.name], least) for column in asked.columns]
     return SiteStatistics(name=table.name, rows=shown_count(len(chosen), least), columns=columns)

@@ -70,7 +70,7 @@ class JoinedCourse:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Script:
-    """What a program with `p2pfl.join` has besides its functions."""
+    """The parts of a program with `p2pfl.join` besides its functions."""
 
     first: Callable[[], FirstModel]
     hooks: bool

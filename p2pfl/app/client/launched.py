@@ -1,4 +1,4 @@
-"""What `p2pfl launch` tells each script that it starts, in environment variables."""
+"""The environment variables that `p2pfl launch` gives to each script."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ class FlowerHostOptions:
     min_nodes: int | None = None
     """Start the ServerApp when so many clients have joined; by default all."""
     rejoin_seconds: float = 60.0
-    """How long a message waits for a client that has lost its link. Then the ServerApp gets an error as the reply."""
+    """The time that a message waits for a client without a link. Then the ServerApp gets an error as the reply."""
     run_config: tuple[str, ...] = ()
     """Settings for the app, such as num-server-rounds=5. They replace those in its pyproject.toml. The sites take over
     numbers; texts and switches need their consent."""

@@ -111,7 +111,7 @@ def _options(arguments: list[str]) -> tuple[argparse.Namespace, dict[str, Any]]:
 
 
 def _settings(options: argparse.Namespace, given: Mapping[str, Any]) -> _Settings:
-    """What the user has given, and what suits the data and the algorithm."""
+    """Combine the user's settings with those that suit the data and the algorithm."""
     files: list[str] = options.data
     for name in files:
         there = Path(name).exists() or names_function(name)

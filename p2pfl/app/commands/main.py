@@ -26,7 +26,7 @@ class Command:
     function: str
     """The function that takes the arguments and returns the exit code, as module:name below p2pfl.app."""
     forms: Mapping[str, str]
-    """What the command does, for each form of its arguments."""
+    """A summary of the command, for each form of its arguments."""
     torch: bool = False
     """Whether its module loads torch."""
 

@@ -23,7 +23,7 @@ class AlgorithmEntry(NamedTuple):
     kind: Literal["server", "personal", "gossip", "vertical", "tables", "own"]
     module: str  # in p2pfl/algorithms/<kind>; it has the algorithm as a constant in capitals
     receivers: Literal["usual", "edge", "all"] = "usual"
-    """Who gets a node's update. `usual`: by its kind, the server, the neighbours or the other parties. `edge`: the
+    """The receivers of an update. `usual`: by its kind, the server, the neighbours or the other parties. `edge`: the
     server above it in a tree. `all`: with some settings, every node."""
     tunes: bool = False  # whether clients try the training settings of course.over, and always send metrics
     mixes: bool = True  # in gossip: whether its settings derive from MixingSettings

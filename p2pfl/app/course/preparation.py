@@ -63,7 +63,7 @@ def agreed(
 
 
 def simulated(config: Config[Any], first: Dataset, sites: Sequence[Dataset]) -> Likeness:
-    """What hosts with these data and the default policy would agree on. `first`: the data that outline the columns."""
+    """Prepare these data as hosts with the default policy would. `first`: the data that outline the columns."""
 
     def described(dataset: Dataset) -> DataKind:
         rare = unlisted_values(dataset, config.data, lambda column, value, rows: rows >= MIN_ROWS)

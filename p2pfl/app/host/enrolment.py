@@ -88,7 +88,7 @@ class Enrolled:
     courier: CourseServer
     kept: OpenRun
     export: OwnExport = field(default_factory=OwnExport)
-    """How this host's table differs from that of the course."""
+    """The differences between this host's table and the course's."""
 
     def close(self) -> None:
         """Close the run folder and the privacy ledgers."""

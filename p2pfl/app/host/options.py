@@ -106,7 +106,7 @@ class LocalData:
         SiteSpec.of(DataSpec(), self.export())  # checks the values
 
     def export(self, columns: Sequence[str] = ()) -> OwnExport:
-        """How this host's table differs from that of the course. `columns`: the values of --column."""
+        """The differences between this host's table and the course's. `columns`: the values of --column."""
         names = {theirs: mine for theirs, _, mine in (pair.partition("=") for pair in columns)}
         return OwnExport(names, self.drop, self.missing, self.missing_values, self.decimal, self.dates)
 
@@ -128,7 +128,7 @@ class Joining:
 
 @dataclass(frozen=True, slots=True)
 class Preset:
-    """What a command knows about its node before the user's options, which override it."""
+    """A command's defaults for its node. The user's options override them."""
 
     program: str
     page: HelpPage

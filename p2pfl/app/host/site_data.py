@@ -91,7 +91,7 @@ class SiteData:
         return not setup.dataset.pooled_rows and pools(setup.config, len(holders_of(setup.config)), setup.dataset)
 
     def export(self, config: Config[Any], seat: int | None) -> OwnExport:
-        """How this host's table differs from that of the course. With a seat, it lacks what the policy bars."""
+        """The differences between this host's table and the course's. With a seat, it lacks what the policy bars."""
         own = self.data.export(self.options.column)
         if _is_of_tables(config) and self.data.label:  # the label is a column like any other
             own = replace(own, names={config.data.label: self.data.label, **own.names})

@@ -34,7 +34,7 @@ class ModelInputs:
     hidden: bool = False
     """Whether statistics of the data are left out, because the course hides them."""
     own: OwnExport = field(default_factory=OwnExport)
-    """How the table of this site differs from that of the course."""
+    """The differences between this site's table and the course's."""
     columns: tuple[str, ...] = ()
     """The columns of the table with an = in their names, which the names of the features do not show."""
 

@@ -89,7 +89,7 @@ def _of_tables(config: Mapping[str, Any]) -> PrivacyAnswer:
 
 
 def _sums_seen(course: Mapping[str, Any], who: str) -> str:
-    """What the receiver of secure sums learns."""
+    """Describe what the receiver of secure sums learns."""
     trains = course.get("server_trains") is True
     seen = _SUMS[course["privacy"]].format(who=who, least=3 - trains, colluders=_colluders(course.get("secagg", {})))
     own = " It trains too and knows its own update: with three sites, it knows the sum of the other two."

@@ -129,7 +129,7 @@ class BudgetStatus(Struct, frozen=True, kw_only=True):
 
 
 class PrivacyStatus(Struct, frozen=True, kw_only=True):
-    """What has left this host, who can read one update, and the budget that is spent."""
+    """The things that have left this host, the readers of an update, and the spent budget."""
 
     left: PrivacyAnswer = field(default_factory=PrivacyAnswer)
     readers: PrivacyAnswer = field(default_factory=PrivacyAnswer)

@@ -37,7 +37,7 @@ class OptionHelp:
 
 @dataclass(frozen=True, slots=True)
 class HelpPage:
-    """What a command's help shows first."""
+    """The first page of a command's help."""
 
     common: str = ""
     """The names of the common options, separated by spaces; empty: all options."""
@@ -107,7 +107,7 @@ def _declarations(kind: type) -> dict[str, tuple[str, str]]:
 
 
 def _value(hint: Any) -> str:
-    """What follows an option of this type.
+    """The placeholder that follows an option of this type.
 
     >>> _value(tuple[int, ...]), _value(float | None), _value(Literal["a", "b"])
     ('INT ...', 'FLOAT', 'a|b')

@@ -46,7 +46,7 @@ class Comparison:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """What a run has achieved."""
+    """The results of a run."""
 
     quality: Quality | None = None
     scope: str = ""

@@ -65,7 +65,7 @@ class SiteFigures(Struct, kw_only=True):
 
 
 class SiteStatistics(Struct, kw_only=True):
-    """What one site has told of itself, with `course.sites`."""
+    """The statistics of one site, with `course.sites`."""
 
     name: str = ""
     rows: Count

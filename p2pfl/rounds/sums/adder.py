@@ -34,13 +34,13 @@ from p2pfl.rounds.sums.messages import (
     PlainSummand,
     SiteNote,
     SumKey,
+    SumRequest,
     TellOwn,
 )
 from p2pfl.wire.message import Message
 
 __all__ = ["SumAdder"]
 
-_Asked = FetchSumKey | AddMasked | AddPlain | TellOwn
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.05, 2.0  # seconds before a site that is not ready is asked again
 _NAMED = 3
 
@@ -68,7 +68,7 @@ class SumAdder:
         return self._added(cast("dict[str, PlainSummand]", await self._ask_all(lambda site: ask)))
 
     async def collect(self, question: bytes) -> dict[str, bytes]:
-        """What each site tells of itself, without masks, by id. The caller must check these bytes."""
+        """Collect each site's own answer, without masks, by id. The caller must check these bytes."""
         notes = await self._ask_all(lambda site: TellOwn(self._run, self._topic, question))
         return {site: cast("SiteNote", note).content for site, note in notes.items()}
 
@@ -118,7 +118,7 @@ class SumAdder:
         assert words is not None, "there is at least one site"
         return words.total()
 
-    async def _ask_all(self, request_for: Callable[[str], _Asked]) -> dict[str, Message]:
+    async def _ask_all(self, request_for: Callable[[str], SumRequest]) -> dict[str, Message]:
         """The replies of all sites, sorted by id."""
         replies: dict[str, Message] = {}
         with self._node.waiting(self._awaited(replies)) as reword:
@@ -137,7 +137,7 @@ class SumAdder:
                 first = errors.exceptions[0]
         raise first
 
-    async def _ask(self, site: str, request: _Asked) -> Message:
+    async def _ask(self, site: str, request: SumRequest) -> Message:
         """The reply of one site, however often it is lost."""
         node, pause = self._node, _FIRST_PAUSE
         while True:
@@ -155,7 +155,7 @@ class SumAdder:
                     await node.change()
             pause = min(2 * pause, _LONGEST_PAUSE)
 
-    async def _try(self, site: str, request: _Asked) -> Message:
+    async def _try(self, site: str, request: SumRequest) -> Message:
         try:
             return cast("Message", await self._node.peer(site).ask(request))
         except (LinkError, RemoteUnready):

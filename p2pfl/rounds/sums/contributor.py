@@ -43,12 +43,11 @@ from p2pfl.rounds.sums.messages import (
     PlainSummand,
     SiteNote,
     SumKey,
+    SumRequest,
     TellOwn,
 )
 
 __all__ = ["Contributor", "SumDesk", "SumRules", "scope_of"]
-
-_Asked = FetchSumKey | AddMasked | AddPlain | TellOwn
 
 
 def scope_of(run: str, topic: str) -> str:
@@ -69,7 +68,7 @@ class SumRules:
 
 @dataclass(frozen=True, slots=True)
 class _Promise:
-    """What the first answer has fixed."""
+    """The terms that the first answer has fixed."""
 
     sites: tuple[str, ...]
     masked: bool
@@ -160,7 +159,7 @@ class Contributor:
             return PlainSummand(words.layout, words.content())
 
     async def note(self, ask: TellOwn) -> SiteNote:
-        """What the site tells of itself. Raises CourseError."""
+        """Give the site's own answer, without masks. Raises CourseError."""
         if self._tell is None:
             raise CourseError("this site gives only sums")
         return SiteNote(await self._tell(ask.question))
@@ -204,7 +203,7 @@ class SumDesk:
         return desk
 
     async def reply(
-        self, ask: _Asked, peer: Peer | None
+        self, ask: SumRequest, peer: Peer | None
     ) -> SumKey | MaskedSummand | PlainSummand | SiteNote | NoContributor:
         """Answer a peer, or this node itself if `peer` is None. Raises CourseError."""
         match ask:
@@ -236,7 +235,7 @@ class SumDesk:
         contributor = self._contributor(ask, peer)
         return NoContributor() if contributor is None else await contributor.note(ask)
 
-    def _contributor(self, ask: _Asked, peer: Peer | None) -> Contributor | None:
+    def _contributor(self, ask: SumRequest, peer: Peer | None) -> Contributor | None:
         contributor = self.contributors.get(ask.topic)
         if contributor is None or contributor.run != ask.run:
             return None

@@ -8,7 +8,7 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "AddMasked", "AddPlain", "FetchSumKey", "MaskedSummand", "NoContributor", "PlainSummand", "ResultTaken", "SiteNote",
-    "SumKey", "TakeResult", "TellOwn",
+    "SumKey", "SumRequest", "TakeResult", "TellOwn",
 ]  # fmt: skip
 
 
@@ -88,3 +88,7 @@ class TakeResult(Request[ResultTaken], reveals=Reveals.POOLED):
     run: str
     rounds: int
     result: bytes = b""
+
+
+SumRequest = FetchSumKey | AddMasked | AddPlain | TellOwn
+"""Any request of an adder to a site."""

@@ -1,4 +1,4 @@
-"""What a method on tables is made of: pure functions that answer a question, and that advance by the total."""
+"""The parts of a method on tables: pure functions that answer a question, and that advance by the total."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class TableSettings:
 
     @property
     def exposed(self) -> str:
-        """What others can learn, for the user."""
+        """A note for the user on what others can learn."""
         seen = "every total" if self.privacy == "masked" else "the sums of each single site"
         return f"whoever adds the sums sees {seen}, small cells included; min_rows hides them only in the result"
 
@@ -59,7 +59,7 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """What one site has told. Nothing has checked the content yet."""
+    """The unmasked answer of one site. Nothing has checked the content yet."""
 
     site: str
     content: bytes
@@ -81,7 +81,7 @@ class TableMethod(Protocol):
         """The share of one site in a sum."""
 
     def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
-        """What a site tells without masks. `min_rows`: the limit of its policy."""
+        """Give a site's answer without masks. `min_rows`: the limit of its policy."""
 
     def advance(self, state: bytes, total: Total | Sequence[Told]) -> Question | bytes:
         """The next question, or the result as a JSON object. `total`: the sum, or what sites have told, by seat."""

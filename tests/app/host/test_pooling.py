@@ -28,7 +28,7 @@ def tables(folder, seats):
 
 
 class Told(set):
-    """What the messages of a node have revealed."""
+    """The kinds of things that a node's messages have revealed."""
 
     def sending(self, peer, body):
         self.add(body.reveals)

@@ -1,4 +1,4 @@
-"""What goes to stdout, for people and for hosts."""
+"""The output on stdout, for people and for hosts."""
 
 from __future__ import annotations
 

@@ -148,21 +148,26 @@ def test_sums_leave_only_in_a_course_that_declares_them(tables, pooling):
     assert terms.weaker_than(without, 10) == ["metrics.pooled"] * bool(pooling)
 
 
-@pytest.mark.sockets
-async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simulation(tmp_path):
-    ages = [str(row % 7 / 7 + row % 2 / 2) for row in range(100)]
-    for seat in range(4):
-        patients(tmp_path / f"{seat}.csv", 100, age=ages, pressure=[str(row * seat % 101 / 101) for row in range(100)])
-    config = pooled_course(str(tmp_path / "{seat}.csv"), 4, privacy="secagg", server_trains=False)
+async def run_hosts(tmp_path, config):
+    """Run a course to its end on sockets. Only the hub listens, and each seat has the file SEAT.csv."""
     (tmp_path / "course.toml").write_text(course_text(config))
     options = ["--course", str(tmp_path / "course.toml"), "--listen", ":0", *places(tmp_path / "0")]
     hub = TrainerNode(*host_command(options))
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         group.create_task(hub.run())
         await until(lambda: hub.node.seat is not None)
-        for seat in "123":
+        for seat in map(str, range(1, config.topology.n)):
             own = ["--seat", seat, "--data.source", str(tmp_path / f"{seat}.csv"), *places(tmp_path / seat)]
             group.create_task(TrainerNode(*host_command(["--peers", hub.node.addresses[0], *own])).run())
+
+
+@pytest.mark.sockets
+async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simulation(tmp_path):
+    ages = [str(row % 7 / 7 + row % 2 / 2) for row in range(100)]
+    for seat in range(4):
+        patients(tmp_path / f"{seat}.csv", 100, age=ages, pressure=[str(row * seat % 101 / 101) for row in range(100)])
+    config = pooled_course(str(tmp_path / "{seat}.csv"), 4, privacy="secagg", server_trains=False)
+    await run_hosts(tmp_path, config)
     setup = prepare(config)
     outcome = await asyncio.to_thread(simulate, setup)
     simulated = await Judge(setup, Inline(), outcome.params, {}).verdict()
@@ -180,15 +185,7 @@ async def test_peers_that_meet_through_the_hub_get_a_pooled_verdict(tmp_path):
         patients(tmp_path / f"{seat}.csv", 100)
     tables = {"course": {"name": "dpsgd", "rounds": 2, "rejoin_seconds": 300.0}, "topology": {"n": 3}}
     config = course(str(tmp_path / "0.csv"), **tables, metrics={"pooled": True})
-    (tmp_path / "course.toml").write_text(course_text(config))
-    options = ["--course", str(tmp_path / "course.toml"), "--listen", ":0", *places(tmp_path / "0")]
-    hub = TrainerNode(*host_command(options))
-    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
-        group.create_task(hub.run())
-        await until(lambda: hub.node.seat is not None)
-        for seat in "12":
-            own = ["--data.source", str(tmp_path / f"{seat}.csv"), *places(tmp_path / seat)]
-            group.create_task(TrainerNode(*host_command(["--peers", hub.node.addresses[0], *own])).run())
+    await run_hosts(tmp_path, config)
     for seat in range(3):
         assert (
             orjson.loads((tmp_path / f"{seat}/runs/run/report.json").read_bytes())["verdict"]["quality"]["rows"] == 60

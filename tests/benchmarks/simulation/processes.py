@@ -1,4 +1,4 @@
-"""What a process and all that it has started take of the host, as Linux tells it."""
+"""Measures the resources of a process and its children, as Linux reports them."""
 
 from __future__ import annotations
 

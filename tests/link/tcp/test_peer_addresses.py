@@ -1,4 +1,4 @@
-"""What is dialled upon a peer's word, and what is not. Nothing here connects to anything but a port of this host."""
+"""A node dials only some addresses that peers name. Nothing here connects to anything but a port of this host."""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ class Net:
         return self._with(seat, member)._note(seat, value)._send("propose", seat, value)._commit(seat)
 
     def crash(self, seat: int) -> Net:
-        """What was on disk is what is left. A server of the first term is one still, as in Election.run."""
+        """Only the state on disk is left. A server of the first term is one still, as in Election.run."""
         voter = Voter.restored(RUN, self.members[seat].voter.state())
         if (voter.term, voter.leader, seat) != (1, 0, 0):
             return self._with(seat, Member(voter))

@@ -79,7 +79,7 @@ def as_bytes(content: Tensors) -> bytes:
 
 
 class Handled(NamedTuple):
-    """What a ClientApp has made of a message: its reply, and its state afterwards."""
+    """The reply of a ClientApp to a message, and its state afterwards."""
 
     reply: Delivered
     state: bytes
@@ -170,7 +170,7 @@ class AppServer:
     node: Node
     clients: int
     rejoin_seconds: float = 0.0
-    """How long a message waits for a client that has no link."""
+    """The time that a message waits for a client without a link."""
 
     def __post_init__(self) -> None:
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)

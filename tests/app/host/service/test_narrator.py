@@ -1,4 +1,4 @@
-"""What people read about a node: one line per round, names instead of ids, and every loss in the middle of a run."""
+"""The narrator prints one line per round, names instead of ids, and every loss in the middle of a run."""
 
 from __future__ import annotations
 

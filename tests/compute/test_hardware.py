@@ -40,7 +40,10 @@ def device(monkeypatch: pytest.MonkeyPatch) -> str:
 def test_a_course_ends_with_the_model_of_the_cpu(case: str, device: str, tmp_path: Path) -> None:
     for where in "cpu", device:  # in new processes, because torch would take the pretend device for its accelerator
         options = f"-m p2pfl simulate digits --course.rounds 2 --run {where} --compute.device {where} {OPTIONS[case]}"
-        subprocess.run([sys.executable, *options.split(), "--runs", tmp_path], check=True)
+        done = subprocess.run([sys.executable, *options.split(), "--runs", tmp_path], capture_output=True, text=True)
+        said = done.stdout + done.stderr
+        assert done.returncode == 0, said
+        assert f"failed on {where}" not in said, "another tier has trained in place of this one"
     here, there = (load_file(tmp_path / where / "model.safetensors") for where in ("cpu", device))
     torch.testing.assert_close(there, here, rtol=0, atol=1e-2 if case == "bfloat16" else 1e-3)
     report = msgspec.json.decode((tmp_path / device / "report.json").read_bytes())

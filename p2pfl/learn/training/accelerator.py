@@ -6,6 +6,7 @@ import gc
 import logging
 import threading
 import time
+import traceback
 from collections.abc import Iterator, MutableMapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -22,13 +23,14 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.training.transfers import upload
 
-__all__ = ["Accelerator", "DeviceUsage", "devices_of", "is_out_of_memory", "parse_device"]
+__all__ = ["Accelerator", "Cause", "DeviceUsage", "devices_of", "is_out_of_memory", "parse_device"]
 
 log = logging.getLogger("p2pfl.compute")
 
 _TYPES = ("cuda", "xpu", "mps")
 _SHARE = 0.5  # of the free memory: examples that need more stay in host memory
 _DIVIDED = 0.9  # of a device's memory is divided among its workers; the driver needs some for each process
+_reported: MutableMapping[nn.Module, set[tuple[str, str]]] = WeakIdKeyDictionary()  # see `Cause.report`
 
 
 def parse_device(name: str) -> torch.device:
@@ -59,6 +61,28 @@ def devices_of(name: str) -> list[torch.device]:
 def is_out_of_memory(error: Exception) -> bool:
     """Whether a device's memory was full. mps and the libraries of CUDA say so only in the text of a RuntimeError."""
     return isinstance(error, torch.OutOfMemoryError) or "out of memory" in str(error) or "_ALLOC_FAILED" in str(error)
+
+
+@dataclass(frozen=True, slots=True)
+class Cause:
+    """The error for which a slower method takes over. It has no traceback, and so keeps no tensors alive."""
+
+    kind: str
+    text: str
+    is_memory: bool
+
+    @classmethod
+    def of(cls, error: Exception) -> Cause:
+        """The type and the first line of an error."""
+        full = isinstance(error, RuntimeError) and is_out_of_memory(error)
+        return cls(type(error).__name__, str(error).partition("\n")[0], full)
+
+    def report(self, module: nn.Module, failed: str, instead: str, level: int = logging.WARNING) -> None:
+        """Log the failure, once for each module, method and type of error."""
+        known = _reported.setdefault(module, set())
+        if (failed, self.kind) not in known:
+            known.add((failed, self.kind))
+            log.log(level, "%s (%s: %r), so %s", failed, self.kind, self.text, instead)
 
 
 def _count(kind: str) -> int:
@@ -126,11 +150,18 @@ class Accelerator:
 
     @contextmanager
     def busy(self) -> Iterator[None]:
-        """Use the device for a job, one thread at a time. Code that says only "cuda" then means this device."""
+        """Use the device for a job, one thread at a time. Code that says only "cuda" then means this device.
+
+        An error of the job loses its local variables: they would occupy the device for as long as the error is kept.
+        """
         with self._lock, getattr(self._backend, "device", nullcontext)(self.device):
             started = time.perf_counter()
             try:
                 yield
+            except Exception as error:
+                for each in filter(None, (error, error.__cause__)):
+                    traceback.clear_frames(each.__traceback__)
+                raise
             finally:
                 self._busy_seconds += time.perf_counter() - started
 

@@ -29,6 +29,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.gradients import hooked
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.training.accelerator import Cause
 from p2pfl.learn.training.batched import suits, together, width_of
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.functional import fit_functional
@@ -244,16 +245,26 @@ def _chain(model: Model) -> LinearChain:
 
 def _outcomes(fits: Sequence[Fit]) -> list[FitResult | Exception]:
     """Train a cohort. If it fails, train each client alone, and then in the plain tier, so that only clients with a
-    fault of their own fail.
+    fault of their own fail. If none has such a fault, the backend has failed, and a warning says so.
     """
+    first = fits[0]
+    tier = "functional" if first.spec.tier == "functional" else "cohort"
     try:
-        if fits[0].spec.tier == "functional":
-            return [*fit_functional(fits)]
-        return [*together(_chain(fits[0].model), fits)]
-    except Exception:  # noqa: BLE001 - a client's own fault is raised again in the plain tier
-        if len(fits) == 1:
-            return [_outcome(partial(fit_there, fit_plainly), fits[0])]
-    return [outcome for work in fits for outcome in _outcomes((work,))]
+        return [*(fit_functional(fits) if tier == "functional" else together(_chain(first.model), fits))]
+    except Exception as error:  # noqa: BLE001 - raised again in the plain tier, or reported
+        cause = Cause.of(error)  # the error itself would keep the tensors of the failed attempt
+    if first.accelerator is not None and cause.is_memory:
+        first.accelerator.tidy()
+    if len(fits) == 1:
+        found = [_outcome(partial(fit_there, fit_plainly), first)]
+        instead = "clients train in the slower tier plain, whose last bits differ"
+    else:
+        found = [outcome for work in fits for outcome in _outcomes((work,))]
+        instead = "clients train one by one, which is slower"
+    if not any(isinstance(outcome, Exception) for outcome in found):
+        device = first.params.device if first.accelerator is None else first.accelerator.device
+        cause.report(first.model.module, f"the tier {tier} failed on {device}", instead)
+    return found
 
 
 def _outcome(train: Callable[[Fit], FitResult], work: Fit) -> FitResult | Exception:

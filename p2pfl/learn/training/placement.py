@@ -92,8 +92,7 @@ def fit_there(train: Callable[[Fit], FitResult], work: Fit) -> FitResult:
     while True:
         try:
             with accelerator.busy():
-                (there,) = _placed((work,), accelerator)
-                return _returned(work, train(there) if pieces == 1 else fit_plainly(replace(there, pieces=pieces)))
+                return _attempt(train, work, accelerator, pieces)
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
@@ -101,6 +100,12 @@ def fit_there(train: Callable[[Fit], FitResult], work: Fit) -> FitResult:
                 raise accelerator.full("lower train.batch_size, or set --compute.device to cpu") from error
             pieces = accelerator.split(module, min(spec.batch_size, len(work.shard)), error)
         accelerator.tidy()
+
+
+def _attempt(train: Callable[[Fit], FitResult], work: Fit, accelerator: Accelerator, pieces: int) -> FitResult:
+    """One try at a training. Its vectors on the device end with it."""
+    (there,) = _placed((work,), accelerator)
+    return _returned(work, train(there) if pieces == 1 else fit_plainly(replace(there, pieces=pieces)))
 
 
 def _returned(work: Fit, found: FitResult) -> FitResult:

@@ -11,6 +11,7 @@ There are three ways to the clipped sum, and a batch takes the first that is exa
 from __future__ import annotations
 
 import hashlib
+import logging
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -26,7 +27,7 @@ from p2pfl.learn.gradients import gradients_of, hooked
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import own_buffers
 from p2pfl.learn.tasks.task import LOSSES, Task
-from p2pfl.learn.training.accelerator import is_out_of_memory
+from p2pfl.learn.training.accelerator import Cause
 from p2pfl.learn.training.ghost import Formed, Shares, known_layers, shares_of
 from p2pfl.privacy.noise import Keyed, Secret, Source, add_noise, uniform
 
@@ -200,7 +201,7 @@ class Clipper:
             return losses.sum()
 
         shares = None
-        with _unless_unable():
+        with self._unless_unable("from the inputs of layers"):
             shares = shares_of(self._layers, self._weights, loss_of, rows.numel(), units)
         if not shares:
             self._layers = []
@@ -215,11 +216,28 @@ class Clipper:
         names = [entry.name for entry in self._model.layout.entries]
         weights = {name: weight.detach() for name, weight in zip(names, self._weights, strict=True)}
         x, y = (torch.unflatten(each, 0, rows.shape) for each in self._shard.dataset.batch(rows.flatten()))
-        with _unless_unable(), warnings.catch_warnings(action="ignore"):  # about operations that it runs one by one
+        # torch warns of operations that it runs one by one
+        with self._unless_unable("by torch.func"), warnings.catch_warnings(action="ignore"):
             found = torch.vmap(grad(loss_of), (None, 0, 0), randomness="different")(weights, x, y)
             return {at: found[name] for at, name in enumerate(names)}
         self._mapped = False
         return None
+
+    @contextmanager
+    def _unless_unable(self, method: str) -> Iterator[None]:
+        """Leave the block if a faster way cannot run the model. A fault of the model is raised again by the slowest.
+
+        On the CPU that is usual for some layers. On an accelerator, the device may have failed, so it is a warning.
+        """
+        try:
+            yield
+        except Exception as error:
+            cause, device = Cause.of(error), self._weights[0].device
+            if cause.is_memory:
+                raise
+            failed = f"DP-SGD cannot compute the examples' gradients {method} on {device}"
+            level = logging.DEBUG if device.type == "cpu" else logging.WARNING
+            cause.report(self._model.module, failed, "it uses a slower method", level)
 
     def _alone(self, rows: Tensor, seed: int) -> dict[int, Tensor]:
         batch = self._task.batch(self._shard, rows, seed)
@@ -268,16 +286,6 @@ def _finite(gradients: dict[int, Tensor]) -> tuple[Shares, Tensor]:
     if sound.all():
         return shares, norms
     return {at: Formed(each[sound]) for at, each in gradients.items() if sound.any()}, norms[sound]
-
-
-@contextmanager
-def _unless_unable() -> Iterator[None]:
-    """Leave the block if a faster way cannot run the model. A fault of the model is raised again by the slowest."""
-    try:
-        yield
-    except Exception as error:
-        if isinstance(error, RuntimeError) and is_out_of_memory(error):
-            raise
 
 
 @contextmanager

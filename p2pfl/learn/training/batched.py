@@ -31,7 +31,7 @@ from p2pfl.learn.training.sgd_step import Part, StepCoefficients, parts_of
 from p2pfl.learn.training.train import Fetch, Fit, FitResult
 from p2pfl.learn.training.transfers import upload
 
-__all__ = ["stacked", "suits", "together", "width_of"]
+__all__ = ["host_rows", "stacked", "suits", "together", "width_of"]
 
 _CACHE_BYTES = 8 * 2**20  # a cohort stays in the cache from step to step; also the most memory that a result holds
 _APART_BYTES = 128 * 2**10  # vectors above this size are not split up
@@ -127,12 +127,21 @@ def _results(
     """The results in host memory. `starts`: the points that the weights were pulled towards, if they have moved."""
     numel, repeat = fits[0].model.layout.numel, fits[0].spec.repeat
     means = (losses.cpu().double() / (plan.counts.sum(0) * repeat)).tolist()
-    rows = weights.cpu()[:, :numel].unbind(0)
-    memories = [None] * len(fits) if starts is None else starts.cpu()[:, :numel].unbind(0)
+    rows = host_rows(weights, numel)
+    memories = [None] * len(fits) if starts is None else host_rows(starts, numel)
     return [
         FitResult(row, len(fit.shard), mean, steps * repeat, None if fit.memory is None else memory)
         for row, fit, mean, steps, memory in zip(rows, fits, means, plan.steps, memories, strict=True)
     ]
+
+
+def host_rows(matrix: Tensor, length: int) -> list[Tensor]:
+    """The first `length` numbers of each row, in host memory. Rows share at most `_CACHE_BYTES` with each other.
+
+    So a result that is kept, such as a client's personal model, does not keep the memory of its whole group.
+    """
+    pieces = matrix.split(max(1, _CACHE_BYTES // (4 * matrix.shape[1])))
+    return [row for piece in pieces for row in piece.to("cpu", copy=len(pieces) > 1)[:, :length].unbind(0)]
 
 
 def _progress(fits: Sequence[Fit], parts: Sequence[Part], losses: Tensor) -> TrainingProgress:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.learn.gradients import uses_of
-from p2pfl.learn.training.batched import stacked
+from p2pfl.learn.training.batched import host_rows, stacked
 from p2pfl.learn.training.batches import batches, repeated
 from p2pfl.learn.training.placement import fit_cohort_there
 from p2pfl.learn.training.sgd_step import StepCoefficients, parts_of
@@ -85,10 +85,10 @@ def _results(
 ) -> list[FitResult]:
     """The results in host memory. `losses`: (clients, steps)."""
     numel = fits[0].model.layout.numel
-    pulled = starts.cpu()[:, :numel].unbind() if fits[0].spec.follow else [None] * len(fits)
+    pulled = host_rows(starts, numel) if fits[0].spec.follow else [None] * len(fits)
     return [
         FitResult(
             row, len(fit.shard), mean_loss(own.unbind(), sizes), len(sizes), None if fit.memory is None else start
         )
-        for fit, row, own, start in zip(fits, weights.cpu()[:, :numel], losses.cpu(), pulled, strict=True)
+        for fit, row, own, start in zip(fits, host_rows(weights, numel), losses.cpu(), pulled, strict=True)
     ]

@@ -17,9 +17,12 @@ from p2pfl.data.shift import Shift
 from p2pfl.learn.model import LOSSES, Model
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training import batched as batched
+from p2pfl.learn.training.accelerator import Accelerator
+from p2pfl.learn.training.backends import fit_all
 from p2pfl.learn.training.batched import suits, together, width_of
 from p2pfl.learn.training.linear_chain import LinearChain, chain_of
 from p2pfl.learn.training.train import Fit, FitResult, fit, fit_plainly
+from tests.learn.pretend_device import DEVICE
 from tests.sweeps import full, scaled
 
 ACTIVATIONS = [nn.ReLU, nn.Tanh, nn.Sigmoid, nn.GELU, nn.LeakyReLU, nn.ELU, nn.SiLU, nn.Identity]
@@ -191,12 +194,19 @@ def test_one_hundred_or_one(widths: list[int], batch_size: int, many: int) -> No
             assert found.loss == alone.loss
 
 
-def test_a_result_pins_little_memory() -> None:
+@pytest.mark.parametrize("tier", ["cohort", "functional"])
+@pytest.mark.parametrize("on_device", [False, True])
+def test_a_result_pins_little_memory(tier: str, on_device: bool) -> None:
     dataset = examples(200, 64, 10, "cross_entropy")
-    model = model_of(network([64, 128, 10], nn.ReLU, bias=True), "cross_entropy", dataset)
-    for found in together(chain(model), clients(model, dataset, TrainSpec(), [5] * 100)):
-        assert found.params.is_contiguous()
-        assert found.params.untyped_storage().nbytes() <= 8 * 2**20
+    model = model_of(network([64, 1000, 10], nn.ReLU, bias=True), "cross_entropy", dataset)
+    fits = clients(model, dataset, TrainSpec(tier=tier, proximal=0.1, follow=0.5), [5] * 40)
+    assert len(fits) * model.initial.nbytes > 8 * 2**20
+    accelerator = Accelerator(DEVICE) if on_device else None
+    for work, found in zip(fits, fit_all([replace(work, accelerator=accelerator) for work in fits]), strict=True):
+        assert torch.allclose(found.params, fit_plainly(work).params, atol=1e-5)
+        for vector in (found.params, found.memory):
+            assert vector.is_contiguous()
+            assert vector.untyped_storage().nbytes() <= 8 * 2**20
 
 
 def test_schedules_and_rounds() -> None:

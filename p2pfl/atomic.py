@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-__all__ = ["sync", "whole_file"]
+__all__ = ["sync", "sync_descriptor", "whole_file"]
+
+_UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+"""The errors of a file system that has no F_FULLFSYNC, such as a network share. Others mean that data may be lost."""
 
 
 @contextmanager
@@ -40,6 +45,23 @@ def sync(path: Path) -> None:
     if os.name == "posix" or not path.is_dir():  # other systems cannot open folders
         descriptor = os.open(path, os.O_RDONLY if path.is_dir() else os.O_WRONLY)
         try:
-            os.fsync(descriptor)
+            sync_descriptor(descriptor)
         finally:
             os.close(descriptor)
+
+
+def sync_descriptor(descriptor: int) -> None:
+    """Flush an open file or folder to the disk, so that it survives a power failure. Raises OSError.
+
+    On macOS, fsync only reaches the cache of the drive. F_FULLFSYNC empties that too, where the file system has it.
+    """
+    if sys.platform == "darwin":
+        import fcntl  # noqa: PLC0415 - Windows has none
+
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+    os.fsync(descriptor)

@@ -25,7 +25,7 @@ from typing import BinaryIO, Self
 
 import msgspec
 
-from p2pfl.atomic import sync
+from p2pfl.atomic import sync, sync_descriptor
 from p2pfl.errors import JournalError, PrivacySpent
 from p2pfl.privacy.pld import Steps
 from p2pfl.privacy.spec import DELTA
@@ -222,7 +222,7 @@ class PrivacyLedger:
             raise
         if len(whole) < len(content):  # an unfinished charge: it was not confirmed, so nothing was released
             file.truncate(self._end)
-            os.fsync(file.fileno())
+            sync_descriptor(file.fileno())
 
     def _append(self, file: BinaryIO, lines: list[bytes]) -> None:
         content = b"".join(line + b"\n" for line in lines)
@@ -230,7 +230,7 @@ class PrivacyLedger:
         try:
             if file.write(content) < len(content):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            os.fsync(file.fileno())
+            sync_descriptor(file.fileno())
         except OSError as error:
             with suppress(OSError):  # if this fails, the next reader drops the rest of the line
                 file.truncate(self._end)

@@ -17,6 +17,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from p2pfl.atomic import sync_descriptor
 from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.owned import create_owned, make_owned_folder
 
@@ -107,7 +108,7 @@ class SumRecord:
         file.seek(0, os.SEEK_END)
         file.write(msgspec.json.encode(line) + b"\n")  # the next turn reads it
         file.flush()
-        os.fsync(file.fileno())
+        sync_descriptor(file.fileno())
 
     def _take(self, line: _Line) -> None:
         if line.run == self._run and line.node != self._node:

@@ -1,0 +1,64 @@
+"""Flushing reaches the disk on macOS too, and all of p2pfl flushes in this one way."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from p2pfl import atomic
+from p2pfl.journal.ledger import Ledger
+
+FULL = 51  # F_FULLFSYNC of macOS
+
+
+def pretend_macos(monkeypatch: pytest.MonkeyPatch, error: int = 0) -> list[str]:
+    """Note the calls that flush. `error`: the errno of F_FULLFSYNC."""
+    calls: list[str] = []
+
+    def control(descriptor: int, command: int) -> None:
+        assert command == FULL
+        calls.append("full")
+        if error:
+            raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(atomic, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", FULL, raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", control)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: calls.append("plain"))
+    return calls
+
+
+@pytest.mark.parametrize(("error", "each"), [(0, ["full"]), (errno.ENOTSUP, ["full", "plain"])])
+def test_macos_flushes_file_and_folder_as_far_as_the_file_system_can(
+    error: int, each: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = pretend_macos(monkeypatch, error)
+    with atomic.whole_file(tmp_path / "a") as part:
+        part.write_bytes(b"content")
+    assert calls == 2 * each
+
+
+def test_a_failing_drive_is_not_hidden_by_a_weaker_flush(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = pretend_macos(monkeypatch, errno.EIO)
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)), atomic.whole_file(tmp_path / "a"):
+        pass
+    assert (calls, list(tmp_path.iterdir())) == (["full"], [])
+
+
+def test_the_journal_asks_sqlite_for_the_full_flush(tmp_path: Path) -> None:
+    with closing(Ledger(tmp_path)._connect()) as database:
+        assert database.execute("pragma fullfsync").fetchone() == (1,)
+
+
+def test_no_other_module_flushes_or_opens_a_database_by_itself() -> None:
+    package = Path(atomic.__file__).parent
+    texts = {path.relative_to(package).as_posix(): path.read_text("utf-8") for path in package.rglob("*.py")}
+    assert [name for name, text in texts.items() if re.search(r"\b(f(data)?sync|O_D?SYNC)\b", text)] == ["atomic.py"]
+    assert [name for name, text in texts.items() if "sqlite3.connect" in text] == ["journal/ledger.py"]

@@ -22,7 +22,7 @@ import msgspec
 import orjson
 
 from p2pfl.errors import ImpossibleValue, MessageError, RemoteProtocolError
-from p2pfl.wire.fields import WIRE_TYPES, is_fixed
+from p2pfl.wire.fields import WIRE_TYPES, is_fixed, is_recursive
 from p2pfl.wire.message import Message, reveals_of
 from p2pfl.wire.packet import Body, Incoming, Packet
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, describe, parse, schema_bytes
@@ -36,6 +36,7 @@ _TENSOR_KEYS = {"tensors", "at"}  # a JSON object with exactly these keys descri
 _MAX_JSON = 240 * 1024  # bytes; a head of a link takes 256 KiB
 _INLINE = 32 * 1024  # a longer str or bytes becomes a buffer ...
 _INLINE_LEAST = 256  # ... or one longer than this, if the JSON would be too large otherwise
+_DEEPEST = 255  # levels of lists and objects; orjson writes fewer
 _LONGEST = 64 << 20  # the longest str or bytes that can be sent
 
 
@@ -103,13 +104,28 @@ def decode(kind: type[MessageT], incoming: Incoming, agreed: Schemas = frozenset
             raise ImpossibleValue(error) from error
 
     try:
-        fields = _restored(incoming.fields, incoming) if incoming.long else incoming.fields
+        unbounded = incoming.long or is_recursive(kind)  # type: ignore[arg-type]  # a class is hashable
+        fields = _checked(incoming) if unbounded else incoming.fields
         message = msgspec.convert(fields, kind, strict=True, dec_hook=tensors)
     except (msgspec.ValidationError, TypeError, ValueError, RecursionError) as error:
         raise _refusal(kind, error) from error
     if is_fixed(kind):  # type: ignore[arg-type]  # a class is hashable
         incoming.decoded = message, tuple(schemas)
     return message
+
+
+def _checked(incoming: Incoming) -> Any:
+    """The fields, with long str and bytes put back. Raises ImpossibleValue for deeper nesting than a node can send.
+
+    A RecursionError is no limit: it depends on the version of Python, and on the size of the thread's stack.
+    """
+    level: list[Any] = [incoming.fields]
+    for _ in range(_DEEPEST):
+        inner = (item for value in level for item in (value.values() if type(value) is dict else value))
+        level = [item for item in inner if type(item) in (dict, list) and item]
+        if not level:
+            return _restored(incoming.fields, incoming) if incoming.long else incoming.fields
+    raise ImpossibleValue(f"its values are nested more than {_DEEPEST} levels deep")
 
 
 def _refusal(kind: type[Message], error: Exception) -> RemoteProtocolError:

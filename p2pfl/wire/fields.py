@@ -15,7 +15,7 @@ import msgspec
 from p2pfl.errors import MessageError
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["WIRE_TYPES", "check_fields", "fields_of", "has_tensors", "is_fixed"]
+__all__ = ["WIRE_TYPES", "check_fields", "fields_of", "has_tensors", "is_fixed", "is_recursive"]
 
 WIRE_TYPES = "use bool, int, float, str, bytes, None, enums, Tensors, and lists, dicts or dataclasses of these"
 _ATOMS = (bool, int, float, str, bytes, type(None), Tensors)
@@ -89,6 +89,18 @@ def has_tensors(kind: type) -> bool:
         else:
             waiting.extend(part for part in typing.get_args(wanted) if typing.get_origin(wanted) is not typing.Literal)
     return False
+
+
+@functools.cache
+def is_recursive(kind: type) -> bool:
+    """Whether this type has a dataclass that contains itself, so that the type does not limit a message's depth."""
+    return _repeats(kind, ())
+
+
+def _repeats(wanted: Any, within: tuple[type, ...]) -> bool:
+    if isinstance(wanted, type) and dataclasses.is_dataclass(wanted) and wanted is not Tensors:
+        return wanted in within or any(_repeats(part, (*within, wanted)) for part in fields_of(wanted).values())
+    return any(_repeats(part, within) for part in typing.get_args(wanted))
 
 
 def _is_enum(wanted: Any) -> bool:

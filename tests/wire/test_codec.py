@@ -425,12 +425,29 @@ def test_a_message_type_may_refuse_values() -> None:
         decode(Even, Incoming("Even", {"number": 3}, ()))
 
 
-def test_deep_nesting_of_a_recursive_type() -> None:
+def nested_trees(number: int) -> dict[str, Any]:
+    """The fields of so many trees within each other. Each takes two levels."""
     nested: dict[str, Any] = {"branches": []}
-    for _ in range(5000):
+    for _ in range(number - 1):
         nested = {"branches": [nested]}
-    with pytest.raises(RemoteProtocolError, match="Tree"):
-        decode(Tree, Incoming("Tree", nested, ()))
+    return nested
+
+
+def test_the_deepest_message_that_can_be_sent_is_decoded() -> None:
+    deepest = decode(Tree, Incoming("Tree", nested_trees(127), ()))
+    assert orjson.loads(encode(deepest).json) == nested_trees(127)
+    with pytest.raises(MessageError, match="Tree"):
+        encode(Tree([deepest]))
+
+
+@pytest.mark.parametrize("trees", [129, 5000])
+def test_deeper_nesting_is_refused_whatever_the_stack_allows(trees: int) -> None:
+    with pytest.raises(RemoteProtocolError, match="Tree") as caught:
+        decode(Tree, Incoming("Tree", nested_trees(trees), ()))
+    assert isinstance(caught.value.__cause__, ImpossibleValue)
+    with pytest.raises(RemoteProtocolError, match="Even") as caught:  # long texts are searched in unknown fields too
+        decode(Even, Incoming("Even", {"number": 4, "unknown": nested_trees(trees)}, (), [0]))
+    assert isinstance(caught.value.__cause__, ImpossibleValue)
 
 
 def test_names_of_a_peer_do_not_flood_the_log() -> None:

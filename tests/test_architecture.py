@@ -231,7 +231,14 @@ def _refuse_cycles(graph: dict[str, set[str]]) -> None:
 # They choose among the readers and stores in their subfolders, which use the data set and the specs beside them.
 FRONT_DOORS = {"data.files", "data.in_memory", "data.likeness", "data.sources"}
 # Each keeps a public import path for a module that lives elsewhere.
-FORWARDS = {"app.build", "app.catalogue", "app.config", "app.simulate", "rounds.server.messages"}
+FORWARDS = {
+    "app.build",
+    "app.catalogue",
+    "app.config",
+    "app.results.trackers",
+    "app.simulate",
+    "rounds.server.messages",
+}
 
 
 def test_no_two_folders_import_each_other() -> None:
@@ -256,7 +263,7 @@ APP = (
 
 @each_module
 def test_folders_of_the_app_import_downwards(module: Module) -> None:
-    if module.package.startswith("app."):
+    if module.package.startswith("app.") and module.name not in FORWARDS:
         for name, _, _ in module.ours:
             if name.startswith("app."):
                 assert APP.index(name.split(".")[1]) >= APP.index(module.name.split(".")[1]), f"it imports {name}"

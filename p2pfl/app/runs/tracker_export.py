@@ -144,8 +144,11 @@ class _WandB:
         self.where = offline if self._run.offline else self._run.url
 
     def log(self, points: Sequence[Point]) -> None:
+        rows: dict[int, dict[str, float]] = {}
         for round, figures in points:
-            self._run.log(figures, step=round)
+            rows.setdefault(round, {}).update(figures)  # wandb drops what comes for a committed step
+        for round, figures in rows.items():
+            self._run.log(figures, step=round, commit=True)  # by default, the row would wait for the next step
 
     def end(self, figures: Mapping[str, Any]) -> None:
         if "model_hash" in figures:

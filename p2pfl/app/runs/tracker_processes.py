@@ -21,7 +21,7 @@ __all__ = ["TrackerName", "check_trackers", "tracked"]
 
 log = logging.getLogger("p2pfl.app")
 TrackerName = Literal["tensorboard", "mlflow", "wandb"]
-_PACKAGES = {"tensorboard": "tensorboard>=2.18", "mlflow": "mlflow>=3", "wandb": "wandb>=0.18"}
+_PACKAGES = {"tensorboard": "tensorboard>=2.18", "mlflow": "mlflow>=3", "wandb": "wandb>=0.32"}
 _SILENT_SECONDS, _LINGER_SECONDS = 2.0, 30.0  # at the end of a run, until trackers have taken the last rounds
 
 

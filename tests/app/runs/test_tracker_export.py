@@ -2,6 +2,8 @@
 
 import doctest
 import json
+import os
+import subprocess
 import sys
 from collections.abc import Iterator
 from importlib.machinery import PathFinder
@@ -103,6 +105,7 @@ def test_wandb_is_offline_unless_the_user_says_otherwise(folder: Path) -> None:
     runs = [each.run for each in found if each.HasField("run")]
     assert {(run.display_name, run.project) for run in runs} == {("mine", "p2pfl")}
     assert len({run.run_id for run in runs}) == 1
+    assert (runs[0].resume, runs[-1].resume) == (False, True)  # `wandb sync` appends the second part
     assert HASH in runs[-1].tags
     rows = [
         {(item.key or "/".join(item.nested_key)): json.loads(item.value_json) for item in each.history.item}
@@ -110,6 +113,37 @@ def test_wandb_is_offline_unless_the_user_says_otherwise(folder: Path) -> None:
         if each.HasField("history")
     ]
     assert [(row["_step"], row["eval/f1"]) for row in rows] == [(1, 0.25), (2, 0.5), (3, 0.75)]
+
+
+LATEST = {
+    "mlflow": "mlflow.get_run(tracker.id).data.metrics",
+    "tensorboard": "{v.tag: v.simple_value for e in Loader(*glob.glob('*/*/events*')).Load() for v in e.summary.value}",
+    "wandb": "wandb.run.summary",
+}
+READER = """
+import glob, pathlib, {name}
+from p2pfl.app.runs.tracker_export import _KINDS
+{more}
+tracker = _KINDS["{name}"](pathlib.Path("runs/mine"), {{"seed": 1}}, "")
+tracker.log([(1, {{"eval/loss": 1.0}})])
+tracker.log([(2, {{"eval/loss": 0.5}}), (2, {{"eval/f1": 0.25}})])
+latest = {latest}
+print("has", latest.get("eval/loss"), latest.get("eval/f1"))
+tracker.end({{}})
+"""
+
+
+@pytest.mark.parametrize(
+    "name", ["wandb", *(pytest.param(name, marks=pytest.mark.full) for name in ("mlflow", "tensorboard"))]
+)
+def test_a_tracker_has_all_of_a_round_before_the_next_one(name: str, tmp_path: Path) -> None:
+    pytest.importorskip(name)
+    loader = "from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader as Loader"
+    program = READER.format(name=name, latest=LATEST[name], more=loader * (name == "tensorboard"))
+    store = {"MLFLOW_TRACKING_URI": (tmp_path / "store").as_uri(), "MLFLOW_ALLOW_FILE_STORE": "true"}
+    environment = {**os.environ, **trackers._QUIET, **store, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False)
+    assert "has 0.5 0.25" in done.stdout, done.stderr
 
 
 def records_of(content: bytes) -> Iterator[bytes]:
@@ -185,5 +219,5 @@ def test_a_slow_tracker_goes_on_after_the_run(folder: Path, monkeypatch: pytest.
 def test_a_missing_package_is_named_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("wandb").mkdir()  # the data of earlier runs
     monkeypatch.setattr(tracking, "find_spec", lambda name: PathFinder.find_spec(name, [str(Path.cwd())]))
-    with pytest.raises(MissingPackage, match=r"--track wandb .*pip install 'wandb>=0\.18'"):
+    with pytest.raises(MissingPackage, match=r"--track wandb .*pip install 'wandb>=0\.32'"):
         check_trackers(["wandb"])

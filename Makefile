@@ -33,6 +33,7 @@ bench: .venv/installed
 INSTALL := $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt --editable
 
 .venv/package: pyproject.toml constraints.txt
+	$(PYTHON) -I tests/supported_platform.py
 	$(PYTHON) -m venv .venv
 	$(INSTALL) .
 	touch $@

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
 import tomllib
 from fnmatch import fnmatch
 from pathlib import Path
+
+import pytest
+
+from tests.supported_platform import obstacle
 
 ROOT = Path(__file__).parents[1]
 SETUPTOOLS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]
@@ -26,3 +33,29 @@ def test_every_data_file_is_installed() -> None:
     assert data
     missing = [path for path in data if not any(fnmatch(path.name, each) for each in patterns.get(package(path), ()))]
     assert missing == []
+
+
+@pytest.mark.parametrize(
+    ("host", "named"),
+    [
+        (("3.11.7", "Linux", "x86_64", "2.28"), None),
+        (("3.14.0", "Darwin", "arm64", "14.0"), None),
+        (("3.12.1", "Darwin", "arm64", "26.1"), None),
+        (("3.9.6", "Darwin", "arm64", "15.2"), "PYTHON="),
+        (("3.12.1", "Darwin", "arm64", "13.6.1"), "macOS 14"),
+        (("3.12.1", "Darwin", "x86_64", "15.2"), "Intel"),
+        (("3.12.1", "Linux", "x86_64", "2.17"), "glibc"),
+        (("3.12.1", "Linux", "aarch64", ""), "glibc"),
+    ],
+)
+def test_a_host_without_our_torch_is_told_why(host: tuple[str, str, str, str], named: str | None) -> None:
+    said = obstacle(*host)
+    assert said is None if named is None else named in str(said)
+
+
+def test_make_checks_the_host_for_the_pinned_torch_before_it_installs() -> None:
+    [pinned] = re.findall(r"^torch==(.*)", (ROOT / "constraints.txt").read_text("utf-8"), re.MULTILINE)
+    assert f"torch {pinned} " in str(obstacle("3.12.1", "Darwin", "arm64", "13.0"))  # a new pin needs new limits
+    first = (ROOT / "Makefile").read_text("utf-8").partition("\n.venv/package:")[2].splitlines()[1]
+    assert "supported_platform" in first
+    subprocess.run([sys.executable, *first.split()[1:]], cwd=ROOT, check=True, timeout=60)

@@ -6,8 +6,13 @@ import http.client
 import json
 import re
 import shlex
+import shutil
 import subprocess
+import sys
+import zipfile
 from configparser import ConfigParser
+from importlib.metadata import Distribution
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -99,7 +104,67 @@ def test_the_image_takes_nothing_but_what_is_there() -> None:
     copied = [rest.split() for name, rest in instructions() if name == "COPY" and not rest.startswith("--from=build")]
     assert copied
     for *sources, _ in copied:
-        assert all((ROOT / source).exists() for source in sources)
+        assert all((ROOT / source).exists() and not ignored(ROOT / source) for source in sources)
+
+
+def ignored(path: Path) -> bool:
+    """Whether .dockerignore keeps a path out of the build. The last pattern that fits it or its folder decides."""
+    relative, verdict = path.relative_to(ROOT), False
+    for line in (ROOT / ".dockerignore").read_text(encoding="utf-8").splitlines():
+        if line and not line.startswith("#"):
+            pattern = re.escape(line.removeprefix("!")).replace(r"\*\*/", "(.*/)?").replace(r"\*", "[^/]*")
+            if re.fullmatch(f"{pattern}(/.*)?", relative.as_posix()):
+                verdict = not line.startswith("!")
+    return verdict
+
+
+def test_the_build_gets_no_keys_runs_or_environments() -> None:
+    private = (".venv/bin/python", ".git/HEAD", "runs/a", "examples/deploy/network.key", "examples/.p2pfl/identity.key")
+    assert [name for name in private if not ignored(ROOT / name)] == []
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Run the steps of the Dockerfile's first stage, in a folder that stands in for the root of the container."""
+    root = here = tmp_path_factory.mktemp("stage")
+    for name, rest in takewhile(lambda step: step[0] != "FROM", instructions()[1:]):
+        words = [f"{root}{word}" if word.startswith("/") else word for word in shlex.split(rest)]
+        if name == "WORKDIR":
+            here = Path(*words)
+            here.mkdir()
+        elif name == "COPY":
+            for source in words[:-1]:
+                _copy(ROOT / source, here / words[-1])
+        else:
+            assert (name, words[0]) == ("RUN", "pip")
+            offline = ["--no-build-isolation", "--no-index"]  # setuptools is that of the tests
+            subprocess.run([sys.executable, "-m", *words, *offline], cwd=here, check=True, timeout=300)
+    [taken] = [rest.split()[1] for name, rest in instructions() if name == "COPY" and rest.startswith("--from=build")]
+    [built] = Path(f"{root}{taken}").glob("*.whl")
+    return built
+
+
+def _copy(source: Path, target: Path) -> None:
+    if source.is_dir():
+        shutil.copytree(source, target, ignore=lambda folder, names: [n for n in names if ignored(Path(folder, n))])
+    else:
+        shutil.copy(source, target)
+
+
+def test_the_wheel_of_the_image_has_all_that_the_commands_need(wheel: Path, tmp_path: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path)
+    package = (path for path in (ROOT / "p2pfl").rglob("*") if path.is_file() and "__pycache__" not in path.parts)
+    needed = [path.relative_to(ROOT) for path in package]
+    needed += [
+        Path("p2pfl", name, path.name) for name in ("examples", "topologies") for path in (ROOT / name).glob("*.toml")
+    ]
+    assert [path for path in needed if not (tmp_path / path).is_file()] == []
+    [script] = next(Distribution.discover(path=[str(tmp_path)])).entry_points
+    assert script.name == listed("ENTRYPOINT")[0]
+    program = f"import {script.module} as m; assert m.__file__.startswith({str(tmp_path)!r}); m.{script.attr}()"
+    command = [sys.executable, "-c", program, "topology", "list"]
+    assert b"torus" in subprocess.run(command, cwd=tmp_path, check=True, stdout=subprocess.PIPE, timeout=120).stdout
 
 
 @pytest.mark.parametrize(("answer", "left_with"), [(200, 0), (503, 1)])
@@ -177,6 +242,13 @@ def test_prometheus_asks_the_nodes_where_they_answer() -> None:
     targets = [target for group in job["static_configs"] for target in group["targets"]]
     port = host_command([*listed("ENTRYPOINT")[2:], "--peers", "x:1"])[0].monitor.metrics_listen.rpartition(":")[2]
     assert sorted(targets) == sorted(f"{name}:{port}" for name in services)
+
+
+def test_alerts_notice_a_dead_node_and_a_job_without_targets() -> None:
+    [job] = yaml_of("prometheus.yml")["scrape_configs"]
+    [group] = yaml_of("alerts.yml")["groups"]
+    up = f'up{{job="{job["job_name"]}"}}'
+    assert {f"{up} == 0", f"absent({up})"} <= {rule["expr"] for rule in group["rules"]}
 
 
 def manifests(role: str) -> dict[str, Any]:

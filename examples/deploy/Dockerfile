@@ -6,6 +6,7 @@ FROM python:3.12-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY p2pfl p2pfl
+COPY examples examples
 COPY topologies topologies
 RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheels .
 

@@ -2,6 +2,17 @@
 groups:
   - name: p2pfl
     rules:
+      # A dead node has no series of its own. These two rules need the job's name in prometheus.yml.
+      - alert: NodeDown
+        expr: up{job="p2pfl"} == 0
+        for: 2m
+        annotations:
+          summary: The node does not answer. If its course has ended, remove it from the targets.
+      - alert: NoNodeWatched
+        expr: absent(up{job="p2pfl"})
+        for: 5m
+        annotations:
+          summary: Prometheus has no target in the job p2pfl, so no other alert can fire.
       - alert: CourseStandsStill
         expr: p2pfl_round_running_seconds > 3600
         annotations:

@@ -6,15 +6,18 @@ import copy
 import inspect
 import threading
 import traceback
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import ref
 
 import torch
 from torch import Tensor, UntypedStorage, nn
+from torch.utils._pytree import tree_map_only
 
 from p2pfl.data.dataset import Batch, Dataset
 from p2pfl.data.likeness import kind_of
@@ -210,8 +213,8 @@ class Model:
             if isinstance(loss, nn.Module):
                 task = task.with_criterion(copy.deepcopy(loss, _moved(loss, device)))
             for layer in module.modules():
-                if isinstance(layer, nn.RNNBase):  # with cuDNN, this method moves the weights out of the vector
-                    vars(layer)["flatten_parameters"] = lambda: None
+                if isinstance(layer, nn.RNNBase):
+                    _suit_cudnn(layer, device)
         firsts = [first if device is None else first.to(device) for _, first in self._unshared]
         initial = self.initial if device is None else self.initial.to(device)
         twin = Model(
@@ -338,6 +341,29 @@ def _moved(module: nn.Module, device: torch.device) -> dict[int, Any]:
         else:
             found[id(weight)] = nn.Parameter(weight.detach().to(device), weight.requires_grad)
     return found
+
+
+def _suit_cudnn(layer: nn.RNNBase, device: torch.device) -> None:
+    """Keep the weights of a recurrent layer in the vector, and its computation out of float16.
+
+    `flatten_parameters` would move the weights out of the vector. Without it, cuDNN copies them at each call, and its
+    warning advises that very method.
+    """
+    warnings.filterwarnings("ignore", "RNN module weights are not part of single contiguous chunk", UserWarning)
+    vars(layer)["flatten_parameters"] = lambda: None
+    vars(layer)["forward"] = partial(_unmixed, layer.forward, device.type, next(layer.parameters()).dtype)
+
+
+def _unmixed(forward: Callable[..., Any], device: str, dtype: torch.dtype, /, *args: Any, **keywords: Any) -> Any:
+    """Call a recurrent layer in the type of its weights.
+
+    Autocast gives cuDNN float16 even if bfloat16 was asked for. Small gradients would vanish, as no loss is scaled.
+    """
+    if not torch.is_autocast_enabled(device):
+        return forward(*args, **keywords)
+    args, keywords = tree_map_only(Tensor, lambda x: x.to(dtype) if x.is_floating_point() else x, (args, keywords))
+    with torch.autocast(device, enabled=False):
+        return forward(*args, **keywords)
 
 
 def build_model(

@@ -11,13 +11,16 @@ import multiprocessing
 import random
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
-__all__ = ["SecretSeed", "drawn_from", "reseed", "restart_loaders", "secret_seed", "seeded", "seeded_in_case"]
+__all__ = [
+    "SecretSeed", "device_generators", "drawn_from", "reseed", "restart_loaders", "secret_seed", "seeded",
+    "seeded_in_case", "set_device_generators",
+]  # fmt: skip
 
 # A thread that has seeded the generators blocks all others until it has restored them. It may seed them again.
 _generators = threading.RLock()
@@ -47,14 +50,15 @@ def seeded(seed: int) -> Iterator[None]:
     A thread that also needs the lock of a model must acquire this one first.
     """
     with _generators:
-        python, legacy, default, devices = random.getstate(), np.random.get_state(), _state(), _devices()
+        python, legacy, default, devices = random.getstate(), np.random.get_state(), _state(), device_generators()
         random.seed(seed)
         np.random.seed(_words(seed))
         if default is not None:
             _torch().default_generator.manual_seed(seed)
             _widen(seed)
-        for device in devices:
-            device.seed(seed)
+        for kind in {device.partition(":")[0] for device in devices}:
+            backend = _torch().get_device_module(kind)
+            (backend.manual_seed if kind == "mps" else backend.manual_seed_all)(seed)
         _blocks.append(seed)
         try:
             yield
@@ -64,8 +68,8 @@ def seeded(seed: int) -> Iterator[None]:
             np.random.set_state(legacy)
             if default is not None:
                 _torch().random.set_rng_state(default)
-            for device in devices:
-                device.resume(device.state)
+            if devices:
+                set_device_generators(devices)
 
 
 @contextmanager
@@ -159,21 +163,26 @@ def _state() -> Any:
     return None if _torch() is None else _torch().random.get_rng_state()
 
 
-class _Device(NamedTuple):
-    """The generators of all devices of one type."""
-
-    seed: Callable[[int], object]
-    state: Any
-    resume: Callable[[Any], object]
+def device_generators() -> dict[str, Any]:
+    """The states of the generators of the accelerators that the process uses, by names such as `cuda:1`."""
+    return {name: backend.get_rng_state(_torch().device(name)) for name, backend in _devices().items()}
 
 
-def _devices() -> list[_Device]:
-    """The generators of the accelerators that the process uses. Asking an unused one would start it."""
+def set_device_generators(states: Mapping[str, Any]) -> None:
+    """Restore states from `device_generators`. Those of devices that the process does not use are left out."""
+    for name, backend in _devices().items():
+        if name in states:
+            backend.set_rng_state(states[name], _torch().device(name))
+
+
+def _devices() -> dict[str, Any]:
+    """The accelerators that the process uses, each with torch's module for it. Asking an unused one would start it."""
     torch = _torch()
     if torch is None:
-        return []
-    used = [kind for kind in (torch.cuda, torch.xpu) if kind.is_initialized()]
-    found = [_Device(kind.manual_seed_all, kind.get_rng_state_all(), kind.set_rng_state_all) for kind in used]
-    if getattr(torch.mps, "_default_mps_generator", None) is not None:
-        found.append(_Device(torch.mps.manual_seed, torch.mps.get_rng_state(), torch.mps.set_rng_state))
+        return {}
+    found = {} if getattr(torch.mps, "_default_mps_generator", None) is None else {"mps:0": torch.mps}
+    for kind in "cuda", "xpu", torch._C._get_privateuse1_backend_name():  # the last is that of a plug-in
+        backend: Any = vars(torch).get(kind)
+        if hasattr(backend, "get_rng_state") and hasattr(backend, "is_initialized") and backend.is_initialized():
+            found |= {f"{kind}:{at}": backend for at in range(backend.device_count())}
     return found

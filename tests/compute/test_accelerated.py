@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import warnings
 import weakref
 from dataclasses import replace
 from typing import Any
@@ -339,3 +340,38 @@ async def test_all_tensors_of_a_model_and_its_loss_go_there() -> None:
     dataset, loss = images(), nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0]))
     (job,) = clients(Model.of(Scattered(), loss, *dataset.batch(torch.arange(4))), dataset, 1)
     _compare(job(), await on_device(Inline()).run(job))
+
+
+class LikeCudnn(nn.RNN):
+    """Warns of weights that it has to copy, and computes in float16 under any autocast, as cuDNN's layers do."""
+
+    def forward(self, x: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
+        if not x.is_cpu:
+            warnings.warn("RNN module weights are not part of single contiguous chunk of memory.", stacklevel=1)
+        outputs, state = super().forward(x, state)
+        return outputs.half() if torch.is_autocast_enabled(x.device.type) else outputs, state
+
+
+class Recurrent(nn.Module):
+    """The gradients of its recurrent layer are too small for float16."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first, self.rnn = nn.Linear(8, 4), LikeCudnn(4, 3)
+
+    def forward(self, x: Tensor) -> Tensor:
+        rows = self.first(x[:, 0]).transpose(0, 1)
+        return self.rnn(rows, state=rows.new_zeros(1, len(x), 3))[0][-1].float() * 1e-8
+
+
+@pytest.mark.parametrize("precision", ["float32", "bfloat16"])
+def test_a_recurrent_layer_trains_without_float16_and_without_futile_advice(precision: str) -> None:
+    torch.manual_seed(0)
+    dataset = images()
+    bound = Model.of(Recurrent(), nn.functional.cross_entropy, *dataset.batch(torch.arange(4)))
+    work = FitJob(bound.initial, bound, dataset.train, TrainSpec(steps=1, lr=1e8), 0)
+    here = backends.fit_one(work).params - bound.initial
+    with warnings.catch_warnings(action="error"):
+        work = replace(work, spec=replace(work.spec, precision=precision), accelerator=Accelerator(DEVICE))
+        there = backends.fit_one(work).params - bound.initial
+    assert (there - here).norm() < 0.05 * here.norm()

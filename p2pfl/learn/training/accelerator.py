@@ -115,7 +115,7 @@ class Accelerator:
         if device.type == "mps":
             torch.mps.get_rng_state()  # `seeded` leaves out a generator that nobody has used
         if device.type == "cuda":
-            torch.backends.cudnn.deterministic = True  # a training that is repeated after a crash gives the same result
+            torch.backends.cudnn.deterministic = True  # for convolutions; other operations may still vary
         self._fraction = 1.0 if workers == 1 else _DIVIDED / workers
         if workers > 1:
             self._backend.set_per_process_memory_fraction(self._fraction, *(() if device.type == "mps" else (device,)))

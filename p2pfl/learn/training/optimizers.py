@@ -2,7 +2,8 @@
 
 Clients keep this vector between two trainings, and can send it to another process. State that exists for every weight,
 such as Adam's moments, takes a part as long as the model. State that exists for every parameter, such as its count of
-steps, takes one number for each parameter.
+steps, takes one number for each parameter. torch makes no state for a parameter before its first gradient: such a
+parameter has -0.0 in all its places, and starts afresh when it gets one.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from p2pfl.learn.specs import TrainSpec
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-__all__ = ["Slots", "is_mindful", "memory_numel", "optimizer_of", "slots_of"]
+__all__ = ["Slots", "is_mindful", "memory_numel", "optimizer_of", "restore", "slots_of", "take_step"]
+
+_COUNTERS = ("step", "mu_product")  # state that torch usually keeps in host memory
 
 
 def is_mindful(spec: TrainSpec) -> bool:
@@ -48,10 +51,62 @@ def optimizer_of(spec: TrainSpec, weights: Sequence[Tensor], lr: float) -> Optim
     keywords: dict[str, Any] = {"lr": lr, **spec.optimizer_parameters}
     if spec.weight_decay:
         keywords["weight_decay"] = spec.weight_decay
+    if "capturable" in keywords and weights[0].device.type in ("cpu", "mps"):
+        keywords["capturable"] = False  # torch refuses it there, and each host of a course chooses its own device
     try:
         return kind(weights, **keywords)
     except (TypeError, ValueError) as error:
         raise ConfigError(f"train.optimizer {spec.optimizer} does not accept its parameters: {error}") from error
+
+
+def take_step(optimizer: Optimizer, gradients: Sequence[Tensor | None]) -> None:
+    """Update the optimizer's weights as after `loss.backward()`. A weight whose gradient is None stays as it is."""
+    (group,) = optimizer.param_groups
+    weights, fused = group["params"], group.get("fused")
+    if fused or not weights[0].is_cpu or (group.get("foreach") and group.get("nesterov")):
+        gradients = _as_accumulated(weights, gradients)
+    pairs = [*zip(weights, gradients, strict=True)]
+    turns = [pairs]
+    if fused and group.get("momentum"):  # fused SGD cannot mix weights that have a momentum with those that have none
+        turns = [[pair for pair in pairs if bool(optimizer.state.get(pair[0])) is known] for known in (True, False)]
+    for turn in filter(None, turns):
+        for weight, gradient in turn:
+            weight.grad = gradient
+        optimizer.step()
+        optimizer.zero_grad(set_to_none=True)
+
+
+def _as_accumulated(weights: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+    """Gradients with the strides of their weights, and each in its own memory, which `autograd.grad` does not ensure.
+
+    Fused kernels ignore strides. The foreach kernels, which accelerators use by default, are slow if strides differ,
+    and write to the gradients for Nesterov's momentum.
+    """
+    found: list[Tensor | None] = []
+    taken: set[torch.UntypedStorage] = set()
+    for weight, gradient in zip(weights, gradients, strict=True):
+        if gradient is None or gradient.is_sparse:
+            found.append(gradient)
+            continue
+        memory = gradient.untyped_storage()
+        fits = gradient.stride() == weight.stride() and memory not in taken
+        found.append(gradient if fits else torch.empty_like(weight).copy_(gradient))
+        taken.add(memory)
+    return found
+
+
+def restore(optimizer: Optimizer, weight: Tensor, name: str, value: object) -> None:
+    """Set a state variable of a weight, on the device and with the strides that torch would have given it."""
+    if isinstance(value, Tensor):
+        (group,) = optimizer.param_groups
+        beside = group.get("fused") or group.get("capturable") or isinstance(optimizer, torch.optim.ASGD)
+        if name in _COUNTERS and not beside:
+            value = value.cpu()
+        elif value.shape == weight.shape and value.stride() != weight.stride():
+            value = torch.empty_like(weight).copy_(value)
+        else:
+            value = value.to(weight.device)
+    optimizer.state[weight][name] = value
 
 
 class Slots(NamedTuple):
@@ -66,12 +121,15 @@ class Slots(NamedTuple):
 
     def recall(self, memory: Tensor, optimizer: Optimizer, weights: Sequence[Tensor], layout: Layout) -> None:
         """Load the state from `memory` into the optimizer. An empty vector loads nothing."""
-        if memory.numel():
-            for weight, found in zip(weights, self._views(duplicate(memory), layout), strict=True):
-                # torch keeps a parameter's single numbers in host memory, whatever the device
-                optimizer.state[weight].update(
-                    {name: v.cpu() if name in self.single else v for name, v in found.items()}
-                )
+        if not memory.numel():
+            return
+        states = self._views(duplicate(memory), layout)
+        marks = [state[(*self.single, *self.whole)[0]] for state in states]
+        absent = torch.stack([((mark == 0) & mark.signbit()).all() for mark in marks]).cpu().tolist()
+        for weight, state, fresh in zip(weights, states, absent, strict=True):
+            if not fresh:
+                for name, value in state.items():
+                    restore(optimizer, weight, name, value)
 
     def noted(self, optimizer: Optimizer, weights: Sequence[Tensor], layout: Layout) -> Tensor:
         """The optimizer's state as a vector; empty before its first step."""
@@ -79,8 +137,12 @@ class Slots(NamedTuple):
             return empty(0)
         memory = empty(self.numel(layout)).zero_()  # in host memory
         for weight, views in zip(weights, self._views(memory, layout), strict=True):
+            state = optimizer.state.get(weight)
             for name, view in views.items():
-                view.copy_(optimizer.state[weight][name])
+                if state:
+                    view.copy_(state[name].to_dense())  # the momentum of sparse gradients is sparse
+                else:
+                    view.fill_(-0.0)
         return memory
 
     def _views(self, memory: Tensor, layout: Layout) -> list[dict[str, Tensor]]:

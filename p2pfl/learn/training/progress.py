@@ -31,8 +31,10 @@ from p2pfl.journal.trainings import training_name
 from p2pfl.learn.model import Model
 from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import own_buffers
+from p2pfl.learn.seeded import device_generators, set_device_generators
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.batches import Work
+from p2pfl.learn.training.optimizers import restore
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 
 if TYPE_CHECKING:
@@ -143,7 +145,11 @@ class TrainingProgress:
         if self._work.model.may_draw:
             arrays |= _generators()
             plain["generators"] = msgspec.json.encode(_python_generators()).decode()
-        return {"steps": self.steps, **plain, **{name: array.detach().cpu() for name, array in arrays.items()}}
+        return {
+            "steps": self.steps,
+            **plain,
+            **{name: array.detach().cpu() for name, array in arrays.items()},
+        }
 
     def _slots(self) -> dict[str, Any]:
         """The optimizer's state variables: tensors and numbers, by parameter and name."""
@@ -151,7 +157,7 @@ class TrainingProgress:
             return {}
         states = [self._optimizer.state.get(weight, {}) for weight in self._optimizer.param_groups[0]["params"]]
         return {
-            f"slot/{at}/{name}": value
+            f"slot/{at}/{name}": value.to_dense() if isinstance(value, Tensor) else value  # a momentum may be sparse
             for at, slots in enumerate(states)
             for name, value in slots.items()
             if value is not None
@@ -177,7 +183,7 @@ class TrainingProgress:
             if self._optimizer is not None and name.startswith("slot/"):
                 _, at, slot = name.split("/", 2)
                 weight = self._optimizer.param_groups[0]["params"][int(at)]
-                self._optimizer.state[weight][slot] = _beside(weight, slot, value)
+                restore(self._optimizer, weight, slot, value)
         if "generators" in state:
             _draw_on(state)
         self.steps, self.sizes = int(state["steps"]), state["sizes"].tolist()
@@ -195,13 +201,6 @@ def _steps(work: TrainingArguments) -> int:
     plan = Work.of(len(work.shard), spec, work.model.least)
     passes, rest = divmod(plan.steps, max(1, plan.per_pass))
     return spec.repeat * (passes * math.ceil(plan.per_pass / spec.accumulate) + math.ceil(rest / spec.accumulate))
-
-
-def _beside(weight: Tensor, name: str, value: Any) -> Any:
-    """A state variable on the device where torch keeps it: counts of steps stay in host memory."""
-    if not isinstance(value, Tensor) or name == "step":
-        return value
-    return value.to(weight.device)
 
 
 def _buffers(module: nn.Module) -> dict[str, Tensor]:
@@ -225,9 +224,9 @@ def _identity(work: TrainingArguments, tensors: Iterable[str]) -> str:
 
 
 def _generators() -> dict[str, Tensor]:
-    """The states of torch's default generators, for the processor and for GPUs in use."""
-    devices = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
-    return {"generator": torch.random.get_rng_state(), **{f"generator/{at}": one for at, one in enumerate(devices)}}
+    """The states of torch's default generators, for the processor and for the accelerators in use."""
+    devices = {f"generator/{device}": state for device, state in device_generators().items()}
+    return {"generator": torch.random.get_rng_state(), **devices}
 
 
 def _python_generators() -> object:
@@ -242,9 +241,9 @@ def _draw_on(state: Mapping[str, Any]) -> None:
     random.setstate((version, tuple(words), following))
     np.random.set_state(tuple(legacy))
     torch.random.set_rng_state(state["generator"])
-    devices = [state[name] for name in sorted(state) if name.startswith("generator/")]
-    if devices and len(devices) == torch.cuda.device_count():
-        torch.cuda.set_rng_state_all(devices)
+    saved = {name.removeprefix("generator/"): one for name, one in state.items() if name.startswith("generator/")}
+    # Older checkpoints have only the numbers of CUDA's devices.
+    set_device_generators({f"cuda:{name}" if name.isdigit() else name: one for name, one in saved.items()})
 
 
 def _attributes(module: nn.Module) -> Sequence[object]:

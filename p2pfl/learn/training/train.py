@@ -21,7 +21,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.training.accelerator import Accelerator
 from p2pfl.learn.training.batches import Work, batches, repeated, step_rows
-from p2pfl.learn.training.optimizers import optimizer_of, slots_of
+from p2pfl.learn.training.optimizers import optimizer_of, slots_of, take_step
 from p2pfl.learn.training.private import Clipper, PrivateSteps, secret_number
 from p2pfl.learn.training.progress import Checkpoints, TrainingProgress
 from p2pfl.learn.training.sam import climb, norm
@@ -193,10 +193,14 @@ def _fit_privately(work: Fit, private: PrivateSteps) -> FitResult:
 
 
 def _takes_sparse(work: Fit) -> bool:
-    """Whether the optimizer can use the sparse gradients of an embedding. Torch's cannot with any dense term added."""
+    """Whether the optimizer can use the sparse gradients of an embedding.
+
+    Torch's cannot if it is fused, or with any dense term added.
+    """
     spec = work.spec
     if spec.optimizer in ("SGD", "Adagrad"):
-        return not (spec.weight_decay or spec.proximal or work.drift is not None)
+        added = spec.weight_decay or spec.proximal or work.drift is not None
+        return not (added or spec.optimizer_parameters.get("fused"))
     return spec.optimizer in ("sgd", "SparseAdam")
 
 
@@ -409,10 +413,7 @@ def _torch_optim(run: _Run, spec: TrainSpec, lr: float) -> Stepper:
                 gradients = torch._foreach_add(gradients, torch._foreach_sub(run.weights, starts), alpha=spec.proximal)
             if drifts is not None:
                 gradients = torch._foreach_add(gradients, drifts)
-        for at, (weight, gradient) in enumerate(zip(run.weights, gradients, strict=True)):
-            weight.grad = None if at in idle else gradient
-        optimizer.step()
-        optimizer.zero_grad(set_to_none=True)
+        take_step(optimizer, [None if at in idle else gradient for at, gradient in enumerate(gradients)])
 
     return Stepper(
         step, lambda: None if slots is None else slots.noted(optimizer, run.weights, layout), optimizer=optimizer

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from dataclasses import replace
 
 import pytest
@@ -12,10 +13,15 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.params import bind, flatten
 from p2pfl.learn.specs import ModelSpec, TrainSpec
+from p2pfl.learn.training import train
+from p2pfl.learn.training.accelerator import Accelerator
 from p2pfl.learn.training.backends import fit_one
-from p2pfl.learn.training.optimizers import Slots, is_mindful, memory_numel, optimizer_of, slots_of
+from p2pfl.learn.training.optimizers import Slots, is_mindful, memory_numel, optimizer_of, slots_of, take_step
+from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import Fit
 from tests.compute.kit import blobs
+from tests.learn.pretend_device import DEVICE
+from tests.learn.training.test_progress import killed_after
 
 DATA = blobs()
 KINDS = {
@@ -110,3 +116,122 @@ def test_training_of_ones_own_cannot_be_carried_on(tmp_path):
     model, spec = model_of(), TrainSpec(function=f"{tmp_path}/own.py:fit")
     with pytest.raises(ConfigError, match=r"set course\.carry to false$"):
         fit_one(Fit(model.initial, model, DATA.train, spec, 0, memory=torch.empty(0)))
+
+
+class Awkward(nn.Module):
+    """Has gradients that are transposed, expanded, shared and sparse, a layer for some batches, and a spare one."""
+
+    def __init__(self, *, sparse: bool = False) -> None:
+        super().__init__()
+        self.turned, self.places = nn.Parameter(torch.randn(8, 2) / 2), nn.Parameter(torch.randn(1, 2, 2, 2) / 2)
+        self.one, self.other, self.summed = (nn.Parameter(torch.randn(3) / 2) for _ in range(3))
+        self.table = nn.Embedding(2, 3, sparse=sparse)
+        self.out, self.sometimes, self.spare = nn.Linear(8, 3), nn.Linear(2, 3), nn.Linear(2, 3)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        hidden = torch.einsum("bi,oi->bo", x, self.turned).reshape(-1, 2, 2, 2) + self.places
+        outputs = self.out(hidden.flatten(1).tanh()) * self.summed.sum() + (self.one + self.other)
+        outputs = outputs + self.table((x[:, 0] > 0).long())
+        return outputs + self.sometimes(x) if len(x) == 12 else outputs
+
+
+MOMENTUM = {"momentum": 0.8, "dampening": 0.5}
+VARIANTS = [
+    *((name, {}) for name in ("ASGD", "Adadelta", "Adagrad", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Rprop")),
+    *((name, {"fused": True}) for name in ("Adagrad", "Adam", "AdamW")),
+    ("SGD", MOMENTUM),
+    ("SGD", {**MOMENTUM, "fused": True}),
+    ("SGD", {"momentum": 0.8, "nesterov": True, "foreach": True}),
+]
+
+
+@pytest.mark.filterwarnings("ignore:Sparse invariant checks")  # from torch's Adagrad
+@pytest.mark.parametrize(("name", "parameters"), VARIANTS, ids=str)
+def test_rounds_with_awkward_gradients_and_idle_layers_equal_a_torch_loop(name, parameters):
+    torch.manual_seed(0)
+    module = Awkward(sparse=name in ("SGD", "Adagrad") and "foreach" not in parameters)
+    twin = copy.deepcopy(module)
+    twin.table.sparse = False
+    model, spec = model_of(module), spec_of(2, optimizer=name, optimizer_parameters=parameters)
+    oracles = [getattr(torch.optim, name)([weight], lr=spec.lr, **parameters) for weight in twin.parameters()]
+    flat, memory = model.initial, torch.empty(0)
+    for size in 24, 12, 24, 12:
+        shard = replace(DATA.train, indices=DATA.train.indices[:size])
+        found = fit_one(Fit(flat, model, shard, spec, size, memory=memory))
+        flat, memory = found.params, found.memory
+        x, y = DATA.batch(shard.indices)
+        for _ in range(2):
+            twin.zero_grad()
+            nn.functional.cross_entropy(twin(x), y).backward()
+            for oracle in oracles:
+                oracle.step()
+    torch.testing.assert_close(flat, flatten(twin), rtol=0, atol=2e-5)
+
+
+@pytest.mark.parametrize("more", [{"sam_rho": 0.1}, {"clip": 0.1}, {"proximal": 0.5}, {"accumulate": 2}], ids=str)
+def test_a_fused_optimizer_takes_the_usual_steps_with_other_settings(more):
+    torch.manual_seed(0)
+    model, spec = model_of(Awkward()), TrainSpec(epochs=2, batch_size=8, lr=0.01, optimizer="AdamW", **more)
+    usual, fused = (
+        fit_one(Fit(model.initial, model, DATA.train, replace(spec, optimizer_parameters=given), 0)).params
+        for given in ({}, {"fused": True})
+    )
+    torch.testing.assert_close(fused, usual, rtol=0, atol=1e-5)
+
+
+def test_a_momentum_of_zero_is_not_taken_for_none():
+    model, spec = model_of(), spec_of(optimizer="SGD", optimizer_parameters=MOMENTUM)
+    fresh, rested = (
+        fit_one(Fit(model.initial, model, DATA.train, replace(spec, steps=1), 0, memory=memory)).params - model.initial
+        for memory in (torch.empty(0), torch.zeros(model.layout.numel))
+    )
+    torch.testing.assert_close(rested, fresh / 2)  # torch dampens all gradients but the first
+
+
+@pytest.mark.parametrize(
+    ("name", "parameters"),
+    [("AdamW", {}), ("NAdam", {}), ("ASGD", {}), ("Adam", {"fused": True}), ("NAdam", {"capturable": True})],
+    ids=str,
+)
+@pytest.mark.parametrize("carried", [True, False], ids=["carry", "checkpoint"])
+def test_restored_state_is_on_the_devices_that_torch_chooses(name, parameters, carried, tmp_path, monkeypatch):
+    model, seen = model_of(), []
+
+    def spied(optimizer, gradients):
+        before = devices_in(optimizer)
+        take_step(optimizer, gradients)
+        seen.append(before or devices_in(optimizer))
+
+    def devices_in(optimizer):
+        return [{slot: value.device.type for slot, value in state.items()} for state in optimizer.state.values()]
+
+    monkeypatch.setattr(train, "take_step", spied)
+    spec = spec_of(optimizer=name, optimizer_parameters=parameters)
+    work = Fit(model.initial, model, DATA.train, spec, 0, memory=torch.empty(0), accelerator=Accelerator(DEVICE))
+    if carried:
+        fit_one(replace(work, memory=fit_one(work).memory))
+    else:
+        work = replace(work, checkpoints=Checkpoints(str(tmp_path), 0.0))
+        killed_after(1, work, monkeypatch)
+        fit_one(work)
+    assert len(seen) == (6 if carried else 3) and all(each == seen[0] for each in seen)
+    assert (seen[0][0]["step"] == "cpu") is (name != "ASGD" and not parameters)
+
+
+def test_a_capturable_optimizer_also_trains_on_a_host_without_a_gpu():
+    model = model_of()
+    usual, capturable = (
+        fit_one(Fit(model.initial, model, DATA.train, spec_of(optimizer="Adam", optimizer_parameters=given), 0)).params
+        for given in ({}, {"capturable": True})
+    )
+    assert torch.equal(usual, capturable)
+
+
+@pytest.mark.parametrize(("name", "parameters"), [("AdamW", {"fused": True}), ("SGD", MOMENTUM)], ids=str)
+def test_a_checkpoint_keeps_awkward_state(name, parameters, tmp_path, monkeypatch):
+    torch.manual_seed(0)
+    model, spec = model_of(Awkward(sparse=True)), spec_of(5, optimizer=name, optimizer_parameters=parameters)
+    work = Fit(model.initial, model, DATA.train, spec, 0, checkpoints=Checkpoints(str(tmp_path), 0.0))
+    killed_after(1, work, monkeypatch)
+    expected = fit_one(replace(work, checkpoints=None)).params
+    torch.testing.assert_close(fit_one(work).params, expected, rtol=0, atol=1e-6 if name == "SGD" else 0)

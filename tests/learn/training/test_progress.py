@@ -18,6 +18,7 @@ from p2pfl.errors import JournalError
 from p2pfl.journal.disk import Folder
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
+from p2pfl.learn.training import progress
 from p2pfl.learn.training.backends import fit_one, tier_of
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import Fit, FitResult
@@ -187,3 +188,42 @@ def test_a_damaged_checkpoint_or_a_full_disk_costs_only_time(
     first, second, *_ = (record.getMessage() for record in caplog.records if record.levelno == logging.WARNING)
     assert "begins again, because its checkpoint is damaged" in first
     assert "would begin again after a crash: no space left" in second
+
+
+@pytest.mark.parametrize(
+    ("kind", "count", "older"), [("cuda", 12, False), ("cuda", 12, True), ("xpu", 2, False), ("mps", 1, False)]
+)
+def test_the_generators_of_accelerators_continue(
+    kind: str, count: int, older: bool, digits: Dataset, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generators = [torch.Generator() for _ in range(count)]
+
+    class Drawing(Noisy):
+        """Draws another amount of numbers on each device."""
+
+        def forward(self, x: Tensor) -> Tensor:
+            drawn = [torch.rand(at + 1, generator=each) for at, each in enumerate(generators)]
+            return super().forward(x * torch.cat(drawn).mean())
+
+    def seed(seed: int) -> None:
+        for each in generators:
+            each.manual_seed(seed)
+
+    model, backend = bound(Drawing(), digits), torch.get_device_module(kind)
+    functions = {
+        "get_rng_state": lambda device: generators[device.index].get_state(),
+        "set_rng_state": lambda state, device: generators[device.index].set_state(state),
+    }
+    if kind == "mps":
+        functions |= {"_default_mps_generator": generators[0], "manual_seed": seed}
+    else:
+        functions |= {"is_initialized": lambda: True, "device_count": lambda: count, "manual_seed_all": seed}
+    for name, function in functions.items():
+        monkeypatch.setattr(backend, name, function)
+    if older:
+        monkeypatch.setattr(
+            progress, "device_generators", lambda: {str(at): each.get_state() for at, each in enumerate(generators)}
+        )
+    before = [each.get_state() for each in generators]
+    check(model, digits, tmp_path, monkeypatch)
+    assert all(torch.equal(each.get_state(), state) for each, state in zip(generators, before, strict=True))

@@ -31,6 +31,7 @@ from p2pfl.learn.live_store import LiveStore
 from p2pfl.learn.memory import file_backed
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import has_lazy_layers, refuse_cached, with_channels
+from p2pfl.learn.models.pretrained import check_texts
 from p2pfl.learn.module_state import ModuleState, Writes, computed
 from p2pfl.learn.params import Layout, attach, flatten, is_finite, own_buffers
 from p2pfl.learn.seeded import drawn_from, seeded, seeded_in_case
@@ -386,6 +387,7 @@ def build_model(
     if data is not None and data.augment:
         task = task.augmented(Augmentation.of(data.augment, kind))
     module, trial = build_module(spec, with_channels(task.arguments(kind), kind), seed), trial_batches(task, dataset)
+    check_texts(module, dataset)
     with seeded(seed + 1), _explained(module, trial[0]):
         if trial[0].graph:
             refuse_cached(module)
@@ -428,7 +430,9 @@ def trial_batches(task: Task, dataset: Dataset) -> tuple[Batch, Batch]:
         raise
     except Exception as error:  # the user's own task or data set may raise anything
         raise ConfigError(f"no batch can be made of {dataset.name}: {error!r}; check data.task and the data") from error
-    classes = dataset.vocabulary or len(dataset.classes)
+    classes = len(dataset.classes)
+    if dataset.vocabulary:  # a tokenizer may have tokens that no text uses, and that its own model lacks
+        classes = 1 + max(0, int(dataset.y.max()))
     if classes and isinstance(task, ClassificationTask) and not batch.targets.is_floating_point():
         batch = replace(batch, targets=batch.targets.clone())
         batch.targets[-1] = classes - 1  # makes a model with too few outputs fail here

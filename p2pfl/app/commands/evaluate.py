@@ -35,6 +35,7 @@ from p2pfl.learn.evaluation.answers import check_language_metrics
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.evaluation.metrics import check_metrics, measure
 from p2pfl.learn.model import Model
+from p2pfl.learn.models.pretrained import check_texts
 from p2pfl.learn.specs import OF_ANSWERS, MetricsSpec
 from p2pfl.text import json_line, one_line
 
@@ -136,6 +137,7 @@ def _measured(options: argparse.Namespace, config: Config[Any], model: Model, pa
     own = config.metrics.own
     if options.into:
         model = put_into(open_run(options.run, options.code, options.seat), options.into).model
+    check_texts(model.module, shard.dataset)
     if options.metrics:
         own = MetricsSpec(tuple(options.metrics)).own
         check_metrics(own, shard.dataset)

@@ -44,7 +44,7 @@ from p2pfl.learn.evaluation.answers import check_language_metrics
 from p2pfl.learn.evaluation.metrics import check_metrics
 from p2pfl.learn.import_path import failure_of
 from p2pfl.learn.model import LOSSES, Model, build_model
-from p2pfl.learn.models.pretrained import check_tokenizer
+from p2pfl.learn.models.pretrained import check_tokenizer, packing_notes
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.tasks.table import task_name
 from p2pfl.learn.training.backends import Tier, gains_together, tier_of
@@ -416,6 +416,7 @@ def data_notes(setup: Setup) -> list[str]:
     read += [] if setup.variants is None else setup.variants.notes()
     if config.partition.exchanges_sums:
         read.append("before round 1, sites get sums of the features of each other's nodes, and learn their degrees")
+    read += packing_notes(setup.model.module, dataset)
     return [*summary(dataset.columns), *read, *crossing_notes(dataset, config.partition), *_output_notes(setup)]
 
 

@@ -33,8 +33,8 @@ def emulator_command(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     _require_new(options.to)
     model = load_language_model(options.model, "MODEL")
-    count = model.config.num_hidden_layers
     kept = emulator_of(model, options.ends, options.keep)
+    count = kept[-1] + 1
     save_pretrained(model, options.to)
     sys.stdout.write(
         f"wrote {options.to}, with the embeddings and {len(kept)} of {count} layers: {', '.join(map(str, kept))}\n"

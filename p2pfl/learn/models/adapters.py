@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -19,6 +20,7 @@ from torch import nn
 from p2pfl.data.specs import choose
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
 from p2pfl.learn.models.emulator import train_ends
+from p2pfl.learn.models.text_parts import text_body, text_settings
 
 __all__ = ["Adapters", "linear_layers", "saved_name"]
 
@@ -91,7 +93,7 @@ class Adapters:
         return model
 
     def _ia3(self, peft: Any, model: Any) -> Any:
-        kind = model.config.model_type
+        kind = text_settings(model).model_type
         names = self.modules or peft.utils.TRANSFORMERS_MODELS_TO_IA3_TARGET_MODULES_MAPPING.get(kind, ())
         require(bool(names), f"peft does not know where ia3 belongs in a {kind}; set model.parameters.modules")
         layers = _chosen(model, names)
@@ -119,15 +121,35 @@ def saved_name(name: str) -> str:
 
 
 def linear_layers(module: nn.Module) -> dict[str, Any]:
-    """The linear layers of a module by name. GPT-2 calls them Conv1D, and keeps their weights transposed."""
-    # peft's wrappers are called Linear, too
-    inner = ((name, layer) for name, layer in module.named_modules() if not hasattr(layer, "base_layer"))
-    return {name: layer for name, layer in inner if type(layer).__name__ in ("Linear", "Conv1D")}
+    """The linear layers of a module by name, without those whose owner uses the weight and never calls them."""
+    uncalled = {each.out_proj for each in module.modules() if isinstance(each, nn.MultiheadAttention)}
+    return {name: layer for name, layer in module.named_modules() if layer not in uncalled and _is_linear(layer)}
+
+
+def _is_linear(layer: nn.Module) -> bool:
+    """Whether a layer multiplies by its matrix, and adds its bias. GPT-2's Conv1D keeps the matrix transposed.
+
+    A subclass with a forward of its own is tried: that of Falcon is linear, but routers of experts are not.
+    """
+    if not isinstance(layer, nn.Linear):
+        return isinstance(layer, getattr(sys.modules.get("transformers.pytorch_utils"), "Conv1D", ()))
+    packed = type(layer.weight) is not nn.Parameter  # as by bitsandbytes, so there is no matrix to compare with
+    if type(layer).forward is nn.Linear.forward or packed:
+        return True
+    inputs = torch.linspace(-1, 2, layer.in_features)[None].to(layer.weight)
+    with torch.random.fork_rng(devices=[]), torch.no_grad():
+        try:
+            found = layer(inputs)
+        except (TypeError, ValueError, IndexError, RuntimeError):  # it takes something else than vectors
+            return False
+        wanted = nn.functional.linear(inputs, layer.weight, layer.bias)
+    alike = isinstance(found, torch.Tensor) and (found.shape, found.dtype) == (wanted.shape, wanted.dtype)
+    return alike and bool((found - wanted).norm() <= 0.02 * wanted.norm())  # bfloat16 rounds by 0.004
 
 
 def _chosen(model: Any, modules: str | Sequence[str]) -> dict[str, Any]:
     """The linear layers below the model's head whose names end in one of `modules`; all if it is empty."""
-    body = set(model.base_model.modules())
+    body = set(text_body(model).modules())
     layers = {name: layer for name, layer in linear_layers(model).items() if layer in body}
     ends = tuple(f".{end}" for end in (modules.replace(",", " ").split() if isinstance(modules, str) else modules))
     for end in ends:

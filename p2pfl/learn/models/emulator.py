@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 
 from p2pfl.errors import ConfigError, require
+from p2pfl.learn.models.text_parts import text_body, text_settings
 
 __all__ = ["emulator_of", "ends_of", "kept_layers", "train_ends"]
 
@@ -18,8 +19,8 @@ _ENDS = "emulator_ends"  # in the configuration of an emulator
 
 
 def _layers(model: Any) -> nn.ModuleList:
-    count = getattr(model.config, "num_hidden_layers", 0)
-    for module in model.base_model.modules():
+    count = getattr(text_settings(model), "num_hidden_layers", 0)
+    for module in text_body(model).modules():
         if isinstance(module, nn.ModuleList) and len(module) == count:
             return module
     raise ConfigError(f"{model.name_or_path} has no single stack of layers, so it has no ends; name another model")
@@ -39,17 +40,17 @@ def kept_layers(count: int, ends: int, keep: float) -> list[int]:
 
 def emulator_of(model: Any, ends: int, keep: float) -> list[int]:
     """Drop layers from the middle of a model of `transformers`, and return the places of those that stay."""
-    layers = _layers(model)
+    layers, settings = _layers(model), text_settings(model)
     count = len(layers)
     require(0 < 2 * ends < count, f"--ends is {ends}, but the model has {count} layers; give 1 to {(count - 1) // 2}")
     require(0 < keep <= 1, f"--keep is {keep}; give a share above 0, up to 1")
     kept = kept_layers(count, ends, keep)
     for place in sorted({*range(count)} - {*kept}, reverse=True):
         del layers[place]
-    for name, value in model.config.to_dict().items():  # such as the kind of each layer's attention
+    for name, value in settings.to_dict().items():  # such as the kind of each layer's attention
         if "layer" in name and isinstance(value, list) and len(value) == count:
-            setattr(model.config, name, [value[place] for place in kept])
-    model.config.num_hidden_layers = len(kept)
+            setattr(settings, name, [value[place] for place in kept])
+    settings.num_hidden_layers = len(kept)
     setattr(model.config, _ENDS, ends)
     return kept
 

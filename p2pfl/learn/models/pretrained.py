@@ -19,25 +19,31 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from p2pfl.data.dataset import Dataset
 from p2pfl.data.specs import choose
 from p2pfl.data.tokens import PADDING, has_tokenizer, import_transformers, same_tokens
 from p2pfl.errors import ConfigError, pip_install, require, unknown
 from p2pfl.learn.models.adapters import Adapters, linear_layers, saved_name
 from p2pfl.learn.models.hub_code import plain_config, without_hub_code
+from p2pfl.learn.models.packing import PackingProbe, in_own_rows, is_packed, places_of
 from p2pfl.learn.models.quantized import QUANTIZED, quantize
 from p2pfl.learn.models.saved_names import SavedNames
+from p2pfl.learn.models.text_parts import has_position_table, longest_input, text_body, text_settings
 
 __all__ = [
     "ImageClassifier",
     "LanguageModel",
     "TextClassifier",
+    "check_texts",
     "check_tokenizer",
     "load_language_model",
+    "packing_notes",
     "write_pretrained",
 ]
 
 _OF_TOKENIZERS = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "chat_template.jinja")
 _TOGETHER = 32  # texts that a classifier evaluates at once
+_ROWS = 4096  # of a data set that are checked at once
 
 
 class _Pretrained(SavedNames):
@@ -52,7 +58,9 @@ class _Pretrained(SavedNames):
         """`head`: the names of layers that train as a whole, beside the adapters."""
         super().__init__()
         self.virtual = adapters.virtual
-        self.positions = getattr(model.config, "max_position_embeddings", math.inf) - self.virtual
+        self.positions = longest_input(model) - self.virtual
+        self.longest = self.positions  # of an example that can be computed at all
+        self.vocabulary = getattr(text_settings(model), "vocab_size", math.inf)
         self._settings: dict[str, Any] = {}
         if checkpointing:
             able = model.supports_gradient_checkpointing
@@ -61,10 +69,15 @@ class _Pretrained(SavedNames):
             (enable or model.gradient_checkpointing_enable)({"use_reentrant": False})
             model.disable_input_require_grads()  # only the reentrant kind needs them
         body = model.base_model
+        if (text := text_body(model)) is not body:  # no text reaches the other parts, so they are not sent
+            for weight in {*body.parameters()} - {*text.parameters()}:
+                weight.requires_grad_(False)
         if adapters.rank:
             with without_hub_code():  # peft imports bitsandbytes
                 model, self._settings = adapters.add_to(model)
-            self._settings |= {"modules_to_save": list(head)} if head else {}
+            # peft 0.18 would take a name such as "dropout" for its own "lora_dropout", too
+            saved = [name for name in head if [*model.get_submodule(name).parameters()]]
+            self._settings |= {"modules_to_save": saved} if saved else {}
         for layer in map(model.get_submodule, head):
             layer.requires_grad_()
             if base != "float32":
@@ -89,6 +102,20 @@ class _Pretrained(SavedNames):
         """The settings with which `PeftModel.from_pretrained` finds the places of the adapters; empty without any."""
         usage = {"task_type": self.task, "base_model_name_or_path": self.model.name_or_path, "inference_mode": True}
         return self._settings | usage if self._settings else {}
+
+    def check_tokens(self, tokens: Tensor) -> None:
+        """Raise ConfigError if rows in host memory have a token without an embedding, or too long an example."""
+        name, highest = self.model.name_or_path, int(tokens.max())
+        if highest >= self.vocabulary:
+            raise ConfigError(
+                f"data.tokenizer makes the token {highest}, but {name} knows only those below {self.vocabulary}; name "
+                "the model's own tokenizer, and remove marks for images or sound from the texts"
+            )
+        if tokens.shape[1] > self.longest and (length := 1 + int(places_of(tokens).max())) > self.longest:
+            raise ConfigError(
+                f"data.window lets a text have {length} tokens, but {name} takes at most {self.longest}; shorten the "
+                f"text, or train with a window of {self.longest}"
+            )
 
 
 def _in_float32(layer: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
@@ -124,6 +151,29 @@ def check_tokenizer(module: nn.Module, tokenizer: str) -> None:
         require(same_tokens(own, tokenizer), f"{sentence}; set it to {own!r}")
 
 
+def check_texts(module: nn.Module, dataset: Dataset) -> None:
+    """Raise ConfigError if a pretrained model cannot take all texts of a data set."""
+    if isinstance(module, LanguageModel | TextClassifier):
+        for tokens in _token_rows(dataset, targets=isinstance(module, LanguageModel)):
+            module.check_tokens(tokens)
+
+
+def packing_notes(module: nn.Module, dataset: Dataset) -> list[str]:
+    """A note if the examples are packed, but the model cannot compute them so."""
+    if not isinstance(module, LanguageModel) or module.packs or module.virtual:
+        return []
+    mixes = f"{module.model.name_or_path} cannot keep apart examples that share a row"
+    return [f"{mixes}, so each is computed in a row of its own"] * any(map(is_packed, _token_rows(dataset)))
+
+
+def _token_rows(dataset: Dataset, *, targets: bool = False) -> Iterator[Tensor]:
+    """The inputs in parts, if they are rows of tokens; with `targets`, these too."""
+    if dataset.store is None and dataset.x.dim() == 2 and not dataset.x.is_floating_point():
+        for begin in range(0, len(dataset.x), _ROWS):
+            x, y = dataset.batch(torch.arange(begin, min(begin + _ROWS, len(dataset.x))))
+            yield from (x, y.reshape(-1, 1)) if targets else (x,)
+
+
 class LanguageModel(_Pretrained):
     """A causal language model: predicts the next token at every position."""
 
@@ -141,16 +191,30 @@ class LanguageModel(_Pretrained):
     ) -> None:
         """`pretrained`: a causal language model of the Hugging Face hub, or its folder. `base`: the form of the frozen
         weights. `checkpointing`: compute activations again in the backward pass. For the others, see `Adapters`.
+
+        `outputs`, the size of the tokenizer, may exceed the model's vocabulary; see `check_texts`.
         """
         adapters = _adapters(base, checkpointing, rank=rank, **settings)
-        super().__init__(_load("AutoModelForCausalLM", pretrained, base), adapters, base, checkpointing)
-        rates = (value for name, value in self.model.config.to_dict().items() if "drop" in name)
+        model = _load("AutoModelForCausalLM", pretrained, base)
+        super().__init__(model, adapters, base, checkpointing)
+        rates = (value for name, value in text_settings(model).to_dict().items() if "drop" in name)
         self._has_dropout = any(isinstance(rate, float) and rate > 0 for rate in rates)
-        tokens = self.model.config.vocab_size
-        require(
-            outputs <= tokens,
-            f"data.tokenizer has {outputs} tokens, but {pretrained} knows {tokens}; name the model's own tokenizer",
-        )
+        if not has_position_table(model):
+            self.longest = math.inf
+        self.packs = self._probed(torch.float32 if base == "float32" else torch.bfloat16)
+        """Whether the model itself keeps apart the examples of a row."""
+
+    def _probed(self, dtype: torch.dtype) -> bool:
+        """Try the model, and return `packs`. Raises ConfigError if it looks ahead, which nothing can prevent."""
+        modes = {layer: layer.training for layer in self.modules()}
+        with torch.random.fork_rng(devices=[]), torch.no_grad():
+            probe = PackingProbe(self.eval()._logits, int(self.vocabulary), dtype)
+            causal, packs = probe.is_causal(), not self.virtual and probe.separates()  # each needs the learned tokens
+        for layer, training in modes.items():
+            layer.training = training
+        sees = f"model.parameters.pretrained {self.model.name_or_path!r} sees the tokens that it should predict"
+        require(causal, f"{sees}; name a causal language model, or set model.name to text-classifier")
+        return packs
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Logits (rows, vocabulary, positions) of the next tokens, in the shape that cross_entropy takes.
@@ -159,20 +223,18 @@ class LanguageModel(_Pretrained):
         separates examples that share a row: each of them sees only itself. Positions that are padding in all rows
         are not computed, except in a training with dropout, whose draws depend on the shape.
         """
-        width = tokens.shape[1]
-        if not (self.training and self._has_dropout):
-            tokens = tokens[:, : 1 + int(tokens.ge(0).any(0).cumsum(0).argmax())]
-        places = _places(tokens)
-        if places is None:
+        width, rows = tokens.shape[1], tokens.cpu()  # waits for a device, as the shapes depend on the tokens
+        self.check_tokens(rows)
+        packed = is_packed(rows)
+        if not (self.training and self._has_dropout and (packed or width <= self.longest)):
+            used = 1 + int(rows.ge(0).any(0).cumsum(0).argmax())
+            tokens, rows = tokens[:, :used], rows[:, :used]
+        if not packed:
             logits = self._logits(tokens)
-        elif self.virtual:  # each example needs the learned tokens before it, and so a row of its own
-            present = tokens >= 0
-            rows = ((present & (places == 0)).flatten().cumsum(0) - 1).view_as(tokens)
-            alone = tokens.new_zeros(int(rows.max()) + 1, int(places.max()) + 1)
-            alone[rows[present], places[present]] = tokens[present]
-            logits = self._logits(alone)[rows, places]
+        elif self.packs:
+            logits = self._logits(tokens, position_ids=places_of(tokens))
         else:
-            logits = self._logits(tokens, position_ids=places)
+            logits = in_own_rows(self._logits, rows, tokens.device, by_length=not self.virtual)
         if tokens.shape[1] < width:
             logits = functional.pad(logits, (0, 0, 0, width - tokens.shape[1]))
         return logits.float().transpose(1, 2)
@@ -207,19 +269,6 @@ class LanguageModel(_Pretrained):
         return [*found[:, width:].cpu().tolist()]
 
 
-def _places(tokens: Tensor) -> Tensor | None:
-    """The place of each token in its example, from 0; None if every row has a single example.
-
-    `transformers` keeps examples apart wherever places do not go on by one.
-    """
-    padding = tokens < 0
-    if not bool((padding[:, :-1] & ~padding[:, 1:]).any()):
-        return None
-    every = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
-    begun = (every + 1).where(padding, 0).cummax(1).values  # the place after the last padding
-    return (every - begun).clamp(min=0)
-
-
 class TextClassifier(_Pretrained):
     """Classifies texts by a new last layer, which trains along with the adapters."""
 
@@ -242,7 +291,7 @@ class TextClassifier(_Pretrained):
         model = _load("AutoModelForSequenceClassification", pretrained, base, num_labels=outputs)
         head = [name for name, _ in model.named_children() if name != model.base_model_prefix]
         super().__init__(model, adapters, base, checkpointing, head)
-        self.padding = self.model.config.pad_token_id
+        self.padding = text_settings(self.model).pad_token_id
         most, window = self.positions, math.prod(input_shape)
         require(window <= most, f"data.window is {window}, but {pretrained} takes at most {most} tokens; lower it")
         require(
@@ -252,13 +301,16 @@ class TextClassifier(_Pretrained):
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Logits (rows, classes). An evaluation takes texts of similar lengths together, so few tokens are padding."""
+        rows = tokens.cpu()  # waits for a device, as the shapes depend on the tokens
+        self.check_tokens(rows)
+        lengths = rows.ge(0).sum(1)
         if self.training or len(tokens) <= _TOGETHER:
-            return self._logits(tokens)
+            return self._logits(tokens[:, : int(lengths.max())])
         order = tokens.ge(0).sum(1).argsort(stable=True)
-        return torch.cat([self._logits(tokens[rows]) for rows in torch.split(order, _TOGETHER)])[order.argsort()]
+        groups = zip(torch.split(order, _TOGETHER), torch.split(lengths.sort().values, _TOGETHER), strict=True)
+        return torch.cat([self._logits(tokens[some, : int(sizes[-1])]) for some, sizes in groups])[order.argsort()]
 
     def _logits(self, tokens: Tensor) -> Tensor:
-        tokens = tokens[:, : int(tokens.ge(0).sum(1).max())]  # cut off the padding that all rows have
         present = tokens.ge(0)
         logits: Tensor = self.model(tokens.where(present, self.padding), attention_mask=present.long()).logits
         return logits
@@ -291,7 +343,8 @@ class ImageClassifier(_Pretrained):
         require(not rank or bool(linear_layers(model.base_model)), lacks)
         head = [name for name, _ in model.named_children() if name != model.base_model_prefix]
         super().__init__(model, adapters, base, checkpointing, head)
-        self.channels, size = getattr(model.config, "num_channels", 3), getattr(model.config, "image_size", None)
+        vision = getattr(model.config, "vision_config", model.config)
+        self.channels, size = getattr(vision, "num_channels", 3), getattr(vision, "image_size", None)
         channels = f"the images have {input_shape[0]} channels, but {pretrained} takes {self.channels}"
         require(input_shape[0] in (1, self.channels), f"{channels}; change data.colour")
         self.size = (size, size) if isinstance(size, int) else tuple(size or input_shape[1:])
@@ -301,9 +354,15 @@ class ImageClassifier(_Pretrained):
         """Logits (rows, classes)."""
         if images.shape[2:] != self.size:
             images = functional.interpolate(images, self.size, mode="bilinear", antialias=True)
-        mean, deviation = (images.new_tensor(each).view(-1, 1, 1) for each in self.scale)
+        mean, deviation = (_by_channel(images, each) for each in self.scale)
         logits: Tensor = self.model((images.expand(-1, self.channels, -1, -1) - mean) / deviation).logits
         return logits.float()
+
+
+def _by_channel(images: Tensor, values: float | Sequence[float]) -> Tensor:
+    """Numbers as (channels, 1, 1), made on the device of the images. A copy from the host would wait for it."""
+    numbers = values if isinstance(values, Sequence) else [values]
+    return torch.stack([images.new_full((1, 1), each) for each in numbers])
 
 
 def _pixel_scale(name: str) -> tuple[Any, Any]:

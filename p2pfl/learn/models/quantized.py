@@ -26,8 +26,10 @@ _BLOCK = 64  # weights that share a scale in nf4; in int8, a row does
 
 def quantize(module: nn.Module, form: str) -> None:
     """Replace the frozen linear layers of a module. `form`: one of QUANTIZED. Raises MissingPackage."""
-    for name in [name for name, layer in linear_layers(module).items() if not layer.weight.requires_grad]:
-        module.set_submodule(name, _QuantizedLinear(module.get_submodule(name), form))
+    for name in [*linear_layers(module)]:
+        layer: Any = module.get_submodule(name)
+        if type(layer.weight) is nn.Parameter and not layer.weight.requires_grad:  # other types are quantized already
+            module.set_submodule(name, _QuantizedLinear(layer, form))
 
 
 def _functions() -> Any:

@@ -10,7 +10,9 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.course.permission import reaches
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
+from p2pfl.learn.model import Model
 from p2pfl.learn.models.builtin import MODELS
+from tests.learn.pretend_device import BACKEND, DEVICE
 
 
 @pytest.mark.parametrize(
@@ -88,3 +90,22 @@ def test_pretrained_weights_need_permission(parameters: dict[str, str]) -> None:
         {"course": {"name": "fedavg"}, "model": {"name": "image-classifier", "parameters": parameters}}
     )
     assert [each.field for each in reaches(config)] == ["model.parameters.pretrained"]
+
+
+def test_a_pretrained_classifier_does_not_wait_for_a_device(tmp_path: Path) -> None:
+    images = torch.rand(2, 3, 16, 16)
+    module = MODELS["image-classifier"](3, (3, 16, 16), save_vit(tmp_path))
+    model = Model.of(module, nn.functional.cross_entropy, images, torch.arange(2))
+    there, moved = model.copy(DEVICE).module, images.to(DEVICE)
+    before = BACKEND.waits
+    there(moved)
+    assert BACKEND.waits == before
+
+
+def test_a_pretrained_classifier_finds_the_size_of_images_in_nested_settings(tmp_path: Path) -> None:
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    folder = save_vit(tmp_path)
+    config = transformers.CLIPConfig(text_config=sizes, vision_config={"image_size": 16, "patch_size": 8, **sizes})
+    transformers.CLIPForImageClassification(config).save_pretrained(folder)
+    assert MODELS["image-classifier"](3, (1, 8, 8), folder, rank=0)(torch.rand(2, 1, 8, 8)).shape == (2, 3)

@@ -153,8 +153,6 @@ def test_a_tokenizer_of_another_model_is_refused(llama: str, bert: str, tmp_path
 
 
 def test_mistakes_get_one_sentence(llama: str, bert: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ConfigError, match=r"data.tokenizer has 99 tokens"):
-        LanguageModel(99, llama)
     with pytest.raises(ConfigError, match=r"no padding token"):
         TextClassifier(3, llama)
     with pytest.raises(ConfigError, match=r"data.window is 10000"):

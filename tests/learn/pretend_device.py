@@ -1,11 +1,13 @@
-"""A device for tests, named `pretend`: it computes on the CPU, and rejects tensors of other devices, as CUDA does.
+"""A device for tests, named `pretend`: it computes on the CPU, and refuses what CUDA or mps would refuse.
 
 Importing this module registers it with torch, once in a process. There are two of them. They count how often the host
-would have to wait for a real device, and reject a tensor from another stream whose use was not recorded.
+would have to wait for a real device. test_pretend_device.py has an example of each rule.
 """
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -19,8 +21,9 @@ __all__ = ["BACKEND", "DEVICE", "PretendTensor", "plug_in"]
 
 aten = torch.ops.aten
 _CROSSING = {aten._to_copy.default, aten.copy_.default}  # operations between devices
-_READING = {aten._local_scalar_dense.default, aten.equal.default, aten.nonzero.default}
-_INDEXED = {aten.index.Tensor, aten.index_put_.default, aten.index_put.default}  # CUDA takes indices from the CPU here
+_READING = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}  # the host needs a value, or a size
+_INDEXED = {aten.index, aten.index_put_, aten.index_put, aten._index_put_impl_}  # CUDA takes indices from the CPU here
+_FILLING = {"fill", "masked_fill", "index_fill", "index_put", "_index_put_impl", "_foreach_mul", "_foreach_div"}
 
 
 class PretendStream:
@@ -47,6 +50,9 @@ class Backend(_DummyBackendModule):
     total = 10**9  # bytes of memory
     fraction = 1.0  # of them, which a tensor may have
     aside = False  # whether another stream is in use than the one that computes
+    float64 = False  # whether it has this type, as CUDA does and mps does not
+    started = False  # whether this process has asked for the device, used it, or differentiated in its presence
+    forked = False  # from a process that had started it
     Stream = PretendStream
 
     def __init__(self) -> None:
@@ -78,7 +84,16 @@ class Backend(_DummyBackendModule):
         self.fraction = fraction
 
     def is_available(self) -> bool:
+        self.started |= self.present
         return self.present
+
+    def use(self) -> None:
+        if self.forked:
+            raise RuntimeError("Cannot re-initialize the pretend device in forked subprocess")
+        self.started |= self.present
+
+    def note_fork(self) -> None:
+        self.forked = self.present and self.started
 
     def get_device_name(self, device: object = None) -> str:
         return "Pretend 1"
@@ -125,24 +140,35 @@ class PretendTensor(torch.Tensor):
         self.inner = value.inner
         torch.Tensor.data.__set__(self, value)
 
+    def numpy(self, *, force: bool = False) -> Any:
+        if not force:
+            raise TypeError(f"can't convert {self.device} device type tensor to numpy. Use Tensor.cpu() first.")
+        return self.detach().cpu().numpy()
+
+    def tolist(self) -> Any:
+        return self.cpu().tolist()
+
+    def __dlpack__(self, **_: object) -> Any:
+        raise BufferError(f"the memory of {self.device} cannot be read by the host")
+
+    def __format__(self, spec: str) -> str:
+        return format(self.detach().cpu(), spec)
+
     def __repr__(self) -> str:
         return f"<on {self.device}: {self.inner}>"
 
 
 def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    BACKEND.use()
     BACKEND.operations += 1
     flat, spec = pytree.tree_flatten((args, kwargs))
     here = [each for each in flat if isinstance(each, PretendTensor)]
     device = kwargs.get("device") or here[0].device
     hosts = device.type == "cpu" or any(type(each) is Tensor and each.dim() > 0 for each in flat)
-    BACKEND.waits += not BACKEND.aside and (hosts or func in _READING)
+    BACKEND.waits += not BACKEND.aside and (hosts or _reads(func, args, kwargs))
     assert BACKEND.aside or not any(each.unrecorded for each in here), f"{func} got a tensor of another stream"
     if func not in _CROSSING:
-        if len({each.device for each in here}) > 1:
-            raise RuntimeError(f"Expected all tensors to be on the same device, but {func} got two")
-        for each in flat[:1] if func in _INDEXED else flat:
-            if isinstance(each, Tensor) and not isinstance(each, PretendTensor) and each.dim() > 0:
-                raise RuntimeError(f"Expected all tensors to be on the same device, but {func} got {each.device} too")
+        _check_devices(func, args, kwargs, here)
     if func is aten.copy_.default:
         _inner(args[0]).copy_(_inner(args[1]))
         return args[0]
@@ -156,6 +182,33 @@ def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     )
 
 
+def _reads(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Whether the host must read from the device to finish an operation."""
+    if func.overloadpacket in _INDEXED:
+        masked = any(index is not None and index.dtype == torch.bool for index in args[1])
+        return masked and (func.overloadpacket is aten.index or isinstance(args[2], PretendTensor))
+    return not _READING.isdisjoint(func.tags) and kwargs.get("output_size") is None
+
+
+def _check_devices(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any], here: list[PretendTensor]) -> None:
+    """Refuse operands of other devices. Elementwise operations may read a CPU tensor without dimensions."""
+    if len({each.device for each in here}) > 1:
+        raise RuntimeError(f"Expected all tensors to be on the same device, but {func} got two")
+    name = func.overloadpacket.__name__.rstrip("_")
+    elementwise = name in _FILLING or torch.Tag.pointwise in func.tags
+    formal = {each.name: each for each in func._schema.arguments}
+    for key, value in (dict(zip(formal, args, strict=False)) | kwargs).items():
+        if isinstance(value, torch.Generator):
+            raise RuntimeError(f"Expected a 'pretend' device type for generator but found '{value.device}'")
+        if key == "indices" and func.overloadpacket in _INDEXED:
+            continue
+        written = formal[key].alias_info is not None and formal[key].alias_info.is_write
+        scalar = (elementwise and not written) or (name.startswith("_fused_") and key == "lr")
+        for each in pytree.tree_leaves(value):
+            if isinstance(each, Tensor) and not isinstance(each, PretendTensor) and (each.dim() > 0 or not scalar):
+                raise RuntimeError(f"Expected all tensors to be on the same device, but {key} of {func} is on the CPU")
+
+
 def _inner(value: Any) -> Any:
     if isinstance(value, PretendTensor):
         return value.inner
@@ -163,6 +216,9 @@ def _inner(value: Any) -> Any:
 
 
 def _placed(inner: Tensor, device: torch.device) -> PretendTensor:
+    BACKEND.use()
+    if inner.dtype in (torch.float64, torch.complex128) and not BACKEND.float64:
+        raise TypeError("Cannot convert a pretend Tensor to float64 dtype, as mps doesn't support float64")
     if inner.nbytes > BACKEND.fraction * BACKEND.total:
         raise torch.OutOfMemoryError("out of memory")
     BACKEND.largest = max(BACKEND.largest, inner.nbytes)
@@ -199,9 +255,12 @@ def _is_float(value: object) -> bool:
 
 
 def _in_this_thread(run: Any) -> Any:
-    """Lets torch differentiate in the calling thread. A thread for the device would make it impossible to fork."""
+    """Lets torch differentiate in the calling thread, because it has threads for only one device of this kind."""
 
     def run_here(*args: Any, **kwargs: Any) -> Any:
+        if BACKEND.forked:
+            raise RuntimeError("Unable to handle autograd's threading in combination with fork-based multiprocessing")
+        BACKEND.use()
         with torch.autograd.set_multithreading_enabled(False):
             return run(*args, **kwargs)
 
@@ -213,9 +272,13 @@ def plug_in() -> None:
     BACKEND.present = True
 
 
-torch.ones(1, requires_grad=True).sum().backward()  # torch makes its threads now, before it knows of a device
+if "pytest" in sys.modules:
+    # This process also runs the tests of hosts without a device, which may fork. torch decides that for good in its
+    # first backward pass. So here `Backend.forked` refuses in torch's place, whenever the device is present.
+    torch.ones(1, requires_grad=True).sum().backward()
 torch.autograd._engine_run_backward = _in_this_thread(torch.autograd._engine_run_backward)
 BACKEND = Backend()
+os.register_at_fork(after_in_child=BACKEND.note_fork)
 _setup_privateuseone_for_python_backend("pretend", BACKEND)
 DEVICE = torch.device("pretend", 0)
 _library = torch.library.Library("aten", "IMPL")

@@ -24,7 +24,9 @@ GradientOf = Callable[[Tensor, Tensor], Gradients]
 def guessing(model: Model, params: Tensor) -> Iterator[GradientOf]:
     """The gradient at `params`, (layout.numel,), as a function that can be differentiated with respect to x and y."""
     with model.using(params.clone(), training=True) as weights:
-        yield lambda x, y: torch.autograd.grad(model.loss_of(Batch(x, y, len(y))), weights, create_graph=True)
+        yield lambda x, y: torch.autograd.grad(
+            model.loss_of(Batch(x, y, len(y))), weights, create_graph=True, materialize_grads=True
+        )
 
 
 def gradient_of(model: Model, params: Tensor, x: Tensor, y: Tensor) -> Gradients:

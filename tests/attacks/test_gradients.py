@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import torch
+from torch import nn
 
 from p2pfl.attacks.gradients import gradient_of, guessing, implied_gradients
 from p2pfl.data.dataset import Shard
-from p2pfl.learn.model import build_model
+from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import fit
 from tests.attacks.victims import example, smooth
@@ -52,3 +53,10 @@ def test_classes_and_certain_chances_are_the_same() -> None:
         gradient_of(model, model.initial, x, y), gradient_of(model, model.initial, x, chances), strict=True
     ):
         torch.testing.assert_close(one, other)
+
+
+def test_a_layer_that_is_not_used_has_a_gradient_of_zero() -> None:
+    module, x, y = nn.Linear(2, 3), torch.ones(2, 2), torch.tensor([0, 2])
+    module.spare = nn.Linear(2, 2)
+    model = Model.of(module, nn.functional.cross_entropy, x, y)
+    assert [bool(part.any()) for part in gradient_of(model, model.initial, x, y)] == [True, True, False, False]

@@ -26,7 +26,7 @@ types: .venv/installed
 	$(BIN)/mypy
 
 bench: .venv/installed
-	$(BIN)/python -m tests.benchmarks
+	$(BIN)/python -m tests.benchmarks $(BENCH)
 
 # pip finds the CPU build of torch through the constraint; an index that has only CUDA builds works too, but is large.
 # Python compiles what it imports; to compile all that torch, jax and ray bring takes longer than to install it.

@@ -48,9 +48,9 @@ class TaggingTask(ClassificationTask):
             known = batch.targets >= 0
             return self.criterion(outputs.reshape(known.shape)[known], batch.targets[known])
         if not takes_classes_first or (found := self._aligned(outputs, batch.targets)) is None:
-            return self.criterion(outputs, batch.targets)
+            return self.compared(outputs, batch.targets)
         logits, targets = found
-        return self.criterion(logits, targets.masked_fill(targets < 0, getattr(usual, "ignore_index", PADDING)))
+        return self.compared(logits, targets.masked_fill(targets < 0, getattr(usual, "ignore_index", PADDING)))
 
     def counted(self, batch: Batch) -> Tensor:
         return (batch.targets >= 0).sum()

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from p2pfl.data.dataset import Batch, Dataset, Shard
 from p2pfl.data.schema import DataKind
 from p2pfl.errors import ConfigError, require
+from p2pfl.learn.tasks.flat_losses import flat_losses
 from p2pfl.learn.tasks.task import Task, WrappedTask
 
 __all__ = ["OwnTask"]
@@ -48,7 +49,8 @@ class OwnTask(WrappedTask):
         return self._of("outputs")(module, batch)
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
-        found: Tensor = self._of("loss")(outputs, batch)
+        with flat_losses(batch.targets):
+            found: Tensor = self._of("loss")(outputs, batch)
         return found
 
     def measure(self, outputs: Any, batch: Batch) -> Mapping[str, Tensor]:

@@ -20,6 +20,7 @@ from p2pfl.data.stores.linked import LinkedStore, level_of
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError
 from p2pfl.learn.tasks.calling import call
+from p2pfl.learn.tasks.flat_losses import flat_losses
 
 __all__ = ["LOSSES", "Augment", "Loss", "Task", "WrappedTask", "ratio"]
 
@@ -103,7 +104,12 @@ class Task:
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
         """The mean loss of a batch, a scalar."""
-        return self.criterion(outputs, batch.targets)
+        return self.compared(outputs, batch.targets)
+
+    def compared(self, outputs: Any, targets: Tensor) -> Tensor:
+        """The value of `criterion`, computed in a form that is safe on a device."""
+        with flat_losses(targets):
+            return self.criterion(outputs, targets)
 
     def measure(self, outputs: Any, batch: Batch) -> Mapping[str, Tensor]:
         """Sums over a batch, by the name of their metric. An evaluation adds those of all batches.

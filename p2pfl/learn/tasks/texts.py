@@ -48,7 +48,7 @@ class SpansTask(Task):
         return {**super().arguments(kind), "outputs": 2, "per_token": True}
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
-        return self.criterion(outputs, batch.targets.long())  # the places are the classes of both ends
+        return self.compared(outputs, batch.targets.long())  # the places are the classes of both ends
 
     def measure(self, outputs: Any, batch: Batch) -> Mapping[str, Tensor]:
         """The predicted span has the most likely start, and the most likely end that is not before it."""

@@ -41,7 +41,7 @@ def _train(fits: Sequence[Fit]) -> Fetch:
     from torch.func import functional_call, grad_and_value, vmap  # noqa: PLC0415 - its first use takes a second
 
     model, spec = fits[0].model, fits[0].spec  # the other specs ask for the same steps, perhaps in other words
-    layout, objective = model.layout, training_task(model.task, spec).criterion
+    layout, objective = model.layout, training_task(model.task, spec).compared
     weights, starts = stacked([fit.params for fit in fits]), stacked([fit.start for fit in fits])
     drifts = [fit.drift for fit in fits if fit.drift is not None]
     parts = parts_of(

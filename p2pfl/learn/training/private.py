@@ -191,11 +191,11 @@ class Clipper:
     def _ghost(self, rows: Tensor) -> Shares | None:
         units, count = rows.shape
         x, y = self._shard.dataset.batch(rows.flatten())
-        criterion = self._task.criterion
+        criterion = self._task.compared
 
         def loss_of() -> Tensor:
             outputs = self._model.module(x)
-            if criterion in LOSSES.values() and (y.is_floating_point() or bool((y >= 0).all())):
+            if self._task.criterion in LOSSES.values() and (y.is_floating_point() or bool((y >= 0).all())):
                 return criterion(outputs, y) * units
             losses: Tensor = torch.vmap(criterion)(*(torch.unflatten(each, 0, (units, count)) for each in (outputs, y)))
             return losses.sum()
@@ -211,7 +211,7 @@ class Clipper:
         from torch.func import functional_call, grad  # noqa: PLC0415 - its first use takes a second
 
         def loss_of(weights: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
-            return self._task.criterion(functional_call(self._model.module, weights, (x,)), y)
+            return self._task.compared(functional_call(self._model.module, weights, (x,)), y)
 
         names = [entry.name for entry in self._model.layout.entries]
         weights = {name: weight.detach() for name, weight in zip(names, self._weights, strict=True)}

@@ -49,6 +49,7 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.import_path import load_callable, taken
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.seeded import restart_loaders, seeded
+from p2pfl.learn.tasks.flat_losses import flat_losses
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.train import Fit, FitResult
 
@@ -90,7 +91,7 @@ def fit_by_own(work: Fit) -> FitResult:
     vector = duplicate(work.params)
     offered = {name: value for name, value in _offered(work, vector, names).items() if name in names}
     restart_loaders()
-    with seeded(work.seed):
+    with seeded(work.seed), flat_losses(work.shard.dataset.y, vector.device):
         found = function(**offered)
     if not isinstance(found, FitResult):
         found = _result(path, found, work, vector)

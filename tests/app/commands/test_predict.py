@@ -21,7 +21,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.model_inputs import INPUTS
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from tests.learn.kit import save_language_model
+from tests.learn.kit import save_language_model, save_tokenizer
 
 ROOT = Path(__file__).parents[3]
 COLUMNS = ("age", "pressure", "sex", "diagnosis")
@@ -297,3 +297,24 @@ def test_a_language_model_is_measured_but_not_applied_to_rows(place: Path, capsy
     simulate(place, "words", *texts, *tuned, "--course.rounds", "1", data="texts.csv")
     assert "p2pfl evaluate measures it" in refused(capsys, "predict", "runs/words", "texts.csv")
     assert evaluated(capsys, "words", "--data", "texts.csv")["loss"] > 0
+
+
+def test_a_stored_window_beyond_the_places_of_the_model_is_refused(
+    place: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Earlier releases trained with such a window, if all texts were shorter."""
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    model = save_tokenizer(place / "roberta")
+
+    def save(places: int) -> None:
+        config = transformers.RobertaConfig(vocab_size=20, max_position_embeddings=places, **sizes)
+        transformers.RobertaModel(config).save_pretrained(model)
+
+    (place / "said.csv").write_text("text,mood\n" + "to be,glad\nnot to be,sad\n" * 12)
+    texts = ["--data.text", "text", "--data.label", "mood", "--data.tokenizer", str(model), "--data.window", "8"]
+    tuned = ["--model.name", "text-classifier", "--model.parameters", "pretrained", str(model), "rank", "2"]
+    save(places=10)
+    simulate(place, "moods", *texts, *tuned, "--course.rounds", "1", data="said.csv")
+    save(places=8)
+    assert "data.window is 8" in refused(capsys, "predict", "runs/moods", "said.csv")

@@ -6,6 +6,7 @@ by data/tokens.py. Parameters have the names under which the package `peft` save
 
 from __future__ import annotations
 
+import inspect
 import math
 import shutil
 import sys
@@ -199,6 +200,8 @@ class LanguageModel(_Pretrained):
         super().__init__(model, adapters, base, checkpointing)
         rates = (value for name, value in text_settings(model).to_dict().items() if "drop" in name)
         self._has_dropout = any(isinstance(rate, float) and rate > 0 for rate in rates)
+        nested = text_settings(model) is not model.config
+        self._marks_text = nested and "token_type_ids" in inspect.signature(model.forward).parameters
         if not has_position_table(model):
             self.longest = math.inf
         self.packs = self._probed(torch.float32 if base == "float32" else torch.bfloat16)
@@ -240,6 +243,8 @@ class LanguageModel(_Pretrained):
         return logits.float().transpose(1, 2)
 
     def _logits(self, tokens: Tensor, **inputs: Tensor) -> Tensor:
+        if self._marks_text:  # with transformers 5.3, Gemma 3 trains only if it is told that no token is of an image
+            inputs["token_type_ids"] = torch.zeros_like(tokens)
         logits: Tensor = self.model(tokens.clamp(min=0), use_cache=False, **inputs).logits
         return logits[:, -tokens.shape[1] :] if self.virtual else logits
 

@@ -23,6 +23,7 @@ from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ComputeError
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
+from p2pfl.learn.tasks.flat_losses import FlatLosses
 from p2pfl.learn.training import backends
 from p2pfl.learn.training.accelerator import Accelerator
 from p2pfl.learn.training.backends import tier_of
@@ -114,6 +115,8 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 async def test_the_result_is_that_of_the_cpu(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     name, train = CASES[case]
     made, dataset = model(name)
+    if dataset.vocabulary:  # the CPU must round as a device does, which flattens this loss
+        monkeypatch.setattr("p2pfl.learn.tasks.task.flat_losses", lambda targets: FlatLosses())
     spec = TrainSpec(batch_size=5, epochs=2, **train)
     if tier_of(made, spec).name in ("cohort", "functional"):
         monkeypatch.setattr(backends, "fit_plainly", None)  # it would hide that clients cannot train together

@@ -46,6 +46,18 @@ def test_all_do_the_same_work(folder: Path) -> None:
     assert report.problems() == []
 
 
+def test_lenet_is_trained_as_by_the_hand_loop(tmp_path: Path) -> None:
+    scenario = replace(small("lenet-10"), examples=30)
+    draw(scenario, tmp_path)
+    report = Report("lenet-10", scenario)
+    for subject in (BASELINE, "p2pfl"):
+        report.add(subject, measured(subject, tmp_path))
+    assert not report.problems()
+    work = Work.read(tmp_path)
+    reordered = work.distance(hand.run(replace(work, plan=work.plan.flip(2)), lambda: None))
+    assert not math.isclose(reordered, report.runs[BASELINE][0].distance, rel_tol=scenario.tolerance)
+
+
 def test_a_device_gets_its_columns(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(BACKEND, "present", True)
     there = Report("digits", small("digits"), device="pretend")

@@ -72,6 +72,7 @@ class Model:
     wire: str = field(default="float32", kw_only=True)  # the number format in which it is sent
     stored: bool = field(default=False, kw_only=True)  # whether its examples are in a store
     width: int = field(default=0, kw_only=True)  # outputs for each example; 0 unless they are one row
+    example: tuple[int, ...] = field(default=(), kw_only=True)  # the shape of one input; empty unless it is a tensor
     _held: ModuleState = field(init=False)  # all other state of the module's layers
     _places: list[ModelTensor] = field(init=False)  # of `_tensors`
     _constants: Constants = field(init=False)
@@ -122,7 +123,8 @@ class Model:
             model = cls._bound(module, layout, task, flatten(module, layout), draws, unshared)
             graph, (writes, width) = model._graph(batch), model._evaluated(batch)
         least = 1 if model._learns_from(single) else 2
-        return replace(model, graph=graph, samples=samples, least=least, writes=writes, width=width)
+        example = tuple(batch.inputs.shape[1:]) if isinstance(batch.inputs, Tensor) else ()
+        return replace(model, graph=graph, samples=samples, least=least, writes=writes, width=width, example=example)
 
     @classmethod
     def empty(cls) -> Model:
@@ -221,7 +223,7 @@ class Model:
         twin = Model(
             module, self.layout, task, initial, self.draws, self.layout.tensors(module),
             [*zip(own_buffers(module), firsts, strict=True)], self.graph, self.samples, self.least, self.writes,
-            wire=self.wire, stored=self.stored, width=self.width, _drew=self._drew,
+            wire=self.wire, stored=self.stored, width=self.width, example=self.example, _drew=self._drew,
         )  # fmt: skip
         twin._bind(initial)
         return twin

@@ -136,10 +136,10 @@ class TrainSpec:
     gradients stay float32; the last bits depend on the processor."""
     tier: str = "auto"
     """The training backend; all give the same results, up to rounding. `cohort`: many clients in one batched
-    computation, for linear layers and activations; `fused`: one client at a time, with large linear layers updated
-    during the backward pass; `plain`: one client at a time, with an ordinary training loop; `functional`: many small
-    models of any kind at once, by torch.func, with last bits that may depend on which clients train together; `auto`:
-    the fastest of the first three that is possible."""
+    computation, for linear layers, activations and small convolutions; `fused`: one client at a time, with large
+    linear layers updated during the backward pass; `plain`: one client at a time, with an ordinary training loop;
+    `functional`: many small models of any kind at once, by torch.func, with last bits that may depend on which clients
+    train together; `auto`: the fastest of the first three that is possible."""
     warmup_rounds: int = field(default=0, repr=False)  # not in the repr, so that stored checkpoints still fit
     """The learning rate rises evenly during so many rounds. The schedule starts after them."""
     neighbours: tuple[int, ...] = field(default=(), repr=False)

@@ -101,6 +101,7 @@ def frozen(model: Model, names: frozenset[str]) -> Frozen:
         model.least,
         model.writes,
         stored=model.stored,
+        example=model.example,
     )
     return Frozen(twin, *pieces)
 

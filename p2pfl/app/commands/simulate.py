@@ -182,7 +182,7 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
         display,
     ):
         display.log_to(folder.log)
-        _show_start(display, setup, compute)
+        _show_start(display, setup, compute, start)
         if start.standing.round:
             display.line(f"resuming after round {start.standing.round}")
         try:
@@ -261,7 +261,7 @@ def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
     return Exit.DONE
 
 
-def _show_start(display: Display, setup: Setup, compute: object) -> None:
+def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoint) -> None:
     config, data = setup.config, setup.dataset
     rows = f"data {data.name}, {len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
     if setup.tables:
@@ -271,7 +271,8 @@ def _show_start(display: Display, setup: Setup, compute: object) -> None:
     for other in (each for name, each in others.items() if name != data.name):
         display.line(f"some seats have data {other.name}, {len(other.train_indices):,} examples to train")
     display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
-    display.detail(f"training tier {setup.tier}, computed by {compute!r}")
+    tier = setup.former_tier if start.standing.former_tiers else setup.tier
+    display.detail(f"training tier {tier}, computed by {compute!r}")
     of_config = (code_notes(config), topology_notes(config), privacy_notes(config), attack_notes(config))
     for note in chain(*of_config, compression_notes(config), data_notes(setup), training_notes(setup)):
         display.line(f"note: {note}")

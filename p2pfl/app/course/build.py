@@ -47,7 +47,7 @@ from p2pfl.learn.model import LOSSES, Model, build_model
 from p2pfl.learn.models.pretrained import check_tokenizer, packing_notes
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.tasks.table import task_name
-from p2pfl.learn.training.backends import Tier, gains_together, tier_of
+from p2pfl.learn.training.backends import Tier, former_tier, gains_together, tier_of
 from p2pfl.learn.training.flops import training_flops
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
 from p2pfl.learn.training.train import fit
@@ -182,6 +182,12 @@ class Setup:
         if self.config.privacy.per_example:
             return Tier("plain", "privacy.unit is example")
         return tier_of(self.model, self.config.train)
+
+    @property
+    def former_tier(self) -> Tier:
+        """The same for a run that an earlier release began."""
+        tier = self.tier
+        return (tier.name == "cohort" and former_tier(self.model, self.config.train)) or tier
 
     @property
     def layout(self) -> ArrayLayout:

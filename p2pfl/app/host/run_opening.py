@@ -143,7 +143,7 @@ class RunOpener:
             if before is not None:
                 _check_host_train(before, self.data.train)
                 return resume_run(self.display, before)
-            mark = RunMark(run, course_hash(config), self.node.id, own.seat, grant=own.grant)
+            mark = RunMark(run, course_hash(config), self.node.id, own.seat, grant=own.grant, former_tiers=False)
             kept = begin(self.options, self.vetting.marked(mark), to_mapping(config))
             if self.config is not None:
                 seal_code(kept.folder.path, to_mapping(config))

@@ -55,6 +55,7 @@ from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.array_functions import ArrayFunctions, ArrayResult
 from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.checkpointed import Checkpointed
+from p2pfl.compute.former_tiers import FormerTiers
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Compute
 from p2pfl.compute.meter import FlopMeter
@@ -233,7 +234,8 @@ class TrainerNode:
             self._display.line(f"note: {note}")
         if self._code is not None or (config.train.function and seat in setup.shards):
             self.node.announce_pauses()  # the user's code may hold the GIL
-        compute = self._attempts.on(seat, self._meter.on(self._compute))
+        compute = FormerTiers(self._compute) if kept.mark.former_tiers and not setup.is_bare else self._compute
+        compute = self._attempts.on(seat, self._meter.on(compute))
         if not setup.is_bare and (seconds := self._checkpoint_seconds(config, seat)):
             plan = Checkpoints(str(kept.folder.path), seconds)
             compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))

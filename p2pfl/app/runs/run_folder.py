@@ -90,6 +90,7 @@ class RunMark:
     search: str = ""  # the code of the search, if the run is a trial of one
     trial: int = 0  # its number, from 1
     is_last_trial: bool = False
+    former_tiers: bool = True  # whether it trains in the tiers of 0.2.0, as a run does whose run.json lacks this field
 
     @property
     def is_first(self) -> bool:

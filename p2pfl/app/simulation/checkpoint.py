@@ -39,6 +39,7 @@ class RunTotals:
     missing: int = 0
     flops: float | None = 0.0  # of training; None: unknown
     trace: str = ""
+    former_tiers: bool = False  # whether it trains in the tiers of 0.2.0, as a run does whose file lacks this field
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +78,8 @@ class Checkpoint:
                 values: dict[str, Tensor | int | float | str] = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - `file` cannot be iterated
                 text = file.metadata() or {}
             values |= msgspec.json.decode(text["plain"], type=dict[str, int | float | str])
-            standing = msgspec.json.decode(text["standing"], type=RunTotals)
+            totals = msgspec.json.decode(text["standing"], type=dict[str, object])
+            standing = msgspec.convert({"former_tiers": True, **totals}, RunTotals)
             roles: dict[int, dict[int, dict[str, Tensor | int | float | str]]] = {}
             for key, value in values.items():
                 seat, number, name = key.split("/", 2)

@@ -24,7 +24,7 @@ def figures_of(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, obje
     leader = outcome.end.roles[0][0] if setup.parts else {}
     return {
         "course": course_hash(setup.config),
-        "tier": str(setup.tier),
+        "tier": str(setup.former_tier if outcome.end.standing.former_tiers else setup.tier),
         **(result_figures(setup.config.course.name, outcome.result.encode()) if outcome.result else found),
         "rounds": len(outcome.rounds),
         "ended": outcome.reason,

@@ -18,6 +18,7 @@ from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.notebook import plot_rounds, rounds_table
 from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.cohort import CohortCompute
+from p2pfl.compute.former_tiers import FormerTiers
 from p2pfl.compute.job import Compute
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.node.events import Event
@@ -116,7 +117,9 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     check_end(setup.config)
     reached = start or Checkpoint()
     balance = _balance(setup, told, reached.standing)
-    stretch = _Stretch(setup, compute or CohortCompute(), ended, told, balance, learned, made)
+    compute = compute or CohortCompute()
+    compute = FormerTiers(compute) if reached.standing.former_tiers else compute
+    stretch = _Stretch(setup, compute, ended, told, balance, learned, made)
     rounds: list[Round] = []
     skipped = 0
     while True:

@@ -2,7 +2,7 @@
 
 | tier | for | method |
 |---|---|---|
-| cohort | chains of linear layers and activations | many clients in batched products, manual gradients (batched.py) |
+| cohort | chains of linear layers, activations and small convolutions | many clients at once (batched.py) |
 | fused | other models with large linear layers | one client at a time, updated during the backward pass (fused.py) |
 | plain | everything | one client at a time, in an ordinary training loop (train.py) |
 | own | `train.function` | one client at a time, by the user's function (user_function.py) |
@@ -34,15 +34,16 @@ from p2pfl.learn.training.batched import suits, together, width_of
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.functional import fit_functional
 from p2pfl.learn.training.fused import fit_fused, large_layers
-from p2pfl.learn.training.linear_chain import Dense, LinearChain, chain_of
+from p2pfl.learn.training.linear_chain import LinearChain, chain_of
 from p2pfl.learn.training.placement import fit_there
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.learn.training.train import Fit, FitResult, fit_plainly, training_task
 from p2pfl.learn.training.user_function import fit_by_own, own_function
 
-__all__ = ["Tier", "Tiers", "fit_all", "fit_one", "gains_together", "tier_of"]
+__all__ = ["Tier", "Tiers", "fit_all", "fit_one", "former_tier", "gains_together", "tier_of"]
 
 _MAX_TIERS = 1000
+_MAX_ACTIVATIONS = 2_500_000  # for a batch of images in a cohort; more would leave the cache, and be slower than alone
 _OWN_SETTINGS = frozenset({"epochs", "steps", "within_seconds", "limit_seconds", "optimizer_parameters"})
 """Settings that may differ between clients that train together: those for the amount of work, and those for torch's
 optimizers, with which no client trains together with others.
@@ -83,6 +84,16 @@ def tier_of(model: Model, spec: TrainSpec) -> Tier:
     if hindrances[spec.tier]:
         raise ConfigError(f"train.tier is {spec.tier}, but {hindrances[spec.tier]}; set it to auto")
     return Tier(spec.tier, "" if spec.tier == "cohort" else f"train.tier is {spec.tier}")
+
+
+def former_tier(model: Model, spec: TrainSpec) -> Tier | None:
+    """The tier that `auto` chose up to 0.2.0, when no cohort had convolutions or pooling; None if it is the same."""
+    if spec.tier != "auto" or spec.function or not model.plain:
+        return None
+    chain = chain_of(model.module, model.example)
+    if isinstance(chain, str) or not chain.example or _not_cohort(model, spec):
+        return None
+    return Tier("plain" if _not_fused(model, spec) else "fused", "an earlier release began the run")
 
 
 def gains_together(model: Model, spec: TrainSpec) -> bool:
@@ -180,9 +191,11 @@ def _goes_on(work: Fit) -> bool:
 
 def _not_cohort(model: Model, spec: TrainSpec) -> str:
     """The reason why a model cannot train in a cohort; empty if it can."""
-    chain = chain_of(model.module)
+    chain = chain_of(model.module, model.example)
     if isinstance(chain, str):
         return chain
+    if chain.example and spec.batch_size > (most := _MAX_ACTIVATIONS // chain.widths):
+        return f"batch_size is above {most}, which is large for its images"
     smoothed = "label_smoothing is set" if spec.label_smoothing > 0 else ""
     stateless = _not_stateless(model, frozen=_only_frozen(model, chain))
     paired = "it cannot learn from a single example" if model.least > 1 else ""
@@ -191,7 +204,7 @@ def _not_cohort(model: Model, spec: TrainSpec) -> str:
 
 def _not_once(model: Model, chain: LinearChain) -> str:
     """The reason why the loss does not depend on the chain's parameters layer by layer; empty if it does."""
-    for at in (at for layer in chain.layers if isinstance(layer, Dense) for at in layer.entries):
+    for at in (at for layer in chain.weighted for at in layer.entries):
         name = chain.layout.entries[at].name
         if (uses := model.graph.uses.get(name, 1)) != 1:
             return f"its loss depends on {name} in {uses} ways" if uses else f"its loss does not depend on {name}"
@@ -207,7 +220,7 @@ def _not_followed(model: Model) -> str:
 def _only_frozen(model: Model, chain: LinearChain) -> bool:
     """Whether only weights of the chain are frozen, and some of its weights train."""
     trainable, entries = model.layout.trainable, model.layout.entries
-    used = {at for layer in chain.layers if isinstance(layer, Dense) for at in layer.entries}
+    used = {at for layer in chain.weighted for at in layer.entries}
     return model.layout == chain.layout and min(used) < trainable and used.issuperset(range(trainable, len(entries)))
 
 
@@ -238,7 +251,7 @@ def _not_by_hand(spec: TrainSpec) -> str:
 
 
 def _chain(model: Model) -> LinearChain:
-    chain = chain_of(model.module)
+    chain = chain_of(model.module, model.example)
     assert isinstance(chain, LinearChain), "models that are not chains use other tiers"
     return chain
 

@@ -1,9 +1,9 @@
-"""Trains many clients at once, for chains of linear layers: batched products, and manual gradients.
+"""Trains many clients at once, for chains of layers: batched products, and manual gradients.
 
 A client's result has the same bits whether it trains alone or with a hundred others. So a host that trains only for
 itself gets the same result as a simulation of all hosts. Four things ensure this. A batched product computes each of
-its matrices separately. Sums run within a client. Activations and losses are written for it (batched_activations.py).
-The padding of a client's batches does not depend on other clients.
+its matrices separately. Sums run within a client. Activations, convolutions and losses are written for it
+(batched_activations.py, batched_images.py). The padding of a client's batches does not depend on other clients.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import itertools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 
 import torch
 from torch import Tensor
@@ -22,6 +22,7 @@ from p2pfl.learn.memory import empty
 from p2pfl.learn.params import Layout
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.batched_activations import Activation
+from p2pfl.learn.training.batched_images import Back, Convolution, Scratch
 from p2pfl.learn.training.batched_loss import Objective, Targets, objective_of
 from p2pfl.learn.training.batches import GATHER, Work, orders
 from p2pfl.learn.training.linear_chain import Dense, LinearChain
@@ -34,6 +35,7 @@ from p2pfl.learn.training.transfers import upload
 __all__ = ["host_rows", "stacked", "suits", "together", "width_of"]
 
 _CACHE_BYTES = 8 * 2**20  # a cohort stays in the cache from step to step; also the most memory that a result holds
+_IMAGES_BYTES = 32 * 2**20  # for a cohort with images: its steps have more calls, and these cost more than the cache
 _APART_BYTES = 128 * 2**10  # vectors above this size are not split up
 _MAX_CLIENTS = 100  # more clients at once are not faster on a CPU
 _MANY_ROWS = 10  # from this many rows in a batch, W x' is faster than x W' for large W
@@ -45,7 +47,8 @@ def suits(chain: LinearChain, dataset: Dataset) -> bool:
     """Whether the examples of a data set can go through the chain in batches."""
     shape = dataset.input_shape
     vectors = len(shape) == 1 or (chain.flattens and len(shape) > 0)
-    if not vectors or math.prod(shape) != chain.inputs or dataset.x.dtype != torch.float32:
+    fitting = tuple(shape) == chain.example if chain.example else vectors
+    if not fitting or math.prod(shape) != chain.inputs or dataset.x.dtype != torch.float32:
         return False
     # Classes below zero mark examples to ignore. Only the plain tier's loss can do that.
     return dataset.y.is_floating_point() or dataset.y.numel() == 0 or int(dataset.y.min()) >= 0
@@ -89,7 +92,7 @@ def together(chain: LinearChain, fits: Sequence[Fit]) -> list[FitResult]:
 
 def _clients_at_once(chain: LinearChain, fit: Fit, width: int) -> int:
     numbers = fit.model.layout.numel * (2 if fit.spec.momentum else 1) + width * chain.widths
-    return max(1, min(_MAX_CLIENTS, _CACHE_BYTES // (4 * numbers)))
+    return max(1, min(_MAX_CLIENTS, (_IMAGES_BYTES if chain.example else _CACHE_BYTES) // (4 * numbers)))
 
 
 def _train(chain: LinearChain, fits: Sequence[Fit], width: int) -> Fetch:
@@ -140,7 +143,7 @@ def host_rows(matrix: Tensor, length: int) -> list[Tensor]:
 
     So a result that is kept, such as a client's personal model, does not keep the memory of its whole group.
     """
-    pieces = matrix.split(max(1, _CACHE_BYTES // (4 * matrix.shape[1])))
+    pieces = torch.split(matrix, max(1, _CACHE_BYTES // (4 * matrix.shape[1])))
     return [row for piece in pieces for row in piece.to("cpu", copy=len(pieces) > 1)[:, :length].unbind(0)]
 
 
@@ -182,8 +185,8 @@ class _MemoryLayout:
     def of(cls, chain: LinearChain, layout: Layout) -> _MemoryLayout:
         """Chosen by the model, not by the number of clients."""
         apart = 4 * layout.numel <= _APART_BYTES
-        first = next(layer for layer in chain.layers if isinstance(layer, Dense))
-        turned = first.weight if apart and first.outputs > 1 else None
+        first = chain.weighted[0]
+        turned = first.weight if apart and isinstance(first, Dense) and first.outputs > 1 else None
         return cls(layout, apart, turned)
 
     def read(self, matrix: Tensor) -> list[Tensor]:
@@ -212,6 +215,11 @@ def _parts(store: _MemoryLayout, fits: Sequence[Fit], weights: Tensor, starts: T
     )
 
 
+@cache
+def _scratch() -> Scratch:
+    return Scratch()
+
+
 class _Cohort:
     """The weights of clients that take their steps together."""
 
@@ -234,7 +242,7 @@ class _Cohort:
         self._first_trained = next(
             at
             for at, layer in enumerate(chain.layers)
-            if isinstance(layer, Dense) and any(map(self._trains, layer.entries))
+            if isinstance(layer, Dense | Convolution) and any(map(self._trains, layer.entries))
         )
         self._clients = len(parts[0].weight)
         factors = {layer.weight for layer in chain.layers if isinstance(layer, Dense) and self._trains(layer.weight)}
@@ -251,16 +259,34 @@ class _Cohort:
 
     def step(self, x: Tensor, targets: Targets, objective: Objective) -> Tensor:
         """One step on a batch (clients, rows, inputs). Returns the losses, by example."""
+        scratch = _scratch()
+        scratch.release()
         values = [x]
-        for layer in self._chain.layers:
-            values.append(self._dense(layer, values[-1]) if isinstance(layer, Dense) else layer.forward(values[-1]))
+        backs: dict[int, Back] = {}
+        needed = True  # whether the newest value is used again, so that an activation must not overwrite it
+        for at, layer in enumerate(self._chain.layers):
+            if isinstance(layer, Dense):
+                x = self._dense(layer, x)
+            elif isinstance(layer, Activation):
+                x = layer.forward(x.clone() if needed else x)
+            elif isinstance(layer, Convolution):
+                bias = None if layer.bias is None else self._parts[layer.bias].weight
+                x = layer.forward(x, self._parts[layer.weight].weight, bias, scratch)
+            else:
+                x, backs[at] = layer.forward(x, scratch)
+            needed = isinstance(layer, Activation)
+            values.append(x)
         losses, d = objective(values[-1], targets)
         for at in range(len(self._chain.layers) - 1, self._first_trained - 1, -1):
             layer = self._chain.layers[at]
-            if isinstance(layer, Activation):
+            if isinstance(layer, Dense):
+                d = self._back(layer, values[at], d, onward=at > self._first_trained)
+            elif isinstance(layer, Activation):
                 d = layer.backward(d, values[at], values[at + 1])
-                continue
-            d = self._back(layer, values[at], d, onward=at > self._first_trained)
+            elif isinstance(layer, Convolution):
+                d = self._back_filters(layer, values[at], d, onward=at > self._first_trained)
+            else:
+                d = backs[at](d)
         return losses
 
     def follow(self, way: float) -> None:
@@ -296,6 +322,17 @@ class _Cohort:
                 self._by_product(layer, part.rows(rows), x, d[:, :, rows])
         if layer.bias is not None and self._trains(layer.bias):
             self._descent.by_gradient(self._parts[layer.bias], d.sum(1))
+        return below
+
+    def _back_filters(self, layer: Convolution, patches: Tensor, d: Tensor, *, onward: bool) -> Tensor:
+        """Update a convolution, as `_back` updates a linear layer."""
+        part = self._parts[layer.weight]
+        gradient = layer.weight_gradient(d, patches) if self._trains(layer.weight) else None
+        below = layer.backward(d, patches, part.weight) if onward else d
+        if gradient is not None:
+            self._descent.by_gradient(part, gradient.view(part.weight.shape))
+        if layer.bias is not None and self._trains(layer.bias):
+            self._descent.by_gradient(self._parts[layer.bias], d.flatten(2).sum(2))
         return below
 
     def _by_product(self, layer: Dense, part: Part, x: Tensor, d: Tensor) -> None:

@@ -1,4 +1,6 @@
-"""Detects modules that are a chain of linear layers and activations, by passing a symbol through their forward.
+"""Detects modules that are a chain of layers, by passing a symbol through their forward.
+
+A chain has linear layers and activations. Small convolutions and pooling may come before its first linear layer.
 
 Each operation on the symbol is recorded, however the module is written or nested. An operation that a chain cannot have
 ends the search, and is given as the reason. torch.fx could do the same. But it replaces methods of nn.Module while it
@@ -8,7 +10,8 @@ traces, which would disturb other threads.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import chain
@@ -24,8 +27,21 @@ from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import Layout
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.training.batched_activations import Activation, elu, gelu, leaky_relu, relu, sigmoid, silu, tanh
+from p2pfl.learn.training.batched_images import (
+    Convolution,
+    Flattening,
+    ImagePooling,
+    Pair,
+    Patches,
+    Scratch,
+    Shape,
+    Unflattening,
+    Window,
+)
 
 __all__ = ["Dense", "LinearChain", "chain_of"]
+
+_MAX_PRODUCTS = 750_000  # multiplications in the convolutions of one example; with more, torch's own are as fast
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,32 +59,43 @@ class Dense:
         return (self.weight,) if self.bias is None else (self.weight, self.bias)
 
 
+Layer = Dense | Activation | Convolution | Patches | ImagePooling | Flattening | Unflattening
+
+
 @dataclass(frozen=True, slots=True)
 class LinearChain:
     """A module as a list of layers that are applied to a batch of flat examples."""
 
-    layers: tuple[Dense | Activation, ...]
+    layers: tuple[Layer, ...]
     flattens: bool  # whether examples may have any shape; if false, they must be vectors
     layout: Layout  # of the entries that the layers refer to
+    example: tuple[int, ...] = ()  # the shape that examples must have if layers work on images; otherwise empty
 
+    weighted: tuple[Dense | Convolution, ...] = field(init=False)  # the layers that have parameters
     inputs: int = field(init=False)  # numbers in an example
     outputs: int = field(init=False)  # numbers in the output for an example
-    widths: int = field(init=False)  # numbers in an example and in all linear layers' outputs for it
+    widths: int = field(init=False)  # numbers in an example and in its outputs of all layers but activations
 
     def __post_init__(self) -> None:
         dense = [layer for layer in self.layers if isinstance(layer, Dense)]
-        object.__setattr__(self, "inputs", dense[0].inputs)
+        images = [math.prod(layer.shape) for layer in self.layers if not isinstance(layer, Dense | Activation)]
+        weighted = tuple(layer for layer in self.layers if isinstance(layer, Dense | Convolution))
+        object.__setattr__(self, "weighted", weighted)
+        object.__setattr__(self, "inputs", images[0] if images else dense[0].inputs)
         object.__setattr__(self, "outputs", dense[-1].outputs)
-        object.__setattr__(self, "widths", dense[0].inputs + sum(layer.outputs for layer in dense))
+        object.__setattr__(self, "widths", self.inputs + sum(images) + sum(layer.outputs for layer in dense))
 
 
-def chain_of(module: nn.Module) -> LinearChain | str:
-    """The chain that `module` is equal to in training, or the reason why it is none. Found once for each module."""
-    return _found(ref(module))
+def chain_of(module: nn.Module, example: tuple[int, ...] = ()) -> LinearChain | str:
+    """The chain that `module` is equal to in training, or the reason why it is none. Found once for each module.
+
+    `example`: the shape of one input. Only convolutions and pooling need it.
+    """
+    return _found(ref(module), example)
 
 
 @lru_cache(maxsize=256)
-def _found(module: ref[nn.Module]) -> LinearChain | str:
+def _found(module: ref[nn.Module], example: tuple[int, ...]) -> LinearChain | str:
     original = module()
     assert original is not None, "the caller keeps it alive"
     try:
@@ -76,7 +103,8 @@ def _found(module: ref[nn.Module]) -> LinearChain | str:
         shared: dict[int, Any] = {id(tensor): tensor for tensor in chain(original.parameters(), original.buffers())}
         traced = copy.deepcopy(original, shared).train()
         layout = Layout.of(traced)
-        trace = _Trace(layout, {id(tensor): at for at, tensor in enumerate(layout.tensors(traced))}, [])
+        entries = {id(tensor): at for at, tensor in enumerate(layout.tensors(traced))}
+        trace = _Trace(layout, entries, [], example, example)
         before = _held(traced)
         with seeded(0), ModuleState(traced).kept(0), torch.enable_grad():
             with _OnlySymbols():
@@ -105,15 +133,21 @@ def _agrees(found: LinearChain, module: nn.Module) -> bool:
     }
     tried = copy.deepcopy(module, drawn).train()
     tensors = found.layout.tensors(tried)
-    x = values = torch.randn(3, found.inputs, generator=generator)
+    x = torch.randn(3, *(found.example or (found.inputs,)), generator=generator)
+    values, scratch = x.reshape(1, 3, -1).clone(), Scratch()  # a cohort of one client
     with torch.no_grad():
         for layer in found.layers:
             if isinstance(layer, Dense):
                 bias = None if layer.bias is None else tensors[layer.bias]
                 values = functional.linear(values, tensors[layer.weight], bias)
-            else:
+            elif isinstance(layer, Convolution):
+                bias = None if layer.bias is None else tensors[layer.bias][None]
+                values = layer.forward(values, tensors[layer.weight][None], bias, scratch)
+            elif isinstance(layer, Activation):
                 values = layer.forward(values)
-        return torch.allclose(tried(x.clone()), values, rtol=1e-3, atol=1e-4)
+            else:
+                values, _ = layer.forward(values, scratch)
+        return torch.allclose(tried(x), values[0], rtol=1e-3, atol=1e-4)
 
 
 class _NoChain(BaseException):
@@ -183,7 +217,10 @@ class _Rows(_Opaque, what="the batch's size"):
 class _Trace:
     layout: Layout
     entries: Mapping[int, int]  # from a tensor's id to its place in the layout
-    layers: list[Dense | Activation]
+    layers: list[Layer]
+    example: tuple[int, ...]  # the shape of an input
+    shape: tuple[int, ...]  # of an example at the end of `layers`; empty once it is flat
+    in_images: bool = False  # whether `layers` end between an Unflattening and a Flattening
     flattens: bool = False
     flat_to: int | None = None  # the size of a flat example that the forward has written down
 
@@ -193,20 +230,24 @@ class _Trace:
         dense = [layer for layer in self.layers if isinstance(layer, Dense)]
         if not dense:
             raise _NoChain("it has no linear layer")
-        used = [at for layer in dense for at in layer.entries]
+        images = any(isinstance(layer, Unflattening) for layer in self.layers)
+        found = LinearChain(tuple(self.layers), self.flattens, self.layout, self.example if images else ())
+        used = [at for layer in found.weighted for at in layer.entries]
         if len(set(used)) < len(used):
-            raise _NoChain("a linear layer is called twice, or shares its weight")
+            raise _NoChain("a layer is called twice, or shares its weight")
         if any(layer.inputs == 1 for layer in dense):  # the bits of torch's products then depend on the batch
             raise _NoChain("a linear layer has a single input")
         if self.flat_to not in (None, dense[-1].outputs):
             raise _NoChain(f"its forward cuts outputs into pieces of {self.flat_to}")
-        return LinearChain(tuple(self.layers), self.flattens, self.layout)
+        if sum(layer.products for layer in found.weighted if isinstance(layer, Convolution)) > _MAX_PRODUCTS:
+            raise _NoChain("its convolutions are large")
+        return found
 
     def entry(self, tensor: Tensor) -> int:
         try:
             return self.entries[id(tensor)]
         except KeyError:
-            raise _NoChain("a linear layer has a frozen or computed weight") from None
+            raise _NoChain("a layer has a frozen or computed weight") from None
 
 
 class _Symbol(_Opaque, what="a value"):
@@ -238,7 +279,7 @@ class _Symbol(_Opaque, what="a value"):
             return partial(_METHODS[name], self)
         raise _NoChain(f"its forward uses .{name}")
 
-    def then(self, layer: Dense | Activation) -> _Symbol:
+    def then(self, layer: Layer) -> _Symbol:
         if self.at != len(self.trace.layers):
             raise _NoChain("its forward uses a value twice")
         self.trace.layers.append(layer)
@@ -271,29 +312,123 @@ def _name_of(func: Callable[..., Any]) -> str:
 def _linear(x: _Symbol, weight: Tensor, bias: Tensor | None = None) -> _Symbol:
     trace = x.trace
     outputs, inputs = weight.shape
+    if trace.in_images:
+        raise _NoChain("a linear layer gets images that are not flattened")
     if trace.flat_to not in (None, inputs):
         raise _NoChain(f"its forward cuts examples into pieces of {trace.flat_to}")
-    trace.flat_to = None
+    trace.flat_to, trace.shape = None, ()
     return x.then(Dense(trace.entry(weight), None if bias is None else trace.entry(bias), inputs, outputs))
 
 
 def _flatten(x: _Symbol, start_dim: int = 0, end_dim: int = -1) -> _Symbol:
     if (start_dim, end_dim) != (1, -1):
         raise _NoChain(f"its forward flattens from dimension {start_dim} to {end_dim}")
-    x.trace.flattens = True
-    return x
+    return _flattened(x)
 
 
 def _reshape(x: _Symbol, *shape: Any) -> _Symbol:
-    rows, size = shape[0] if len(shape) == 1 else shape
-    if isinstance(rows, _Rows) and not isinstance(size, _Rows):
-        x.trace.flat_to = None if size == -1 else size
-    elif isinstance(rows, int) and rows == -1 and isinstance(size, int):
-        x.trace.flat_to = size
-    else:
-        raise _NoChain(f"its forward reshapes to {shape}")
-    x.trace.flattens = True
+    trace, (rows, *sizes) = x.trace, shape[0] if len(shape) == 1 else shape
+    by_rows = (isinstance(rows, _Rows) or rows == -1) and all(isinstance(size, int) for size in sizes)
+    if by_rows and len(sizes) == 1:
+        trace.flat_to = None if sizes[0] == -1 else sizes[0]
+        if trace.in_images and trace.flat_to not in (None, math.prod(trace.shape)):
+            raise _NoChain(f"its forward cuts examples into pieces of {trace.flat_to}")
+        return _flattened(x)
+    if by_rows and len(sizes) == 3 and not trace.layers and math.prod(sizes) == math.prod(trace.example):
+        trace.shape, trace.flat_to = tuple(sizes), None
+        return _as_images(x)[0]
+    raise _NoChain("its forward reshapes the batch in another way than by flattening its examples")
+
+
+def _flattened(x: _Symbol) -> _Symbol:
+    trace = x.trace
+    if trace.in_images:
+        x, shape = _as_images(x)
+        x = x.then(Flattening(shape))
+    trace.flattens, trace.in_images, trace.shape = True, False, ()
     return x
+
+
+def _as_images(x: _Symbol) -> tuple[_Symbol, Shape]:
+    """The batch as the layers for images take it, and the shape of one."""
+    trace = x.trace
+    if len(trace.shape) != 3:
+        raise _NoChain("its forward convolves or pools something other than a batch of images")
+    channels, height, width = trace.shape
+    if not trace.in_images:
+        x, trace.in_images = x.then(Unflattening((channels, height, width))), True
+    return x, (channels, height, width)
+
+
+def _pair(given: int | Sequence[int]) -> Pair:
+    return (given, given) if isinstance(given, int) else (given[0], given[-1])
+
+
+def _conv2d(
+    x: _Symbol,
+    weight: Tensor,
+    bias: Tensor | None = None,
+    stride: int | Pair = 1,
+    padding: int | Pair | str = 0,
+    dilation: int | Pair = 1,
+    groups: int = 1,
+) -> _Symbol:
+    (x, (_, height, width)), trace = _as_images(x), x.trace
+    filters, inputs = weight.shape[0], math.prod(weight.shape[1:])
+    size, spread = _pair(weight.shape[2:]), _pair(dilation)
+    if groups != 1:
+        raise _NoChain(f"a convolution has {groups} groups")
+    if 1 in (filters, inputs):  # the bits of torch's products then depend on the batch
+        raise _NoChain("a convolution has a single filter, or filters of a single number")
+    if isinstance(padding, str):
+        down, across = (spread[at] * (size[at] - 1) if padding == "same" else 0 for at in (0, 1))
+        if down % 2 or across % 2:
+            raise _NoChain("a convolution pads one side more than the other")
+        padding = down // 2, across // 2
+    window = Window(size, _pair(stride), _pair(padding), spread)
+    places = window.places(height, width)
+    trace.shape = shape = filters, *places
+    product = Convolution(trace.entry(weight), None if bias is None else trace.entry(bias), inputs, shape)
+    return x.then(Patches(window, (inputs, *places))).then(product)
+
+
+def _max_pool2d(
+    x: _Symbol,
+    kernel_size: int | Pair,
+    stride: int | Pair | None = None,
+    padding: int | Pair = 0,
+    dilation: int | Pair = 1,
+    ceil_mode: bool = False,
+    return_indices: bool = False,
+) -> _Symbol:
+    if ceil_mode or return_indices:
+        raise _NoChain("its forward pools with ceil_mode or return_indices")
+    x = _pooled(x, Window(_pair(kernel_size), _pair(stride or kernel_size), _pair(padding), _pair(dilation)))
+    before, pooling = x.trace.layers[-2:]
+    if isinstance(before, Activation) and before.name == "relu":  # the same bits, and the ReLU gets fewer numbers
+        x.trace.layers[-2:] = pooling, before
+    return x
+
+
+def _avg_pool2d(
+    x: _Symbol,
+    kernel_size: int | Pair,
+    stride: int | Pair | None = None,
+    padding: int | Pair = 0,
+    ceil_mode: bool = False,
+    count_include_pad: bool = True,
+    divisor_override: int | None = None,
+) -> _Symbol:
+    if ceil_mode or divisor_override is not None:
+        raise _NoChain("its forward pools with ceil_mode or divisor_override")
+    window = Window(_pair(kernel_size), _pair(stride or kernel_size), _pair(padding))
+    return _pooled(x, window, mean=True, counts_padding=count_include_pad)
+
+
+def _pooled(x: _Symbol, window: Window, **kind: bool) -> _Symbol:
+    x, (channels, height, width) = _as_images(x)
+    x.trace.shape = shape = channels, *window.places(height, width)
+    return x.then(ImagePooling(window, shape, **kind))
 
 
 def _size(x: _Symbol, dim: int | None = None) -> _Rows | _Shape:
@@ -348,6 +483,10 @@ _METHODS: Mapping[str, Callable[..., Any]] = {
 }
 _FUNCTIONS: Mapping[Any, Callable[..., _Symbol]] = {
     functional.linear: _linear,
+    functional.conv2d: _conv2d,
+    functional.max_pool2d: _max_pool2d,
+    torch.max_pool2d: _max_pool2d,
+    functional.avg_pool2d: _avg_pool2d,
     torch.flatten: _flatten,
     torch.reshape: _reshape,
     functional.dropout: _dropout,

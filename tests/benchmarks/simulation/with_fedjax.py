@@ -7,6 +7,7 @@ written in jax.numpy, and begin with the weights that torch has drawn.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import fedjax
@@ -16,7 +17,7 @@ import numpy as np
 import torch
 from fedjax.algorithms import fed_avg
 
-from tests.benchmarks.simulation.workload import State, Work
+from tests.benchmarks.simulation.workload import LENET, State, Work
 
 Params = Mapping[str, Any]
 
@@ -25,7 +26,7 @@ def run(work: Work, done: Callable[[], None]) -> State:
     """As `hand.run`."""
     jax.tree_map = jax.tree_util.tree_map  # fedjax 0.0.17 looks for it where jax had it until 0.4.25
     scenario = work.scenario
-    forward = _cnn if scenario.model == "cnn" else _mlp
+    forward = {"mlp": _mlp, "cnn": partial(_cnn, padding="SAME"), LENET: partial(_cnn, padding="VALID")}[scenario.model]
 
     def loss(params: Params, batch: Mapping[str, Any], rng: Any) -> Any:
         logs = jax.nn.log_softmax(forward(params, batch["x"]))
@@ -60,9 +61,9 @@ def _mlp(params: Params, x: Any) -> Any:
     return x
 
 
-def _cnn(params: Params, x: Any) -> Any:
+def _cnn(params: Params, x: Any, padding: str) -> Any:
     for layer in ("0", "3"):
         weight, bias = params[f"{layer}.weight"], params[f"{layer}.bias"]
-        x = jax.lax.conv_general_dilated(x, weight, (1, 1), "SAME") + bias[:, None, None]
+        x = jax.lax.conv_general_dilated(x, weight, (1, 1), padding) + bias[:, None, None]
         x = jax.lax.reduce_window(jax.nn.relu(x), -jnp.inf, jax.lax.max, (1, 1, 2, 2), (1, 1, 2, 2), "VALID")
     return _mlp({name: weight for name, weight in params.items() if name.startswith("6.")}, x)

@@ -18,11 +18,13 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from p2pfl.learn.models.builtin import MODELS
+from tests.benchmarks.simulation.lenet import lenet
 
 __all__ = ["SCENARIOS", "Scenario", "Work"]
 
 State = dict[str, Tensor]
 """Weights by the names of a state dict."""
+LENET = "tests.benchmarks.simulation.lenet:lenet"
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,12 @@ def _digits(clients: int, cohort: int = 10) -> Scenario:
     )  # fmt: skip
 
 
+def _lenet(examples: int, batch: int) -> Scenario:
+    about = f"28 x 28, 10 classes, LeNet, 10 clients x {examples}, 10 a round, 1 epoch, batch {batch}"
+    # For the tolerance, see the scenario fem.
+    return Scenario(about, 10, 10, examples, 4, batch=batch, lr=0.05, model=LENET, classes=10, tolerance=5e-4)
+
+
 SCENARIOS: Mapping[str, Scenario] = {
     "digits": _digits(100),
     "digits-10": _digits(10),
@@ -68,6 +76,8 @@ SCENARIOS: Mapping[str, Scenario] = {
     "digits-wide": _digits(10_000, cohort=100),
     "round-1000": replace(_digits(10_000, cohort=1_000), rounds=3),
     "round-10000": replace(_digits(10_000, cohort=10_000), rounds=1),
+    "lenet-10": _lenet(200, batch=10),
+    "lenet-64": _lenet(640, batch=64),
     "fem": Scenario(
         "28 x 28, 62 classes, the CNN of the FedAvg paper, 100 clients x 40, 10 a round, 1 epoch, batch 20",
         100, 10, 40, 3, model="cnn",
@@ -104,6 +114,8 @@ class Work:
 
     def module(self) -> nn.Module:
         """The model, with weights that are yet to be loaded."""
+        if self.scenario.model == LENET:
+            return lenet().to(self.device)
         keywords: dict[str, Any] = {"hidden": self.scenario.hidden} if self.scenario.hidden else {}
         return MODELS[self.scenario.model](self.scenario.shape, self.scenario.classes, **keywords).to(self.device)
 

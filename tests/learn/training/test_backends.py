@@ -39,10 +39,14 @@ def model_of(module: nn.Module, digits: Dataset) -> Model:
         (ModelSpec(), TrainSpec(precision="bfloat16"), "plain (precision is bfloat16; no linear layer is large)"),
         (ModelSpec(), TrainSpec(accumulate=2), "plain (accumulate is set; no linear layer is large)"),
         (ModelSpec(), TrainSpec(label_smoothing=0.1), "plain (label_smoothing is set; no linear layer is large)"),
-        (ModelSpec(name="cnn"), TrainSpec(label_smoothing=0.1), "fused (its forward uses conv2d)"),
-        (ModelSpec(name="cnn"), TrainSpec(), "fused (its forward uses conv2d)"),
-        (ModelSpec(name="cnn"), TrainSpec(clip=1.0), "plain (its forward uses conv2d; clip is set)"),
-        (ModelSpec(name="cnn", hidden=(16,)), TrainSpec(), "plain (its forward uses conv2d; no linear layer is large)"),
+        (ModelSpec(name="cnn"), TrainSpec(label_smoothing=0.1), "fused (its convolutions are large)"),
+        (ModelSpec(name="cnn"), TrainSpec(), "fused (its convolutions are large)"),
+        (ModelSpec(name="cnn"), TrainSpec(clip=1.0), "plain (its convolutions are large; clip is set)"),
+        (
+            ModelSpec(name="cnn", hidden=(16,)),
+            TrainSpec(),
+            "plain (its convolutions are large; no linear layer is large)",
+        ),
         (ModelSpec(), TrainSpec(tier="plain"), "plain (train.tier is plain)"),
         (ModelSpec(name="cnn"), TrainSpec(tier="fused"), "fused (train.tier is fused)"),
         (ModelSpec(), TrainSpec(tier="cohort"), "cohort"),
@@ -100,10 +104,10 @@ def test_modules_that_a_cohort_cannot_train(digits: Dataset) -> None:
 @pytest.mark.parametrize(
     ("spec", "tier"),
     [
-        (TrainSpec(), "fused (a linear layer has a frozen or computed weight)"),
+        (TrainSpec(), "fused (a layer has a frozen or computed weight)"),
         (TrainSpec(tier="plain"), "plain (train.tier is plain)"),
         (TrainSpec(tier="functional"), "functional (train.tier is functional)"),
-        (TrainSpec(optimizer="Adam"), "plain (a linear layer has a frozen or computed weight; optimizer is Adam)"),
+        (TrainSpec(optimizer="Adam"), "plain (a layer has a frozen or computed weight; optimizer is Adam)"),
     ],
 )
 def test_frozen_layers_stay_as_they_are_in_every_tier(digits: Dataset, spec: TrainSpec, tier: str) -> None:
@@ -125,7 +129,7 @@ def test_frozen_layers_stay_as_they_are_in_every_tier(digits: Dataset, spec: Tra
     ("name", "spec", "words"),
     [
         ("mlp", TrainSpec(tier="cohort", clip=1.0), "train.tier is cohort, but clip is set; set it to auto"),
-        ("cnn", TrainSpec(tier="cohort"), "train.tier is cohort, but its forward uses conv2d"),
+        ("cnn", TrainSpec(tier="cohort"), "train.tier is cohort, but its convolutions are large"),
         ("mlp", TrainSpec(tier="fused"), "train.tier is fused, but no linear layer is large"),
     ],
 )

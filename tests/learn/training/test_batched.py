@@ -62,7 +62,7 @@ def model_of(module: nn.Module, loss: str, dataset: Dataset) -> Model:
 
 
 def chain(model: Model) -> LinearChain:
-    found = chain_of(model.module)
+    found = chain_of(model.module, model.example)
     assert isinstance(found, LinearChain), found
     return found
 
@@ -207,6 +207,17 @@ def test_a_result_pins_little_memory(tier: str, on_device: bool) -> None:
         for vector in (found.params, found.memory):
             assert vector.is_contiguous()
             assert vector.untyped_storage().nbytes() <= 8 * 2**20
+
+
+@pytest.mark.parametrize("first", ACTIVATIONS)
+def test_an_activation_overwrites_nothing_that_is_used_again(first: type[nn.Module]) -> None:
+    """The gradient of an activation may need its outputs, and a repeated step needs the same batch."""
+    dataset = examples(40, 5, 3, "cross_entropy")
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Tanh(), nn.Linear(5, 8), first(), nn.Tanh(), nn.Linear(8, 3))
+    model = model_of(module, "cross_entropy", dataset)
+    (work,) = clients(model, dataset, TrainSpec(lr=0.5, repeat=2), [20])
+    assert torch.allclose(together(chain(model), [work])[0].params, fit_plainly(work).params, atol=1e-5)
 
 
 def test_schedules_and_rounds() -> None:

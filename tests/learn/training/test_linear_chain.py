@@ -36,7 +36,7 @@ def test_our_own_models() -> None:
     chain = chain_of(module)
     assert chain == LinearChain((Dense(0, 1, 6, 4),), flattens=True, layout=Layout.of(module))
     assert (chain.inputs, chain.outputs) == (6, 4)
-    assert chain_of(cnn((1, 8, 8), 4)) == "its forward uses conv2d"
+    assert chain_of(cnn((1, 8, 8), 4), (1, 8, 8)) == "its convolutions are large"
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ shown. So it is safe to print in a terminal, a log, a table of `rich` or a sprea
 from __future__ import annotations
 
 import codecs
-import json
 import re
 import unicodedata
 
@@ -100,6 +99,8 @@ def json_line(encoded: bytes) -> str:
     """
     text = encoded.decode()
     if not text.isprintable():
+        import json  # noqa: PLC0415 - every command loads this module, and few need json
+
         text = "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text)
     return f"{text}\n"
 

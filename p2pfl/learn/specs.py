@@ -14,9 +14,15 @@ from p2pfl.data.specs import Option, choose
 from p2pfl.errors import ConfigError, require, unknown
 
 __all__ = [
-    "OF_ANSWERS", "OF_CLASSES", "OF_NUMBERS", "OF_TOKENS", "PROBE", "RANKING", "MetricsSpec", "ModelSpec",
-    "TrainSpec", "metric_name",
+    "BY_CLIENTS", "CLIENT", "OF_ANSWERS", "OF_CLASSES", "OF_NUMBERS", "OF_TOKENS", "PROBE", "RANKING", "UNSEEN",
+    "MetricsSpec", "ModelSpec", "TrainSpec", "metric_name",
 ]  # fmt: skip
+
+CLIENT = "client_"
+"""Prefix of a metric that was measured on the clients' own examples."""
+UNSEEN = "unseen_"
+"""Prefix of a metric that was measured by clients that never train."""
+BY_CLIENTS = (CLIENT, UNSEEN)
 
 OF_CLASSES = ("auc", "calibration", "f1", "precision", "recall")
 """The built-in metrics of classifiers; see learn/evaluation/builtin.py."""

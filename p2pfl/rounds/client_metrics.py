@@ -14,13 +14,7 @@ from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.node.events import Event
 from p2pfl.rounds.messages import Rating, Score, number
 
-__all__ = ["BY_CLIENTS", "CLIENT", "UNSEEN", "ClientScores", "ClientsEvaluated", "weighted_mean"]
-
-CLIENT = "client_"
-"""Prefix of a metric that was measured on the clients' own examples."""
-UNSEEN = "unseen_"
-"""Prefix of a metric that was measured by clients that never train."""
-BY_CLIENTS = (CLIENT, UNSEEN)
+__all__ = ["ClientScores", "ClientsEvaluated", "weighted_mean"]
 
 _MAX_FURTHER = 32  # metrics that the course does not name
 _PLAIN = re.compile(r"[A-Za-z][A-Za-z0-9_./-]{0,47}")  # the name of such a metric

@@ -12,9 +12,9 @@ from typing import Any
 
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError
+from p2pfl.learn.specs import BY_CLIENTS, CLIENT, UNSEEN
 from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
-from p2pfl.rounds.client_metrics import BY_CLIENTS, CLIENT, UNSEEN
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, including, only
 from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG
 

@@ -7,8 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pfl.errors import ConfigError
-from p2pfl.learn.specs import metric_name
-from p2pfl.rounds.client_metrics import BY_CLIENTS, CLIENT, UNSEEN
+from p2pfl.learn.specs import BY_CLIENTS, CLIENT, UNSEEN, metric_name
 
 __all__ = ["BETTER", "USUAL", "Goal"]
 

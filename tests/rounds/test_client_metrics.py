@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.learn.specs import MetricsSpec
-from p2pfl.rounds.client_metrics import CLIENT, ClientScores, ClientsEvaluated, weighted_mean
+from p2pfl.learn.specs import CLIENT, MetricsSpec
+from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated, weighted_mean
 from p2pfl.rounds.messages import Rating, Score
 
 

@@ -3,32 +3,24 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
-from dataclasses import asdict, replace
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.commands.tune_options import TuneOptions, plan, warnings_of
-from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.course.config import Config
 from p2pfl.app.course.options import last_value, wants_help
 from p2pfl.app.host.options import NODE, NodeOptions, Preset, host_command
 from p2pfl.app.host.service.network_access import hub_key, hub_options
 from p2pfl.app.host.service.process import HostProgram, Preview, run_program
 from p2pfl.app.host.service.supervisor import supervise
 from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.site.rules import refuse
-from p2pfl.app.site.search import trial_breaches
-from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
-from p2pfl.app.terminal.words import command_line
-from p2pfl.app.tuning.on_hosts import HubSearch, announced, check_course
-from p2pfl.app.tuning.options import Variants
-from p2pfl.app.tuning.record import Record
-from p2pfl.app.tuning.search import TrialSearch
 from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
+
+if TYPE_CHECKING:
+    from p2pfl.app.tuning.on_hosts import HubSearch
 
 __all__ = ["hub_command", "hub_preset", "run_host"]
 
@@ -82,36 +74,15 @@ def run_host(arguments: list[str], preset: Preset = NODE) -> int:
         host = TrainerNode(given, course, data)
         return Preview(host.node, host.preview) if given.dry_run else host
 
-    with _search(options, config) if config and options.tuning.over else nullcontext() as search:
+    with _search(options, config) as search:
         if search is not None and not search.advance():
             return Exit.DONE
         return run_program(options, make, supervised=options.restarts > 0, more=search.advance if search else None)
 
 
-@contextmanager
-def _search(options: NodeOptions, config: Config[Any]) -> Iterator[HubSearch | None]:
-    """Check, print and open the search of --over. Gives None for --dry-run. Raises UserError."""
-    tune: TuneOptions[Any] = TuneOptions(config, **asdict(options.tuning))
-    variants = Variants(tune.over, lambda more: config)
-    first = announced(variants.space, 0, config, options.rows)  # before any value is used
-    check_course(config, options, variants.space)
-    planned = plan(tune, variants)
-    first = replace(first, trials=len(planned.points))
-    code = first.code(to_mapping(config))
-    for point in planned.points:
-        refuse(trial_breaches(first, to_mapping(variants.config(point)), code, options.rows, {}))
-    display = Display(as_json=options.json, total=0, bar=False, verbose=True)
-    display.line(f"search of {first.trials} trials; each site accepts it by adding --search {code}")
-    display.row("search", code=code, trials=first.trials)
-    for note in warnings_of(config, tune.goal):
-        display.line(f"note: {note}")
-    if options.dry_run:
-        yield None
-        return
-    choices = {"scheduler": tune.scheduler, "goal": asdict(tune.goal)}
-    with Record(options.runs / f"search-{code}", choices, "begin a new search with another --seed") as record:
-        search = TrialSearch(planned, variants, tune.goal, record, display)
-        yield HubSearch(search, first, code, options.runs)
-        if len(record.findings) == first.trials:
-            search.best()
-            display.line(f"the best settings: {command_line('host', record.path / 'best.toml')}")
+def _search(options: NodeOptions, config: Config[Any] | None) -> AbstractContextManager[HubSearch | None]:
+    if config is None or not options.tuning.over:
+        return nullcontext()
+    from p2pfl.app.commands.hub_search import open_search  # noqa: PLC0415 - loads the simulator and all of `tune`
+
+    return open_search(options, config)

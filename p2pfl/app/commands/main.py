@@ -8,9 +8,8 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
-from typing import NoReturn
+from contextlib import contextmanager
+from typing import NamedTuple, NoReturn
 
 import p2pfl
 from p2pfl.app.terminal.exit_codes import EXIT_CODES, Exit, exit_of, leaving
@@ -19,8 +18,7 @@ from p2pfl.errors import P2pflError, UserError
 __all__ = ["COMMANDS", "Command", "loading", "main", "run", "usage"]
 
 
-@dataclass(frozen=True, slots=True)
-class Command:
+class Command(NamedTuple):  # `dataclasses` would take a fifth of the time of `p2pfl --help` to load
     """A subcommand of `p2pfl`."""
 
     function: str
@@ -163,8 +161,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _called(command: Command, arguments: list[str]) -> int:
     module, _, name = command.function.partition(":")
-    with loading() if command.torch else nullcontext():
-        function: Callable[[list[str]], int] = getattr(importlib.import_module(f"p2pfl.app.{module}"), name)
+    module = f"p2pfl.app.{module}"
+    with loading() if command.torch else _without_collections(module):
+        function: Callable[[list[str]], int] = getattr(importlib.import_module(module), name)
     try:
         return function(arguments)
     except SystemExit as end:
@@ -175,12 +174,19 @@ def _called(command: Command, arguments: list[str]) -> int:
 
 @contextmanager
 def loading() -> Iterator[None]:
-    """Let an interrupt end the process at once during the block: torch takes seconds to load, and may swallow a SIGINT.
-
-    Garbage collection is off during the block. It would find nothing, and takes a tenth of a second with torch.
-    """
+    """Let an interrupt end the process at once in the block: torch takes seconds to load, and may swallow a SIGINT."""
     before = signal.signal(signal.SIGINT, lambda number, frame: os._exit(Exit.INTERRUPTED))
-    first = "torch" not in sys.modules
+    try:
+        with _without_collections("torch"):
+            yield
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+@contextmanager
+def _without_collections(module: str) -> Iterator[None]:
+    """Turn garbage collection off while the block loads `module`. It would find nothing, in a tenth of the time."""
+    first = sys.modules.keys().isdisjoint((module, "torch"))  # else this runs within a program that has its own garbage
     gc.disable()
     try:
         yield
@@ -188,4 +194,3 @@ def loading() -> Iterator[None]:
         if first:
             gc.freeze()  # or the next collections would search all that was loaded
         gc.enable()
-        signal.signal(signal.SIGINT, before)

@@ -15,8 +15,6 @@ from torch import Tensor
 
 from p2pfl.app.course.options import add_code, parse
 from p2pfl.app.course.run_files import is_of_hosts
-from p2pfl.app.host.joint_prediction import predict_jointly
-from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.inference.by_place import has_pixels, pixel_predictions, token_predictions
 from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_parts
 from p2pfl.app.inference.new_examples import new_examples, new_molecules, stored_examples
@@ -196,6 +194,9 @@ def _joint(options: argparse.Namespace) -> Found:
 
 def _of_parties(options: argparse.Namespace, rest: list[str]) -> tuple[int, Found | None]:
     """Predict together with the other parties of a vertical run. Returns the exit code; see `predict_jointly`."""
+    from p2pfl.app.host.joint_prediction import predict_jointly  # noqa: PLC0415 - loads all that a host needs
+    from p2pfl.app.host.service.process import ProcessOptions  # noqa: PLC0415 - the same
+
     mark = read_mark(options.run)
     leads = mark is not None and mark.seat == 0
     require(leads or options.to is None, "--to is for seat 0, which gets the predictions; leave it out here")

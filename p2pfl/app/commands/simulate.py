@@ -49,7 +49,6 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.app.terminal.words import command_line, counted, measured, measured_by_group
 from p2pfl.app.verdict.judge import Judge
-from p2pfl.app.verdict.of_tables import table_verdict
 from p2pfl.compute.job import Compute
 from p2pfl.compute.processes import Processes
 from p2pfl.errors import ConfigError, require
@@ -61,8 +60,7 @@ from p2pfl.node.events import CourseEnded, Event, UpdateMissing
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted
-from p2pfl.rounds.vertical.matching import ColumnsRefused, IdsDiffer, RowsMatched
-from p2pfl.rounds.vertical.survey import ColumnsSelected
+from p2pfl.rounds.vertical.matching import ColumnsRefused, ColumnsSelected, IdsDiffer, RowsMatched
 from p2pfl.sim.availability import Availability
 from p2pfl.sim.report import Round, Unbalanced
 from p2pfl.sim.world import Observer
@@ -211,6 +209,8 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
             _keep_models(display, folder, setup, outcome)
             results["verdict"] = _verdict(options, setup, compute, outcome, losses)
         else:
+            from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
+
             results |= table_verdict(setup, results, options.compare_alone)
         folder.report(results)
         if reached := results["seconds_to_accuracy"]:

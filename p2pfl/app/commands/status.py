@@ -18,9 +18,8 @@ from rich.live import Live
 from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
-from p2pfl.app.status.board import SAVE_SECONDS, saved_status
 from p2pfl.app.status.status import NodeStatus, Phrase
-from p2pfl.app.status.stored import stored_status
+from p2pfl.app.status.stored import SAVE_SECONDS, saved_status, stored_status
 from p2pfl.app.status.text import status_text
 from p2pfl.app.status.token_file import read_token
 from p2pfl.app.terminal.console import plain_console

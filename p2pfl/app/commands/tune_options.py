@@ -20,7 +20,7 @@ from p2pfl.app.tuning.space import Guide, Point, Space, draws, grid
 from p2pfl.app.tuning.tpe import GaussianProcessGuide, Tpe
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import require
-from p2pfl.rounds.client_metrics import BY_CLIENTS
+from p2pfl.learn.specs import BY_CLIENTS
 from p2pfl.rounds.stopping import BETTER, Goal
 
 __all__ = ["PAUSING", "TuneOptions", "plan", "warnings_of"]

@@ -7,14 +7,16 @@ import re
 import sys
 from argparse import ArgumentParser
 from collections.abc import Iterable, Mapping
-from contextlib import redirect_stderr
-from dataclasses import replace
+from contextlib import redirect_stderr, suppress
+from dataclasses import fields, is_dataclass, replace
 from difflib import get_close_matches
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, get_origin
+from typing import Annotated, Any, TypeVar, get_origin, get_type_hints
 
 import tyro
+from tyro.constructors import ConstructorRegistry, StructConstructorSpec, StructFieldSpec, StructTypeInfo
 
 from p2pfl.app.terminal.help import HelpPage, options_of
 from p2pfl.errors import ConfigError
@@ -43,14 +45,38 @@ def parse(options: Any, arguments: list[str], program: str, default: Any = None,
         sys.stdout.write((page or HelpPage()).text(kind, default, program, topic, _SHORT))
         sys.stdout.flush()  # a closed pipe must fail here, where the command handles it
         raise SystemExit(0)
+    read = partial(
+        tyro.cli, options, prog=program, args=_spelt_out(arguments), default=default, config=_ONLY_DOCSTRINGS
+    )
+    with suppress(SystemExit), redirect_stderr(io.StringIO()):  # after a mistake, all options are needed for the advice
+        return read(description="", registry=_only_named(_spelt_out(arguments)))
     try:
         with redirect_stderr(said):
-            return tyro.cli(options, prog=program, args=_spelt_out(arguments), default=default, config=_ONLY_DOCSTRINGS)
+            return read()
     except SystemExit as end:
         if not end.code:
             raise
         known = {each.name: each.value for each in options_of(kind, default)}
         raise ConfigError(_of_switch(arguments, known) or _sentence(said.getvalue(), program, sorted(known))) from None
+
+
+def _only_named(arguments: list[str]) -> ConstructorRegistry:
+    """Make tyro skip the fields that no argument names, and all docstrings. That saves a tenth of a command's start."""
+    registry, typed = ConstructorRegistry(), " ".join(arguments).replace("-", "_")
+
+    @registry.struct_rule
+    def named_fields(info: StructTypeInfo) -> StructConstructorSpec | None:
+        kind, default = get_origin(info.type) or info.type, info.default
+        if not is_dataclass(default) or type(default) is not kind:
+            return None
+        hints = get_type_hints(kind, include_extras=True)
+        hints |= {name: type(getattr(default, name)) for name, hint in hints.items() if isinstance(hint, TypeVar)}
+        names = (each.name for each in fields(default) if each.init)
+        named = (name for name in names if name in typed or get_origin(hints[name]) is Annotated)  # may be renamed
+        specs = tuple(StructFieldSpec(name, hints[name], getattr(default, name), helptext="") for name in named)
+        return StructConstructorSpec(partial(replace, default), specs)
+
+    return registry
 
 
 def wants_help(arguments: list[str]) -> bool:

@@ -26,6 +26,7 @@ from p2pfl.app.course.build import (
     privacy_notes,
     scaling_figures,
 )
+from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.compute_options import device_figures, device_lines, make_compute
 from p2pfl.app.course.config import Config, course_hash
 from p2pfl.app.course.own_code import BY_STEP_LENGTH, CORRECTING, OWN_MODEL
@@ -74,7 +75,6 @@ from p2pfl.rounds.gossip.node import Gossiping
 from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.rounds.secure_settings import stranger_notes
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.vertical.tree_active import TreeActiveParty
 
 __all__ = ["TrainerNode"]
 
@@ -164,7 +164,7 @@ class TrainerNode:
             finally:
                 await self._compute.close()
             if judge is not None:
-                more = {"importance": roles[0].importance} if isinstance(roles[0], TreeActiveParty) else {}
+                more = _importance(enrolled.setup.config, roles[0])
                 await offload(len(judge.params), self._report, enrolled, played, judge.params, verdict, **more)
             for role in (role for role in roles if judge is None and isinstance(role, HoldsResult)):
                 await self._report_result(enrolled, played, role.result)
@@ -364,3 +364,12 @@ def _bare_notes(setup: Setup, code: OwnCode | None) -> list[str]:
         return ["this seat only aggregates, so your code does not train here"]
     idle = not setup.shards and code is None and getattr(setup.config.course, "evaluate", "") == "server"
     return ["this node has no data, so the model is tested nowhere; set course.evaluate to 'clients'"] if idle else []
+
+
+def _importance(config: Config[Any], role: object) -> dict[str, object]:
+    """The entry of the report with the importance of columns, at the party that grows vertical trees."""
+    if entry_of(config.course.name).kind not in ("vertical", "own"):
+        return {}
+    from p2pfl.rounds.vertical.tree_active import TreeActiveParty  # noqa: PLC0415 - other courses need not load it
+
+    return {"importance": role.importance} if isinstance(role, TreeActiveParty) else {}

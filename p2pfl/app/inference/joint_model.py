@@ -30,7 +30,6 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.boosted_trees import TREES, Trees, trees_in_round, with_trees
 from p2pfl.learn.model import build_model
 from p2pfl.learn.params import attach
-from p2pfl.rounds.vertical.parties import row_names
 
 __all__ = ["JointExamples", "JointModel", "is_joint", "joint_examples", "open_parts", "own_tests"]
 
@@ -192,6 +191,8 @@ def own_tests(setup: Setup) -> tuple[dict[int, Tensor], Tensor]:
     rows = first.test_indices.tolist()
     if first.groups is None:
         return {seat: table.x[rows] for seat, table in tables.items()}, first.y[rows]
+    from p2pfl.rounds.vertical.parties import row_names  # noqa: PLC0415 - loads the protocols of vertical courses
+
     places = {seat: {name: row for row, name in enumerate(row_names(table))} for seat, table in tables.items()}
     names = row_names(first)
     common = [names[row] for row in rows if all(names[row] in each for each in places.values())]

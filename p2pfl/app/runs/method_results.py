@@ -10,18 +10,19 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from itertools import islice
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import orjson
 
 from p2pfl.app.course.catalogue import CATALOGUE, entry_of
-from p2pfl.app.runs.text_pictures import picture_lines
-from p2pfl.app.terminal.console import Display, table
 from p2pfl.app.terminal.words import counted
 from p2pfl.errors import ConfigError, CourseError
-from p2pfl.learn.columns.results import MethodResult
 from p2pfl.learn.columns.shown import Bars, ShownResult, TextTable, worded
+
+if TYPE_CHECKING:
+    from p2pfl.app.terminal.console import Display
+    from p2pfl.learn.columns.results import MethodResult
 
 __all__ = [
     "method_of", "outcome_line", "print_hash_note", "print_result", "reading_result", "result_figures", "result_files",
@@ -136,6 +137,9 @@ def shown_importance(figures: Mapping[str, Any]) -> ShownResult:
 
 def print_result(display: Display, figures: Mapping[str, Any]) -> None:
     """Print the tables and pictures of the result in a report.json, if it has one, and then its notes."""
+    from p2pfl.app.runs.text_pictures import picture_lines  # noqa: PLC0415 - loads rich
+    from p2pfl.app.terminal.console import table  # noqa: PLC0415 - the same
+
     for line in (line for picture in shown_importance(figures).pictures for line in picture_lines(picture)):
         display.line(line)
     if (shown := shown_result(figures)) is None:

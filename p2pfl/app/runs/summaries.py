@@ -13,7 +13,7 @@ from p2pfl.app.runs.verdict_lines import training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.learn.evaluation.fairness import spread_names, spreads
-from p2pfl.rounds.client_metrics import CLIENT
+from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import USUAL, Goal
 
 __all__ = ["Result", "Summary", "check_metric", "common_metric", "read_all", "run_names", "summarise"]

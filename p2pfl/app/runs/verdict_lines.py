@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.terminal.console import Display
-from p2pfl.rounds.client_metrics import CLIENT
+from p2pfl.learn.specs import CLIENT
+
+if TYPE_CHECKING:
+    from p2pfl.app.terminal.console import Display
 
 __all__ = ["WARNING", "as_block", "print_verdict", "training_rows_note", "verdict_lines", "verdict_value"]
 

@@ -6,8 +6,6 @@ from p2pfl.app.course.build import Setup
 from p2pfl.compute.inline import Inline
 from p2pfl.rounds.gossip.strategy import Stepping
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.server import Server
-from p2pfl.rounds.streaming.streamer import Streamer
 
 __all__ = ["savings"]
 
@@ -23,6 +21,9 @@ def savings(setup: Setup, updates: int) -> dict[str, float]:
     """
     if setup.config.compress.plain and not any(issubclass(role, Stepping) for role in setup.algorithm.roles):
         return {}
+    from p2pfl.rounds.server.server import Server  # noqa: PLC0415 - most courses need only one engine
+    from p2pfl.rounds.streaming.streamer import Streamer  # noqa: PLC0415 - the same
+
     tally = setup.tally
     entropy: dict[str, float] = {}
     if tally.came:

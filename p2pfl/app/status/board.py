@@ -13,7 +13,6 @@ from pathlib import Path
 import msgspec
 from prometheus_client import ProcessCollector
 
-from p2pfl.app.course.run_files import STATUS
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.site.readers import PrivacyAnswer, who_can_read
 from p2pfl.app.status.budget import budget_answer, budget_status, spent_epsilon
@@ -24,6 +23,7 @@ from p2pfl.app.status.rounds import RoundTracker, SeatHistory
 from p2pfl.app.status.sent import SentRecord
 from p2pfl.app.status.sentences import add_sentences
 from p2pfl.app.status.status import BudgetStatus, MachineStatus, MemberStatus, NodeStatus, PrivacyStatus, RunState
+from p2pfl.app.status.stored import SAVE_SECONDS, saved_status
 from p2pfl.app.status.troubles import TroubleList
 from p2pfl.errors import JournalError
 from p2pfl.link.ram import ram_bytes
@@ -32,19 +32,9 @@ from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
 from p2pfl.wire.packet import Body, Incoming
 
-__all__ = ["SAVE_SECONDS", "StatusBoard", "saved_status"]
+__all__ = ["StatusBoard"]
 
-SAVE_SECONDS = 2.0
-"""How often a running node writes status.json."""
 _PAUSE_SECONDS = 1.0  # a longer time between two rounds counts as waiting
-
-
-def saved_status(folder: Path) -> NodeStatus | None:
-    """The last status that a node wrote to a run folder; None if it is missing or damaged."""
-    try:
-        return msgspec.json.decode((folder / STATUS).read_bytes(), type=NodeStatus)
-    except (OSError, msgspec.DecodeError):
-        return None
 
 
 class StatusBoard:

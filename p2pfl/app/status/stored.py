@@ -23,7 +23,18 @@ from p2pfl.app.terminal.words import clock, counted, size, span
 from p2pfl.journal.json_lines import object_of
 from p2pfl.rounds.endless import planned_rounds
 
-__all__ = ["status_of", "stored_status"]
+__all__ = ["SAVE_SECONDS", "saved_status", "status_of", "stored_status"]
+
+SAVE_SECONDS = 2.0
+"""How often a running node writes status.json."""
+
+
+def saved_status(folder: Path) -> NodeStatus | None:
+    """The last status that a node wrote to a run folder; None if it is missing or damaged."""
+    try:
+        return msgspec.json.decode((folder / STATUS).read_bytes(), type=NodeStatus)
+    except (OSError, msgspec.DecodeError):
+        return None
 
 
 def stored_status(folder: Path) -> NodeStatus:

@@ -10,7 +10,9 @@ import textwrap
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, fields, is_dataclass
+from functools import cache
 from itertools import pairwise
+from types import ModuleType
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import tyro
@@ -98,12 +100,19 @@ def _declarations(kind: type) -> dict[str, tuple[str, str]]:
     found = {}
     for owner in filter(is_dataclass, reversed(kind.__mro__)):
         with suppress(OSError, TypeError, SyntaxError):  # a user's class may have no source
-            declared: Any = ast.parse(textwrap.dedent(inspect.getsource(owner))).body[0]
+            declared: Any = _classes(inspect.getmodule(owner)).get(owner.__qualname__)
+            declared = declared or ast.parse(textwrap.dedent(inspect.getsource(owner))).body[0]
             for pair in pairwise(declared.body):
                 match pair:
                     case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
                         found[name] = declared.name, " ".join(text.split())
     return found
+
+
+@cache
+def _classes(module: ModuleType) -> dict[str, ast.ClassDef]:
+    """The classes at the top level of a module's source. `inspect.getsource` would parse the module anew for each."""
+    return {node.name: node for node in ast.parse(inspect.getsource(module)).body if isinstance(node, ast.ClassDef)}
 
 
 def _value(hint: Any) -> str:

@@ -18,7 +18,7 @@ from p2pfl.app.tuning.space import Guide, Point
 from p2pfl.app.tuning.worker import Answer, TrialFailed, TrialJob, TrialWorker
 from p2pfl.errors import CourseError, require
 from p2pfl.journal.owned import write_owned
-from p2pfl.rounds.client_metrics import CLIENT
+from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import USUAL, Goal
 
 __all__ = ["SearchPlan", "TrialSearch"]

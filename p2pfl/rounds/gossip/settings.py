@@ -14,9 +14,9 @@ from p2pfl.errors import (
     ConfigError,
     require,
 )
+from p2pfl.learn.specs import CLIENT
 from p2pfl.learn.training.per_seat import check_allowance
 from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.client_metrics import CLIENT
 from p2pfl.rounds.endless import lift_rounds
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import number

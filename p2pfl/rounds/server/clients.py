@@ -19,12 +19,13 @@ from p2pfl.aggregators.robust import Robust
 from p2pfl.aggregators.single import SingleUpdate, SingleUpdates
 from p2pfl.errors import AggregationAborted, ComputeError, RemoteProtocolError, require
 from p2pfl.journal.certificate import Contribution
+from p2pfl.learn.specs import CLIENT, UNSEEN
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking, Replies
 from p2pfl.rounds.algorithm import RoleState
-from p2pfl.rounds.client_metrics import CLIENT, UNSEEN, ClientScores, ClientsEvaluated, weighted_mean
+from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated, weighted_mean
 from p2pfl.rounds.learner import LARGE, Learner, seed_of
 from p2pfl.rounds.messages import Evaluate, Finish, Score, Train, Update, number
 from p2pfl.rounds.offload import HUGE, offload

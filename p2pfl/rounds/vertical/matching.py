@@ -1,4 +1,4 @@
-"""Reports how many rows the parties of a vertical course have in common, and ids that differ only in form."""
+"""Reports the rows and columns that the parties of a vertical course use, and ids that differ only in form."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from dataclasses import dataclass
 
 from p2pfl.node.events import Event, Trouble
 
-__all__ = ["ColumnsRefused", "IdsDiffer", "RowsMatched", "plain_form"]
+__all__ = ["ColumnsRefused", "ColumnsSelected", "IdsDiffer", "RowsMatched", "plain_form"]
 
+_NAMED = 8  # columns in a line for the user
 _LEADING_ZEROS = re.compile(r"(?<![\d.])0+(?=\d)")
 _NO_FRACTION = re.compile(r"(?<=\d)\.0+$")
 _SPACES = re.compile(r"\s+")
@@ -56,6 +57,20 @@ class ColumnsRefused(Trouble):
 
     def __str__(self) -> str:
         return f"this table cannot be used: {self.reason}"
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnsSelected(Event):
+    """A party knows which of its columns `course.select` keeps."""
+
+    columns: int
+    dropped: tuple[str, ...]
+
+    def __str__(self) -> str:
+        more = f" and {len(self.dropped) - _NAMED} more" * (len(self.dropped) > _NAMED)
+        without = f", without {', '.join(map(repr, self.dropped[:_NAMED]))}{more}" * bool(self.dropped)
+        kept = self.columns - len(self.dropped)
+        return f"course.select keeps {kept} of {self.columns} columns{without}"
 
 
 def plain_form(name: str) -> str:

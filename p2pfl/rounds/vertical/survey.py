@@ -31,21 +31,20 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.relevance import BinEvidence, ColumnRelevance, evidence_of
-from p2pfl.node.events import Event
 from p2pfl.rounds.vertical.comparison import Integers, array_of, rows_of, tensor_of
+from p2pfl.rounds.vertical.matching import ColumnsSelected
 from p2pfl.rounds.vertical.settings import SelectSpec, SurveyPlan
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "ColumnsSelected", "Flags", "PartyColumns", "Survey", "SurveyLabels", "Surveyed", "kept_features", "passes",
+    "Flags", "PartyColumns", "Survey", "SurveyLabels", "Surveyed", "kept_features", "passes",
 ]  # fmt: skip
 
 Flags = npt.NDArray[np.bool_]
 _FRACTION_BITS = 20  # of a standardised value
 _CONSTANT = 1e-12  # the largest deviation of a constant, as a share of its mean
-_NAMED = 8  # columns in a line for the user
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,20 +69,6 @@ class Survey(Request[Surveyed], reveals=Reveals.RESIDUALS):
     rows: Tensors
     labels: Tensors
     by_bins: bool
-
-
-@dataclass(frozen=True, slots=True)
-class ColumnsSelected(Event):
-    """A party knows which of its columns `course.select` keeps."""
-
-    columns: int
-    dropped: tuple[str, ...]
-
-    def __str__(self) -> str:
-        more = f" and {len(self.dropped) - _NAMED} more" * (len(self.dropped) > _NAMED)
-        without = f", without {', '.join(map(repr, self.dropped[:_NAMED]))}{more}" * bool(self.dropped)
-        kept = self.columns - len(self.dropped)
-        return f"course.select keeps {kept} of {self.columns} columns{without}"
 
 
 class PartyColumns:

@@ -22,7 +22,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.host.offers import course_to_play
 from p2pfl.app.host.registrar import CourseServer, CourseText
 from p2pfl.app.host.service.process import ProcessOptions
-from p2pfl.app.status.board import saved_status
+from p2pfl.app.status.stored import saved_status
 from p2pfl.compute.daemons import Daemons
 from p2pfl.errors import ConfigError, RemoteError, RemoteProtocolError
 from p2pfl.journal.disk import Folder

@@ -180,3 +180,27 @@ def test_help_needs_no_course_file(capsys: pytest.CaptureFixture[str]) -> None:
         main(["simulate", "--help"])
     assert not end.value.code
     assert "--course.rounds" in capsys.readouterr().out
+
+
+_HEAVY = ("torch", "numpy", "aiohttp")
+
+
+@pytest.mark.parametrize(
+    ("command", "unneeded"),
+    [
+        ("--version", ("dataclasses", "json", "asyncio")),
+        ("key", (*_HEAVY, "rich")),
+        ("invite", (*_HEAVY, "rich")),
+        ("report", (*_HEAVY, "asyncio")),
+        ("view", ("torch", "rich.console")),
+        ("status", ("torch", "prometheus_client", "p2pfl.node.node")),
+        full("predict", ("aiohttp", "p2pfl.rounds.vertical.parties")),
+        full("simulate", ("aiohttp", "p2pfl.rounds.sums.engine", "p2pfl.rounds.streaming.streamer")),
+        full("node", ("p2pfl.app.commands.simulate", "p2pfl.rounds.vertical.tree_active")),
+    ],
+)
+def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: tuple[str, ...]) -> None:
+    module = f"p2pfl.app.{COMMANDS[command].function.partition(':')[0]}" if command in COMMANDS else "p2pfl"
+    program = f"import sys, p2pfl.app.commands.main, {module}; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, check=True).stdout
+    assert set(unneeded).intersection(loaded.split()) == set()

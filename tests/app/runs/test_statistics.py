@@ -23,8 +23,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.app.site.disclosures import barred
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.site.terms_page import terms_page
-from p2pfl.app.status.board import saved_status
-from p2pfl.app.status.stored import stored_status
+from p2pfl.app.status.stored import saved_status, stored_status
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.policy import Policy
 from p2pfl.wire.reveals import Reveals

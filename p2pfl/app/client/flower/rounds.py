@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from p2pfl.learn.specs import MetricsSpec
+from p2pfl.learn.specs import CLIENT, MetricsSpec
 from p2pfl.node.events import Event, RoundEnded, RoundStarted
-from p2pfl.rounds.client_metrics import CLIENT, ClientScores
+from p2pfl.rounds.client_metrics import ClientScores
 from p2pfl.rounds.messages import Rating, Score
 
 __all__ = ["AppRounds", "measured", "values_of"]

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.app.runs.run_folder import all_unfinished
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import IdentityError
 from p2pfl.journal.owned import write_owned
@@ -44,6 +43,8 @@ class KeyOwner:
 
         A key with an unfinished run is not given to a node that is clearly another one.
         """
+        from p2pfl.app.runs.run_folder import all_unfinished  # noqa: PLC0415 - loads numpy
+
         running = {mark.peer: mark.is_first for _, mark in reversed(list(all_unfinished(Path(self.runs), None)))}
         there = set(Path(".p2pfl").glob("identity*.key"))
         files = [file for file in itertools.islice(key_files(), len(there) + _GAPS) if file in there]

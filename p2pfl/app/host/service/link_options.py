@@ -7,6 +7,7 @@ import shlex
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from p2pfl.app.host.service.folder_identities import KeyOwner, key_files
 from p2pfl.app.host.service.invitation import Invitation, admission_of, is_invitation
@@ -17,9 +18,11 @@ from p2pfl.link.address import parse_address
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.trust import HubTrust, parse_trust
 from p2pfl.link.web.tls import TlsSettings
-from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.access.guard import SHOWN
 from p2pfl.text import decode_text
+
+if TYPE_CHECKING:
+    from p2pfl.link.web.websocket import WebSocketTransport
 
 __all__ = ["IdentityOptions", "make_transport", "network_secret", "own_identity"]
 
@@ -129,6 +132,8 @@ def make_transport(
     options: IdentityOptions, owner: KeyOwner | None = None, caps: dict[str, object] | None = None
 ) -> tuple[WebSocketTransport, ExitStack]:
     """Make the transport of this host, and an ExitStack to close at the end. Raises UserError for invalid options."""
+    from p2pfl.link.web.websocket import WebSocketTransport  # noqa: PLC0415 - loads aiohttp
+
     key, invitation = network_secret(options.network_key)
     personal = None if invitation is None else invitation.personal
     trust = parse_trust(

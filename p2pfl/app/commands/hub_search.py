@@ -1,0 +1,51 @@
+"""The option --over of `p2pfl host`: a search for settings, with one run on all hosts for each trial."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from typing import Any
+
+from p2pfl.app.commands.tune_options import TuneOptions, plan, warnings_of
+from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.host.options import NodeOptions
+from p2pfl.app.site.rules import refuse
+from p2pfl.app.site.search import trial_breaches
+from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.words import command_line
+from p2pfl.app.tuning.on_hosts import HubSearch, announced, check_course
+from p2pfl.app.tuning.options import Variants
+from p2pfl.app.tuning.record import Record
+from p2pfl.app.tuning.search import TrialSearch
+
+__all__ = ["open_search"]
+
+
+@contextmanager
+def open_search(options: NodeOptions, config: Config[Any]) -> Iterator[HubSearch | None]:
+    """Check, print and open the search of --over. Gives None for --dry-run. Raises UserError."""
+    tune: TuneOptions[Any] = TuneOptions(config, **asdict(options.tuning))
+    variants = Variants(tune.over, lambda more: config)
+    first = announced(variants.space, 0, config, options.rows)  # before any value is used
+    check_course(config, options, variants.space)
+    planned = plan(tune, variants)
+    first = replace(first, trials=len(planned.points))
+    code = first.code(to_mapping(config))
+    for point in planned.points:
+        refuse(trial_breaches(first, to_mapping(variants.config(point)), code, options.rows, {}))
+    display = Display(as_json=options.json, total=0, bar=False, verbose=True)
+    display.line(f"search of {first.trials} trials; each site accepts it by adding --search {code}")
+    display.row("search", code=code, trials=first.trials)
+    for note in warnings_of(config, tune.goal):
+        display.line(f"note: {note}")
+    if options.dry_run:
+        yield None
+        return
+    choices = {"scheduler": tune.scheduler, "goal": asdict(tune.goal)}
+    with Record(options.runs / f"search-{code}", choices, "begin a new search with another --seed") as record:
+        search = TrialSearch(planned, variants, tune.goal, record, display)
+        yield HubSearch(search, first, code, options.runs)
+        if len(record.findings) == first.trials:
+            search.best()
+            display.line(f"the best settings: {command_line('host', record.path / 'best.toml')}")

@@ -209,9 +209,7 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
             _keep_models(display, folder, setup, outcome)
             results["verdict"] = _verdict(options, setup, compute, outcome, losses)
         else:
-            from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
-
-            results |= table_verdict(setup, results, options.compare_alone)
+            results |= _table_verdict(options, setup, results)
         folder.report(results)
         if reached := results["seconds_to_accuracy"]:
             display.detail("accuracy " + ", ".join(f"{level} after {at:.2f} s" for level, at in reached.items()))
@@ -234,6 +232,12 @@ def _started(compute: Compute, setup: Setup) -> Iterator[None]:
 
 def _last_metrics(outcome: Outcome) -> dict[str, float]:
     return next((dict(done.metrics) for done in reversed(outcome.rounds) if done.metrics), {})
+
+
+def _table_verdict(options: SimulateOptions[Any], setup: Setup, results: dict[str, Any]) -> dict[str, Any]:
+    from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
+
+    return table_verdict(setup, results, options.compare_alone)
 
 
 def _verdict(

@@ -137,7 +137,7 @@ def _sample(option: OptionHelp) -> list[str]:
     return [option.name, *(option.default.split() if "..." in option.value else [made_up])]
 
 
-@pytest.mark.parametrize("step", [29, pytest.param(1, marks=pytest.mark.full)])
+@pytest.mark.parametrize("step", [97, pytest.param(1, marks=pytest.mark.full)])
 def test_the_parser_of_the_named_fields_agrees_with_the_one_of_all(step: int) -> None:
     kind, default = SimulateOptions[FedProxSettings], SimulateOptions(from_mapping({"course": {"name": "fedprox"}}))
 

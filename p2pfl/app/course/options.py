@@ -74,7 +74,7 @@ def _only_named(arguments: list[str]) -> ConstructorRegistry:
         names = (each.name for each in fields(default) if each.init)
         named = (name for name in names if name in typed or get_origin(hints[name]) is Annotated)  # may be renamed
         specs = tuple(StructFieldSpec(name, hints[name], getattr(default, name), helptext="") for name in named)
-        return StructConstructorSpec(partial(replace, default), specs)
+        return StructConstructorSpec(partial(replace, info.default), specs)
 
     return registry
 

@@ -47,7 +47,7 @@ def test_all_do_the_same_work(folder: Path) -> None:
 
 
 def test_lenet_is_trained_as_by_the_hand_loop(tmp_path: Path) -> None:
-    scenario = replace(small("lenet-10"), examples=30)
+    scenario = replace(small("lenet-10"), examples=30, lr=0.05)
     draw(scenario, tmp_path)
     report = Report("lenet-10", scenario)
     for subject in (BASELINE, "p2pfl"):

@@ -64,8 +64,8 @@ def _digits(clients: int, cohort: int = 10) -> Scenario:
 
 def _lenet(examples: int, batch: int) -> Scenario:
     about = f"28 x 28, 10 classes, LeNet, 10 clients x {examples}, 10 a round, 1 epoch, batch {batch}"
-    # For the tolerance, see the scenario fem.
-    return Scenario(about, 10, 10, examples, 4, batch=batch, lr=0.05, model=LENET, classes=10, tolerance=5e-4)
+    # At this rate, rounding moves ||w - w0|| by less than 1e-5, and a wrong order of batches by 4e-4 or more.
+    return Scenario(about, 10, 10, examples, 4, batch=batch, lr=0.01, model=LENET, classes=10)
 
 
 SCENARIOS: Mapping[str, Scenario] = {

@@ -68,6 +68,11 @@ class Ranked(ABC):
         """Stop expecting an update from a rank. Raises the same errors as `place`."""
         self._place(rank, None)
 
+    def give_up(self, rank: Hashable) -> None:
+        """Skip a rank, if it is still expected."""
+        if rank in self._turns:
+            self.skip(rank)
+
     def value(self) -> Tensor | None:
         """The result; None if nothing was added. After this call, no update can be added."""
         for rank in tuple(self._turns):

@@ -10,10 +10,10 @@ import asyncio
 import hashlib
 import heapq
 import math
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from p2pfl.errors import (
@@ -91,11 +91,15 @@ class MemoryNetwork:
 
     def connect(self, dialler: MemoryTransport, door: MemoryListener) -> tuple[MemoryLink, MemoryLink]:
         """Create both ends of a link: first the dialler's, then the listener's."""
+        return self.join(dialler, door.transport)
+
+    def join(self, dialler: MemoryTransport, answering: MemoryTransport) -> tuple[MemoryLink, MemoryLink]:
+        """Create both ends of a link, as `connect` does, for a node that need not listen."""
         self._dials += 1
-        names = f"{dialler.peer_id}\0{door.transport.peer_id}\0{self._dials}"
+        names = f"{dialler.peer_id}\0{answering.peer_id}\0{self._dials}"
         channel_id = hashlib.blake2b(names.encode(), digest_size=32, person=b"p2pfl-memory").digest()
-        near = MemoryLink(dialler, door.transport, channel_id, initiator=True)
-        far = MemoryLink(door.transport, dialler, channel_id, initiator=False)
+        near = MemoryLink(dialler, answering, channel_id, initiator=True)
+        far = MemoryLink(answering, dialler, channel_id, initiator=False)
         near.peer, far.peer = far, near
         for link in (near, far):
             self.links.setdefault(link.local, {})[link] = None
@@ -301,7 +305,6 @@ class MemoryLink:
         "harm",
         "initiator",
         "local",
-        "path",
         "peer",
         "remote",
         "remote_caps",
@@ -317,7 +320,6 @@ class MemoryLink:
     def __init__(self, near: MemoryTransport, far: MemoryTransport, channel_id: bytes, *, initiator: bool) -> None:
         self.local = near.peer_id
         self.remote = far.peer_id
-        self.path = (near.peer_id, far.peer_id)
         self.initiator = initiator
         self.remote_caps = dict(far.caps)
         self.channel_id = channel_id
@@ -329,8 +331,9 @@ class MemoryLink:
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # replaced in start(): a receiver must not run in a sender's context
         self._receiver: Receiver | None = None
-        self._inbox: list[tuple[Packet | LinkError, int]] = []  # packets that arrived before the start
-        self._wire: deque[tuple[Packet | LinkError | None, int]] = deque()  # with sizes; None for a withdrawn packet
+        self._inbox: tuple[tuple[Packet | LinkError, int], ...] = ()  # packets that arrived before the start
+        # with sizes; None for a withdrawn packet. The session's windows keep it short, and a deque takes 600 bytes.
+        self._wire: list[tuple[Packet | LinkError | None, int]] = []
         self._queued = 0  # bytes in `_wire`
         self._held = 0  # arrivals that a partition delays
         self._due = 0.0  # arrival time of the last packet in `_wire`
@@ -338,6 +341,21 @@ class MemoryLink:
         self._dead = False  # this end's process has been killed
         self._error: LinkError | None = None  # set when the link has ended
         self._wake: asyncio.Event | None = None  # made by the first task that waits
+
+    @property
+    def path(self) -> tuple[str, str]:
+        """The source and the destination of what this end sends."""
+        return self.local, self.remote
+
+    @property
+    def error(self) -> LinkError | None:
+        """The reason why the link has ended, if it has."""
+        return self._error
+
+    def deliver_to(self, receiver: Receiver, context: Context) -> None:
+        """Start a new link at once, instead of in the next turn of the loop. `receiver` runs in `context`."""
+        self._context = context
+        self._begin(receiver)
 
     def start(self, receiver: Receiver) -> None:
         """Start to deliver; see Link."""
@@ -379,11 +397,15 @@ class MemoryLink:
         while self._queued > self._network.limits.high_water and self._error is None:
             await self._woken()
 
-    async def close(self) -> None:
-        """Say goodbye after the queued packets; see Link."""
+    def say_goodbye(self, goodbye: LinkClosed) -> None:
+        """Begin to close. The other end gets `goodbye` after the queued packets, and its answer ends this one."""
         if self._error is None and not self._closing:
             self._closing = True
-            self._put(LinkClosed(f"{self.local[:10]} said goodbye"), 0)
+            self._put(goodbye, 0)
+
+    async def close(self) -> None:
+        """Say goodbye after the queued packets; see Link."""
+        self.say_goodbye(LinkClosed(f"{self.local[:10]} said goodbye"))
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(GOODBYE_SECONDS):
@@ -437,7 +459,7 @@ class MemoryLink:
         if network.muted and self.path in network.muted:
             self._held += 1
             return
-        item, size = self._wire.popleft()
+        item, size = self._wire.pop(0)
         self._queued -= size
         if self._wake is not None:
             self._wake.set()
@@ -456,7 +478,7 @@ class MemoryLink:
         self._receiver = receiver
         if self._error is not None:
             receiver.link_closed(self._error)
-        inbox, self._inbox = self._inbox, []
+        inbox, self._inbox = self._inbox, ()
         for item, size in inbox:
             self._take(item, size)
 
@@ -464,7 +486,7 @@ class MemoryLink:
         if self._error is not None:
             return
         if self._receiver is None:
-            self._inbox.append((item, size))
+            self._inbox += ((item, size),)
         elif isinstance(item, Packet):
             statistics = self.statistics
             statistics.packets_received += 1
@@ -475,8 +497,7 @@ class MemoryLink:
                 self.abort(error)
         else:
             if isinstance(item, LinkClosed) and not self._closing:
-                self._closing = True
-                self._put(LinkClosed(f"{self.local[:10]} answered the goodbye"), 0)
+                self.say_goodbye(LinkClosed(f"{self.local[:10]} answered the goodbye"))
             self._end(item)
 
     def _end(self, error: LinkError) -> None:

@@ -43,7 +43,7 @@ from p2pfl.wire.session import (
     Session,
 )
 
-__all__ = ["LINK_LOST", "Connection", "Sink"]
+__all__ = ["DUPLICATE", "LINK_LOST", "Connection", "Sink"]
 
 Sink = Callable[["Message | P2pflError"], None]
 """Takes the reply to a request, or the error. Called once, unless the request was cancelled."""
@@ -52,9 +52,10 @@ LINK_LOST = "the link was lost"
 
 A handler that is cancelled for another reason gets no message.
 """
+DUPLICATE = "duplicate"
+"""The reason in the goodbye of a link that is retired, because there is a newer one."""
 _LINGER_SECONDS = 5.0  # the shortest time that a retired link stays open
 _QUIET_BYTES = 16 * 1024  # keepalive alone needs less than this in that time; a running transfer needs more
-_DUPLICATE = "duplicate"  # the reason in the goodbye of a retired link
 _ANSWERED = -1  # replaces the number of a request whose reply has been sent
 
 
@@ -280,7 +281,7 @@ class Connection:
             self.peer.strike(str(error))
 
     def _farewell(self, reason: str) -> None:
-        if reason == _DUPLICATE:
+        if reason == DUPLICATE:
             self._peer_retires = True
             self.peer.retires(self)
         else:
@@ -494,7 +495,7 @@ class Connection:
         Closes once both ends have nothing open on it.
         """
         if self._linger is None:
-            self.say_goodbye(_DUPLICATE)
+            self.say_goodbye(DUPLICATE)
             self._look_again()
             self._send_away()
 

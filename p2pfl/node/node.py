@@ -12,7 +12,17 @@ from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
 from p2pfl.errors import ConfigError, LinkError, UserError, require
 from p2pfl.link.address import Address
-from p2pfl.link.base import Bounded, ChecksAddresses, DialsHearsay, Link, Listener, Mountable, Punching, Transport
+from p2pfl.link.base import (
+    Bounded,
+    ChecksAddresses,
+    DialsHearsay,
+    Link,
+    LinkStatistics,
+    Listener,
+    Mountable,
+    Punching,
+    Transport,
+)
 from p2pfl.link.tcp.endpoints import endpoints_of
 from p2pfl.link.tcp.peer_addresses import check_advertised
 from p2pfl.node.connection import Connection
@@ -94,7 +104,9 @@ class Node:
         self.settings = settings or NodeSettings()
         self.id = self.transport.peer_id
         self.dispatch = RelayDispatch(self.emit)
-        if getattr(self.transport, "in_process", False):
+        # Such a transport has no buffers and no ports, and each check of a protocol takes 20 us.
+        self._in_process: bool = getattr(self.transport, "in_process", False)
+        if self._in_process:
             self.dispatch.private = ()
         self.members = members or Membership(Member(self.id, name, (), seat))
         self._roles: list[object] = []
@@ -122,14 +134,16 @@ class Node:
         self.violations = 0  # by peers, of the protocol
         self.given_addresses: tuple[str, ...] = ()  # from `advertise` or `listen`, without those that links showed
         self._own_addresses: OwnAddresses | None = None
-        self._introductions = Introductions(self, self.transport) if isinstance(self.transport, Punching) else None
+        self._introductions: Introductions | None = None
+        if not self._in_process and isinstance(self.transport, Punching):
+            self._introductions = Introductions(self, self.transport)
         self.add(self.members, self.relay, *filter(None, [self._introductions]), *roles)
 
     def _check_addresses(self) -> None:
-        if isinstance(self.transport, DialsHearsay):
+        if self._advertise and isinstance(self.transport, DialsHearsay):
             for address in self._advertise:
                 check_advertised(address)
-        if isinstance(self.transport, ChecksAddresses):
+        if (self._listen or self._dial) and isinstance(self.transport, ChecksAddresses):
             for address in (*self._listen, *self._dial):
                 self.transport.check_address(address)
 
@@ -155,7 +169,7 @@ class Node:
         "Small" means 64 MiB by default. The sender of a larger message gets a MessageError, and no memory is used here.
         Raises ConfigError for tensors that this host has not enough memory to receive.
         """
-        if isinstance(self.transport, Bounded):
+        if not self._in_process and isinstance(self.transport, Bounded):
             self.transport.check_size(max(map(schema_bytes, schemas), default=0))
         self.dispatch.schemas.update(schemas)
 
@@ -408,6 +422,10 @@ class Node:
         """Counts of messages, bytes and failures so far."""
         return NodeStatistics.of(self._peers.counts(), len(self.peers), self.dispatch.failures, self.violations)
 
+    def count_traffic(self, traffic: LinkStatistics) -> None:
+        """Add links to `statistics` that this node has used without accepting them; see `Membership.calls`."""
+        self._peers.count(traffic)
+
     def accept(self, link: Link) -> None:
         """Accept a link that a transport has made."""
         closed = "the node has stopped" if self._stopping.is_set() else "the node has not been entered"
@@ -505,6 +523,8 @@ class Node:
 
 def _addresses(argument: str, given: object) -> tuple[str, ...]:
     """Convert one address or several to a tuple. Raises ConfigError for anything else, such as a port or a node."""
+    if given == ():
+        return ()
     listed = (given,) if isinstance(given, str) else tuple(given) if isinstance(given, Iterable) else (None,)
     addresses = tuple(address for address in listed if isinstance(address, str))
     if len(addresses) < len(listed):

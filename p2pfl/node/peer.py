@@ -32,6 +32,7 @@ ReplyT = TypeVar("ReplyT", bound=Message)
 PartT = TypeVar("PartT", bound=Message)
 _MAX_IGNORED = 100  # types of unusable messages that are reported for one peer
 _MAX_CONNECTIONS = 4  # the active one, and duplicates that are still open
+_NO_TRAFFIC = LinkStatistics()  # shared, and never changed
 
 
 class Peer:
@@ -53,16 +54,15 @@ class Peer:
         """The local node."""
         self.active: Connection | None = None
         """The connection used for sending, if there is a link."""
-        self._connections: list[Connection] = []  # all open ones: the active one and retired ones
-        self._leaving: set[Connection] = set()  # those of them on which the peer has said goodbye because it stops
+        self._connections: tuple[Connection, ...] = ()  # all open ones: the active one and retired ones
+        self._leaving: tuple[Connection, ...] = ()  # those of them on which the peer has said that it stops
         self._left = False  # whether it has ever said goodbye
         self._loss = ""  # the reason why there is no active connection any more
-        self._gone = asyncio.Event()
-        self._gone.set()
-        self._past = LinkStatistics()  # counts of ended links
-        self._conduct = Quarantine(node.settings)
+        self._gone: asyncio.Event | None = None  # made by the first task that waits for the end of a link
+        self._past = _NO_TRAFFIC  # counts of ended links
+        self._conduct: Quarantine | None = None  # made at the first violation
         self._quota: LineQuota | None = None  # limits the log lines about this peer; made on first use
-        self._ignored: frozenset[str] = frozenset()  # tags of unusable messages that were reported
+        self._ignored: tuple[str, ...] = ()  # tags of unusable messages that were reported
 
     # -- for roles -------------------------------------------------------------------------------------------------
 
@@ -154,7 +154,9 @@ class Peer:
     async def gone(self) -> None:
         """Wait until the peer has no link."""
         self.node.home.check()
-        await self._gone.wait()
+        if self.active is not None:
+            self._gone = self._gone or asyncio.Event()
+            await self._gone.wait()
 
     def statistics(self) -> PeerStatistics:
         """Counts of messages and bytes so far."""
@@ -203,7 +205,7 @@ class Peer:
     @property
     def quarantine_seconds(self) -> float:
         """Seconds for which no link to the peer is made or accepted."""
-        return self._conduct.quarantine(asyncio.get_running_loop().time())
+        return 0.0 if self._conduct is None else self._conduct.quarantine(asyncio.get_running_loop().time())
 
     def check_quarantine(self) -> None:
         """Raise LinkRefused if the peer is in quarantine, or was removed."""
@@ -217,12 +219,12 @@ class Peer:
     @property
     def forgettable(self) -> bool:
         """Whether the peer can be forgotten: it has no link and no recent violations."""
-        return not self.audible and self._conduct.spotless(asyncio.get_running_loop().time())
+        return not self.audible and (self._conduct is None or self._conduct.spotless(asyncio.get_running_loop().time()))
 
     @property
     def connections(self) -> tuple[Connection, ...]:
         """All open connections."""
-        return tuple(self._connections)
+        return self._connections
 
     def counts(self) -> LinkStatistics:
         """The counts of all links so far."""
@@ -241,7 +243,7 @@ class Peer:
         if len(self._connections) == _MAX_CONNECTIONS:
             spare = next(connection for connection in self._connections if connection is not old)
             spare.link.abort(LinkRefused("too many links of one peer"))
-        self._connections.append(new)
+        self._connections += (new,)
         self._choose(new if old is None or _outdoes(link, old.link) else old)
         new.start()
         if self.node.pauses:
@@ -268,7 +270,7 @@ class Peer:
 
     def leaves(self, connection: Connection, reason: str) -> None:
         """Handle a goodbye. The peer still answers open requests, but gets no new messages."""
-        self._leaving.add(connection)
+        self._leaving += () if connection in self._leaving else (connection,)
         self._left = True
         self.lost_at = None
         if connection is self.active:
@@ -277,8 +279,8 @@ class Peer:
     def detached(self, connection: Connection, error: LinkError) -> None:
         """Remove a connection that has ended."""
         self._past = summed((self._past, connection.link.statistics))
-        self._connections.remove(connection)
-        self._leaving.discard(connection)
+        self._connections = tuple(other for other in self._connections if other is not connection)
+        self._leaving = tuple(other for other in self._leaving if other is not connection)
         self.node.adopt(connection.handlers)
         if connection is self.active:
             # a peer that has left may end its process before it says so on this link
@@ -298,7 +300,7 @@ class Peer:
         self.node.violations += 1
         if (ending := self.line_ending()) is not None:
             self.node.emit(PeerMisbehaved(self.id, reason + ending))
-        if self._conduct.strike(asyncio.get_running_loop().time()):
+        if self._violations().strike(asyncio.get_running_loop().time()):
             self._expel(f"too many violations, the last: {reason}")
 
     def ignore(self, tag: str, reason: str) -> None:
@@ -306,7 +308,7 @@ class Peer:
         tag = tag[:40]
         if tag in self._ignored or len(self._ignored) == _MAX_IGNORED or (ending := self.line_ending()) is None:
             return
-        self._ignored |= {tag}
+        self._ignored += (tag,)
         self.node.emit(MessageIgnored(self.id, tag, reason + ending))
 
     def ban(self, reason: str) -> None:
@@ -316,16 +318,20 @@ class Peer:
         """
         self.node.violations += 1
         self.node.emit(PeerMisbehaved(self.id, reason))
-        self._conduct.ban(asyncio.get_running_loop().time())
+        self._violations().ban(asyncio.get_running_loop().time())
         self._expel(reason)
 
     def shut_out(self, notice: Body, reason: str) -> None:
         """Send a last message, and close all links. From now on the peer is neither heard nor waited for."""
-        self._leaving.update(self._connections)
+        self._leaving = self._connections
         self.lost_at = None
         for connection in self.connections:
             connection.close_with(notice)
         self._fall_back(reason)
+
+    def _violations(self) -> Quarantine:
+        self._conduct = self._conduct or Quarantine(self.node.settings)
+        return self._conduct
 
     def _expel(self, reason: str) -> None:
         for connection in self.connections:
@@ -367,10 +373,11 @@ class Peer:
                 connection.retire()
         if chosen is None:
             if before is not None:
-                self._gone.set()
+                gone, self._gone = self._gone, None
+                if gone is not None:
+                    gone.set()
                 self.node.lost(self, self._loss)
         elif chosen is not before:
-            self._gone.clear()
             self.node.linked_to(self, again=before is not None)
 
 

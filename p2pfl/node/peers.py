@@ -73,7 +73,11 @@ class Peers:
     def forget(self, peer: Peer) -> None:
         """Forget a peer but keep its traffic counts. Peers with a link or with recent violations stay."""
         if peer.forgettable and self._known.pop(peer.id, None) is not None:
-            self._past = summed((self._past, peer.counts()))
+            self.count(peer.counts())
+
+    def count(self, traffic: LinkStatistics) -> None:
+        """Add the counts of links that no known peer has."""
+        self._past = summed((self._past, traffic))
 
     def __repr__(self) -> str:
         return f"<Peers: {len(self._known)} known, {len(self.linked)} linked>"

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Coroutine, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Generic, Self, TypeGuard, TypeVar, cast
+from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeGuard, TypeVar, cast
 
 from p2pfl.errors import LinkClosed, LinkError, P2pflError, RemoteUnready, UserError
 from p2pfl.node.connection import Connection
@@ -20,7 +20,7 @@ from p2pfl.wire.message import Message, Request, replies_to
 if TYPE_CHECKING:
     from p2pfl.node.services import Services
 
-__all__ = ["Asking", "Replies"]
+__all__ = ["Asking", "Calls", "Replies"]
 
 _PROGRESS_BYTES = 1 << 18  # a large transfer that moves this much between two losses makes progress
 ReplyT = TypeVar("ReplyT", bound=Message)
@@ -41,6 +41,19 @@ class Asking(ABC, Generic[ReplyT]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None: ...
+
+
+class Calls(Protocol):
+    """Links to nodes on call, for one request; see `Membership.calls`."""
+
+    peers: tuple[Peer, ...]
+    """The nodes that were reached, by seat. Only `ask_all` sends to them."""
+
+    def ask_all(self, request: Request[ReplyT]) -> Asking[ReplyT]:
+        """The request to all of them, not yet sent."""
+
+    async def close(self) -> None:
+        """End the links."""
 
 
 class Replies(Asking[ReplyT]):

@@ -19,8 +19,8 @@ from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, including,
 from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG
 
 __all__ = [
-    "CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "Conflict", "check_options", "check_seat", "conflicts",
-    "without_rule",
+    "CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "Conflict", "check_options", "check_seat", "checks_itself",
+    "conflicts", "without_rule",
 ]  # fmt: skip
 
 CHECKPOINTS = "--checkpoint-every"
@@ -638,12 +638,14 @@ def check_options(algorithm: Algorithm, tables: Mapping[str, Any]) -> None:
     _refuse(conflicts(algorithm, tables))
 
 
-def check_seat(context: SeatContext, algorithm: Algorithm | None, traits: Traits | None) -> None:
-    """`check_options` for a seat that is about to be filled, where `traits` are those of its strategy.
+def checks_itself(context: SeatContext) -> bool:
+    """Whether a seat checks its options. Unless something is hidden, seat 0 checks for all, who may be a million."""
+    return not (context.seat and context.privacy.plain and getattr(context.settings, "privacy", "plain") == "plain")
 
-    Seat 0 checks for all, as there may be a million. Where something is hidden, each seat checks for itself.
-    """
-    if context.seat and context.privacy.plain and getattr(context.settings, "privacy", "plain") == "plain":
+
+def check_seat(context: SeatContext, algorithm: Algorithm | None, traits: Traits | None) -> None:
+    """`check_options` for a seat that is about to be filled, where `traits` are those of its strategy."""
+    if not checks_itself(context):
         return
     tables = {
         "course": context.settings,

@@ -107,7 +107,7 @@ class Availability:
 
     def online(self, seat: int, seconds: float) -> bool:
         """Whether this seat is online at a time."""
-        return next(online for online, until in self.spells(seat) if until > seconds)
+        return not self.moves(seat) or next(online for online, until in self.spells(seat) if until > seconds)
 
     def has_left(self, seat: int, seconds: float) -> bool:
         """Whether this seat is offline at a time and ever after."""

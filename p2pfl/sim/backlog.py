@@ -49,6 +49,11 @@ class Backlog:
         self._computing = 0  # jobs that the backend is computing
         self._woken = False  # a call of `_hand_over` is scheduled for when the loop is idle
 
+    @property
+    def busy(self) -> bool:
+        """Whether any device has an unfinished job."""
+        return bool(self._agenda or self._due)
+
     def begin(self, job: Job[Any], seconds: float) -> DeviceJob:
         """Begin a job that the device finishes after so many virtual seconds. Use `drop` to cancel it."""
         loop = _loop()

@@ -53,7 +53,7 @@ class Device:
             self.examples_per_second = spec.coordinator_examples_per_second
         else:
             self.examples_per_second = _speed(spec, seed, seat)
-            if uniform(seed, "straggler", seat) < spec.stragglers:
+            if spec.stragglers and uniform(seed, "straggler", seat) < spec.stragglers:
                 self.examples_per_second /= spec.straggler_factor
         self._backlog = backlog
         self.busy = 0  # unfinished jobs

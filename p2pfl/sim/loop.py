@@ -40,12 +40,17 @@ class _Jump(selectors.BaseSelector):
     def __init__(self, loop: VirtualLoop) -> None:
         self._real = selectors.DefaultSelector()
         self._loop = loop
+        self._files = 0
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        return self._real.register(fileobj, events, data)
+        key = self._real.register(fileobj, events, data)
+        self._files += 1
+        return key
 
     def unregister(self, fileobj: Any) -> selectors.SelectorKey:
-        return self._real.unregister(fileobj)
+        key = self._real.unregister(fileobj)
+        self._files -= 1
+        return key
 
     def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
         return self._real.modify(fileobj, events, data)
@@ -64,7 +69,9 @@ class _Jump(selectors.BaseSelector):
             return []
         if self._loop.computing:
             return self._real.select(None)  # the clock stands still until the thread ends, which wakes the selector
-        ready = self._real.select(0)
+        # The loop's own pipe brings only signals, since other threads queue their calls themselves.
+        quiet = self._files == 1 and timeout is not None and not self._loop.handles_signals
+        ready = [] if quiet else self._real.select(0)
         if ready or self._loop.idle():
             return ready
         if timeout is None:
@@ -76,9 +83,10 @@ class _Jump(selectors.BaseSelector):
 class VirtualLoop(asyncio.SelectorEventLoop):
     """An event loop on virtual time. `computing` counts jobs on other threads; the clock stands still during them."""
 
-    _ready: deque[asyncio.Handle]  # private attributes of asyncio's loop, like the next two
+    _ready: deque[asyncio.Handle]  # private attributes of asyncio's loop, like the next three
     _closed: bool
     _debug: bool
+    _signal_handlers: dict[int, asyncio.Handle]
 
     def __init__(self, start: float = 0.0) -> None:
         """`start`: the initial virtual time in seconds."""
@@ -92,6 +100,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         """The virtual time in seconds."""
         return self._now
+
+    @property
+    def handles_signals(self) -> bool:
+        """Whether `add_signal_handler` was used."""
+        return bool(self._signal_handlers)
 
     def call_soon(  # type: ignore[override]  # typeshed spells it with TypeVarTuple
         self, callback: Callable[..., object], *args: Any, context: Context | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterator
+from itertools import islice
 
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.sim.availability import Availability, Spell
@@ -30,9 +31,9 @@ class Presence:
         """Start to switch this node between online and offline."""
         self.end(peer_id)
         if self._availability.moves(seat):
-            now, spells = asyncio.get_running_loop().time(), self._availability.spells(seat)
-            spell = next(spell for spell in spells if spell[1] > now)
-            self._turn(peer_id, spell, spells)
+            now = asyncio.get_running_loop().time()
+            passed, spell = next(found for found in enumerate(self._availability.spells(seat), 1) if found[1][1] > now)
+            self._turn(peer_id, spell, self._later(seat, passed))
 
     def end(self, peer_id: str) -> None:
         """Stop switching this node, and bring it online."""
@@ -45,6 +46,10 @@ class Presence:
         for timer in self._timers.values():
             timer.cancel()
 
+    def _later(self, seat: int, passed: int) -> Iterator[Spell]:
+        """The remaining spells of a seat. Their random generator takes 2.5 KB, so it is made when the first is due."""
+        yield from islice(self._availability.spells(seat), passed, None)
+
     def _turn(self, peer_id: str, spell: Spell, spells: Iterator[Spell]) -> None:
         online, until = spell
         if online:
@@ -53,4 +58,7 @@ class Presence:
             self._memory.take_offline(peer_id)
             self._wire.forget(peer_id)
         if until < math.inf:
-            self._timers[peer_id] = asyncio.get_running_loop().call_at(until, self._turn, peer_id, next(spells), spells)
+            self._timers[peer_id] = asyncio.get_running_loop().call_at(until, self._turn_again, peer_id, spells)
+
+    def _turn_again(self, peer_id: str, spells: Iterator[Spell]) -> None:
+        self._turn(peer_id, next(spells), spells)

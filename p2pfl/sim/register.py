@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container
+from collections.abc import Callable, Collection, Container, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -11,13 +11,20 @@ from p2pfl.sim.signer import SimulatedSigner
 
 if TYPE_CHECKING:
     from p2pfl.crypto.signing import Signer
+    from p2pfl.node.node import Node
+    from p2pfl.node.replies import Calls
 
-__all__ = ["Register", "id_of"]
+__all__ = ["Register", "id_of", "name_of"]
 
 
 def id_of(seat: int) -> str:
     """The peer id of the simulated node in a seat."""
     return f"seat{seat:07d}"
+
+
+def name_of(seat: int) -> str:
+    """The name of the simulated node in a seat."""
+    return f"seat {seat}"
 
 
 class Register:
@@ -30,6 +37,8 @@ class Register:
         self.n = n
         self.sleepers = sleepers
         self.online = online
+        self.calls: Callable[[Node, Iterable[int]], Calls | None] = lambda node, seats: None
+        """See Membership.calls."""
         self._made: dict[int, Member] = {}
         self._ids: dict[str, Member] = {}  # the same, by id
 
@@ -39,7 +48,7 @@ class Register:
         if member is None and 0 <= seat < self.n:
             peer_id = id_of(seat)
             member = self._made[seat] = self._ids[peer_id] = Member(
-                peer_id, f"seat {seat}", (f"memory:{peer_id}",), seat
+                peer_id, name_of(seat), (f"memory:{peer_id}",), seat
             )
         return member
 
@@ -98,6 +107,9 @@ class _Registered(Membership):
 
     def would_wake(self, seat: int) -> bool:
         return self.on_call(seat) and self._register.online(seat)
+
+    def calls(self, node: Node, seats: Iterable[int]) -> Calls | None:
+        return self._register.calls(node, seats)
 
     def authenticate(self, signer: Signer | None) -> None:
         """Do nothing: no node can change the shared table, so records need no signatures."""

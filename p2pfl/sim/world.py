@@ -17,6 +17,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
 from p2pfl.sim.availability import Availability, AvailabilitySpec
 from p2pfl.sim.backlog import Backlog
+from p2pfl.sim.calls import Switchboard
 from p2pfl.sim.devices import Device, DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.draws import uniform
@@ -102,6 +103,9 @@ class World:
     """The disks of the nodes, by seat. They survive when a node is killed."""
     made: Callable[[Seat], None] | None = None
     """Is called for each new node, before it starts."""
+    only_asked: bool = False
+    """Whether the roles of `sleepers` need only their handlers, and neither their own task nor a link of their own.
+    `Membership.calls` then makes their nodes only while they answer."""
     seats: dict[int, Seat] = field(default_factory=dict, init=False)
     wire: Network = field(init=False)
     memory: MemoryNetwork = field(init=False)
@@ -128,6 +132,9 @@ class World:
         self._presence = Presence(self._availability, self.memory, self.wire)
         self._backlog = Backlog(self.compute)
         self._group = asyncio.TaskGroup()
+        if self.only_asked:
+            board = Switchboard(self.memory, self.wire, self._presence, self._register, self._called)
+            self._register.calls = board.calls
 
     async def run(self, observe: Observer) -> None:
         """Start all nodes, run their roles to the end, and stop the nodes. The first error of a role ends the run."""
@@ -245,12 +252,25 @@ class World:
         while True:
             before = self.wire.bytes  # not packets: the packet for the end of a link has no bytes
             await asyncio.sleep(patience)
-            if self.wire.bytes == before and not any(seat.device.busy for seat in self.seats.values()):
+            if self.wire.bytes == before and not self._backlog.busy:
                 waits = self.waits()
                 shown = "; ".join(waits[:5]) + (f" and {len(waits) - 5} more" if len(waits) > 5 else "")
                 raise Stalled(f"nothing happened for {patience:.0f} virtual seconds: {shown}")
 
     def _make(self, number: int) -> Seat:
+        self.seats[number] = seat = self._seat(number, listens=True)
+        if self.made is not None:
+            self.made(seat)
+        return seat
+
+    def _called(self, number: int) -> Node:
+        """Make the node of a sleeping seat for one request. It is not started, and is none of `seats`."""
+        seat = self._seat(number, listens=False)
+        if self.made is not None:
+            self.made(seat)
+        return seat.node
+
+    def _seat(self, number: int, *, listens: bool) -> Seat:
         leads = number in self.coordinators
         before = self.seats.get(number)
         clock = before.process.wall_seconds if before is not None and before.process is not None else 0.0
@@ -259,23 +279,21 @@ class World:
         roles = tuple(self.play(number, device) if process is None else process.context.run(self.play, number, device))
         life, peer_id = next(self._lives), self.peer_id(number)
         transport = self.memory.transport(peer_id, signer=SimulatedSigner(peer_id, f"{self.seed}/{life}"))
-        node, enrolling = self._node(number, life, transport, roles)
+        node, enrolling = self._node(number, life, transport, roles, listens=listens)
         node.members.given_up = self._has_left
         tap = _Tap(number, self._seen, asyncio.get_running_loop())
         node.observe(tap)
-        self.seats[number] = Seat(node, roles, device, tap, process, enrolling=enrolling)
-        if self.made is not None:
-            self.made(self.seats[number])
-        return self.seats[number]
+        return Seat(node, roles, device, tap, process, enrolling=enrolling)
 
     def _node(
-        self, number: int, life: int, transport: MemoryTransport, roles: tuple[object, ...]
+        self, number: int, life: int, transport: MemoryTransport, roles: tuple[object, ...], *, listens: bool
     ) -> tuple[Node, float]:
         """Make the node of a seat. Also gives the seconds until it knows its seat and gets its roles."""
         if self.mortal and number in self.seats:
             return self._anew(number, life, transport), _ENROLLING_SECONDS * uniform(self.seed, "enrolling", life)
         members = self._register.table(number, life) if self.mortal else self._register.membership(number)
-        return Node(*roles, transport=transport, listen=transport.peer_id, members=members, settings=self.settings), 0.0
+        listen = transport.peer_id if listens else ()
+        return Node(*roles, transport=transport, listen=listen, members=members, settings=self.settings), 0.0
 
     def _has_left(self, number: int) -> bool:
         """Whether the node in this seat never comes back."""

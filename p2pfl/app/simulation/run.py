@@ -23,6 +23,8 @@ from p2pfl.compute.job import Compute
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.node.events import Event
 from p2pfl.rounds.algorithm import HoldsModel, Resumes
+from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.server import Server
 from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.open_world import OpenWorld
@@ -295,6 +297,7 @@ class _Stretch:
             config.availability,
             setup.servers,
             made=self.made,
+            only_asked=setup.algorithm.roles == (Server, Trainer),
         )
 
 

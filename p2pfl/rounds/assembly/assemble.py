@@ -11,7 +11,7 @@ from p2pfl.errors import require
 from p2pfl.learn.model import Model
 from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
-from p2pfl.rounds.compatibility import check_seat
+from p2pfl.rounds.compatibility import check_seat, checks_itself
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.server.client import Trainer, duties_of
@@ -34,9 +34,11 @@ def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> St
     Raises ConfigError for settings that conflict.
     """
     settings = context.settings
-    check_seat(context, algorithm, traits_of(plain, context.learner.model, algorithm.traits))
-    others = context.least - 1 if context.least else len(context.topology.union.neighbors(0))
-    _check_members(context, settings.enough(others + settings.server_trains))
+    if checks_itself(context):
+        check_seat(context, algorithm, traits_of(plain, context.learner.model, algorithm.traits))
+    if not settings.robust.plain:
+        others = context.least - 1 if context.least else len(context.topology.union.neighbors(0))
+        _check_members(context, settings.enough(others + settings.server_trains))
     if algorithm.traits is not None and algorithm.traits.single and not context.seat:
         require(
             isinstance(plain.central(), Seatwise),

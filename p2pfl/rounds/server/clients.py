@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -17,13 +17,13 @@ from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.aggregators.ranked import Ranked
 from p2pfl.aggregators.robust import Robust
 from p2pfl.aggregators.single import SingleUpdate, SingleUpdates
-from p2pfl.errors import AggregationAborted, ComputeError, RemoteProtocolError, require
+from p2pfl.errors import AggregationAborted, ComputeError, P2pflError, RemoteProtocolError, require
 from p2pfl.journal.certificate import Contribution
 from p2pfl.learn.specs import CLIENT, UNSEEN
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.node.replies import Asking, Replies
+from p2pfl.node.replies import Asking, Calls, Replies
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated, weighted_mean
 from p2pfl.rounds.learner import LARGE, Learner, seed_of
@@ -76,6 +76,7 @@ class Cohort:
 
     peers: tuple[Peer, ...]  # by seat
     own: bool = False  # whether the server also trains in this round
+    calls: Calls | None = None  # the links to `peers`, if these are on call and can be asked only once
 
     def __len__(self) -> int:
         return len(self.peers) + self.own
@@ -229,11 +230,21 @@ class Clients:
 
     async def _call(self, node: Node, drawn: Collection[int]) -> Cohort:
         own = self._own is not None and self.learner.seat in drawn
-        return Cohort(tuple(await node.call(seat for seat in drawn if not own or seat != self.learner.seat)), own)
+        seats = [seat for seat in drawn if not own or seat != self.learner.seat]
+        calls = node.members.calls(node, seats)
+        return Cohort(tuple(await node.call(seats)) if calls is None else calls.peers, own, calls)
+
+    async def _asking(self, node: Node, cohort: Cohort, request: Request[ReplyT]) -> Asking[ReplyT]:
+        if cohort.calls is not None:
+            return cohort.calls.ask_all(request)
+        return await self.asking(node, cohort.peers, request, self.patience(node))
+
+    async def _release(self, node: Node, cohort: Cohort) -> None:
+        await (self.dismiss(node, cohort.peers) if cohort.calls is None else cohort.calls.close())
 
     def _there(self, node: Node) -> Callable[[int], bool]:
         own = None if self._own is None else self.learner.seat
-        return lambda seat: seat == own or node.at(seat) is not None or node.members.would_wake(seat)
+        return lambda seat: seat == own or node.members.would_wake(seat) or node.at(seat) is not None
 
     async def dismiss(self, node: Node, peers: Iterable[Peer]) -> None:
         """Let the clients sleep that are started on demand."""
@@ -248,6 +259,7 @@ class Clients:
         collector = UpdateCollector(node, self, sorted([*map(seat_of, cohort.peers), *own]), request, diagnosis)
 
         async def take(peer: Peer, update: Update, seconds: float) -> None:
+            collector.skip(asking.failed)
             await collector.take(peer, update, request.round)
             self.came(node, peer, update, seconds)
             await collector.settle()
@@ -257,11 +269,11 @@ class Clients:
             return collector.reducer.count
 
         enough = min(self.rules.enough(self.total), len(cohort))
-        asking = await self.asking(node, cohort.peers, request, self.patience(node))
+        asking = await self._asking(node, cohort, request)
         began = asyncio.get_running_loop().time()
         expired = await self._gather(asking, node, request.round, take, enough, train_too if cohort.own else None)
         seconds = asyncio.get_running_loop().time() - began
-        await self.dismiss(node, cohort.peers)
+        await self._release(node, cohort)
         count = collector.reducer.count
         if count < self.rules.enough(self.total) and self.absences.spoil(node, count, asking.failed):
             node.emit(RoundRepeated(request.round + 1, count))
@@ -423,9 +435,9 @@ class Clients:
         if self._own is not None and not unseen:
             await self._score_too(node, self._own, request, scores)
         while seats := list(islice(there, _AT_ONCE)):
-            batch = await node.call(seats)
+            batch = await self._call(node, seats)
             await self._score(node, batch, request, scores)
-            await self.dismiss(node, batch)
+            await self._release(node, batch)
         return scores
 
     async def finish(self, node: Node, request: Finish) -> None:
@@ -454,8 +466,8 @@ class Clients:
         else:
             scores.take(self.learner.seat, score if self._averages else _once(score))
 
-    async def _score(self, node: Node, clients: Sequence[Peer], request: Evaluate, scores: ClientScores) -> None:
-        asking = await self.asking(node, clients, request, self.patience(node))
+    async def _score(self, node: Node, clients: Cohort, request: Evaluate, scores: ClientScores) -> None:
+        asking = await self._asking(node, clients, request)
         with suppress(TimeoutError):
             async with asyncio.timeout(self.rules.deadline_seconds or None), asking as replies:
                 async for peer, score in replies:
@@ -486,6 +498,13 @@ class UpdateCollector:
         self._losses: list[tuple[float | None, int]] = []
         self._contributions: list[Contribution] = []
         self._weight, self._undiscounted = 0.0, 0.0
+        self._skipped = 0
+
+    def skip(self, failed: dict[Peer, P2pflError]) -> None:
+        """Stop expecting the clients that have failed so far, since the updates of all later seats wait in memory."""
+        for peer in islice(reversed(failed), len(failed) - self._skipped):
+            self.reducer.give_up(seat_of(peer))
+        self._skipped = len(failed)
 
     async def take(
         self, peer: Peer | None, update: Update, round: int, *, rank: int | None = None, discount: float = 1.0
@@ -500,6 +519,8 @@ class UpdateCollector:
             await self._take(peer, update, round, rank, discount)
         except (RemoteProtocolError, ValueError):
             self.reducer.refused += 1
+            if rank is None and peer is not None:
+                self.reducer.give_up(seat_of(peer))
             raise
 
     async def _take(self, peer: Peer | None, update: Update, round: int, rank: int | None, discount: float) -> None:

@@ -1,0 +1,162 @@
+"""Clients that exist only while they answer give the run of clients that are dialled, asked and dismissed."""
+
+from __future__ import annotations
+
+import gc
+import tracemalloc
+from random import Random
+
+import pytest
+
+from p2pfl.aggregators.mean import WeightedMean
+from p2pfl.app.course import build
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.simulation.run import simulate
+from p2pfl.errors import NoUpdates
+from p2pfl.node.events import UpdateMissing
+from p2pfl.rounds.server.client import Trainer
+from p2pfl.sim.calls import Switchboard
+
+
+@pytest.fixture(autouse=True)
+def all_clients_sleep(monkeypatch):
+    monkeypatch.setattr(build, "_ALL_AWAKE", 0)
+
+
+def course(clients=12, **tables):
+    usual = {
+        "course": {"name": "fedavg", "rounds": 3},
+        "topology": {"n": clients + 1},
+        "partition": {"scheme": "bootstrap", "examples_per_client": 10},
+        "model": {"name": "mlp", "hidden": [16]},
+    }
+    merged = {name: usual.get(name, {}) | tables.get(name, {}) for name in usual | tables}
+    return prepare(from_mapping({"seed": 3, "data": {"source": "digits"}, **merged}))
+
+
+def observed(setup):
+    missing = []
+
+    def told(seconds, seat, event):
+        if isinstance(event, UpdateMissing):
+            missing.append((seconds, str(event)))
+
+    try:
+        outcome = simulate(setup, told=told)
+    except NoUpdates:
+        return (sorted(missing),)
+    totals = outcome.down_bytes, outcome.up_bytes, outcome.train_flops, outcome.hopeless
+    return outcome.params.tolist(), outcome.rounds, totals, sorted(missing)
+
+
+def assert_like_whole_nodes(setup, monkeypatch):
+    assert setup.sleepers
+    called = observed(setup)
+    monkeypatch.setattr(Switchboard, "calls", lambda *_: None)
+    assert called == observed(setup)
+    return called
+
+
+UNEQUAL = {
+    "devices": {"spread": 1.0, "examples_per_second": 50},
+    "network": {"latency_spread": 1, "bandwidth_spread": 1},
+}
+WORLDS = {
+    "usual": {},
+    "unequal": UNEQUAL,
+    "jitter": UNEQUAL | {"network": {"jitter": 0.5}},
+    "no delays": {"network": {"latency_ms": 0, "uplink_mbps": 0, "downlink_mbps": 0, "coordinator_mbps": 0}},
+    "large models": UNEQUAL | {"model": {"hidden": [300]}},
+    "a sample": {"course": {"fraction": 0.5, "evaluate": "both"}},
+    "server trains": {"course": {"server_trains": True}},
+    "compressed": {"compress": {"up": {"values": "uniform", "feedback": False}}},
+    "quorum": UNEQUAL | {"course": {"quorum": 0.5}},
+    "deadline": UNEQUAL | {"course": {"deadline_seconds": 0.3}},
+    "deadline before the requests arrive": {"network": {"coordinator_mbps": 0.5}, "course": {"deadline_seconds": 0.6}},
+    "requests outlast the goodbye": {"network": {"coordinator_mbps": 0.1}, "course": {"deadline_seconds": 1.5}},
+    "offline": UNEQUAL | {"availability": {"online_seconds": 1, "offline_seconds": 0.5}},
+    "lost links": UNEQUAL | {"network": {"loss_every_seconds": 1}},
+}
+SHORT_OF_UPDATES = {name for name in WORLDS if any(word in name for word in ("deadline", "goodbye", "offline", "lost"))}
+
+
+@pytest.mark.parametrize("world", WORLDS)
+def test_models_times_and_bytes_are_those_of_whole_nodes(world, monkeypatch):
+    *_, missing = assert_like_whole_nodes(course(**WORLDS[world]), monkeypatch)
+    assert bool(missing) == (world in SHORT_OF_UPDATES)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(60))
+def test_mixed_worlds_give_the_run_of_whole_nodes(seed, monkeypatch):
+    tables = {}
+    for name in Random(seed).sample(sorted(WORLDS), 3):
+        tables = {table: tables.get(table, {}) | WORLDS[name].get(table, {}) for table in tables | WORLDS[name]}
+    assert_like_whole_nodes(course(**tables), monkeypatch)
+
+
+def fail_in_seat_1(monkeypatch):
+    train = Trainer.own_update
+
+    async def own_update(self, node, request):
+        if node.seat == 1:
+            raise RuntimeError("no disk")
+        return await train(self, node, request)
+
+    monkeypatch.setattr(Trainer, "own_update", own_update)
+
+
+def test_a_failing_client_is_reported_as_by_a_whole_node(monkeypatch):
+    fail_in_seat_1(monkeypatch)
+    *_, missing = assert_like_whole_nodes(course(), monkeypatch)
+    assert len(missing) == 3
+    assert all("seat 1" in reason and "no disk" in reason for _, reason in missing)
+
+
+def test_updates_do_not_wait_for_a_client_that_has_failed(monkeypatch):
+    fail_in_seat_1(monkeypatch)
+    waiting, place = [], WeightedMean.place
+
+    def counted(self, *update):
+        place(self, *update)
+        waiting.append(len(self._early))
+
+    monkeypatch.setattr(WeightedMean, "place", counted)
+    simulate(course(60, course={"rounds": 1}))
+    assert len(waiting) == 59
+    assert max(waiting) < 30
+
+
+def test_only_the_clients_at_work_have_a_node():
+    nodes, at_once = [], []
+
+    def made(seat):
+        nodes.append(seat.node)
+        at_once.append(sum(bool(vars(node)) for node in nodes))
+
+    simulate(course(200, course={"rounds": 1}, network={"coordinator_mbps": 100}), made=made)
+    assert len(nodes) == 201
+    assert max(at_once) < 10, "a request takes 0.4 ms to leave, and a client 2 ms to train"
+
+
+def test_a_client_that_waits_for_its_request_costs_less_than_3_kb():
+    sizes = {}
+
+    def note(name):
+        gc.collect()
+        sizes.setdefault(name, tracemalloc.get_traced_memory()[0])
+        tracemalloc.stop() if name == "asked" else None
+
+    def made(seat):
+        if not seat.node.seat:
+            tracemalloc.start()
+            note("begun")
+        elif "asked" not in sizes:
+            note("asked")
+
+    try:
+        simulate(course(2000, course={"rounds": 1}), made=made)
+    finally:
+        tracemalloc.stop()
+    assert 500 < (sizes["asked"] - sizes["begun"]) / 2000 < 3000

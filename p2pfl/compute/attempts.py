@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import Compute, FitJob, Job
+from p2pfl.compute.worker_pool import WorkersBroken
 
 __all__ = ["Attempts"]
 
@@ -19,6 +20,8 @@ class Attempts:
     def __init__(self) -> None:
         self._trained: set[int] = set()
         self._failures: dict[int, str] = {}
+        self.broken = ""
+        """The error of the latest training, if its workers were the cause. A run that ends so has failed."""
 
     @property
     def hopeless(self) -> dict[int, str]:
@@ -33,6 +36,7 @@ class Attempts:
         """Record the result of a job, or its error."""
         if not isinstance(job, FitJob):
             return
+        self.broken = str(result) if isinstance(result, WorkersBroken) else ""
         if isinstance(result, Exception):
             self._failures[seat] = f"{type(result).__name__}: {result}"
         else:

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import multiprocessing
 import queue
+import re
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
-from multiprocessing import resource_tracker
+from multiprocessing import resource_tracker, spawn
 from multiprocessing.context import SpawnContext
+from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 __all__ = ["Daemons", "allow_children", "spawning"]
 
 ResultT = TypeVar("ResultT")
 P = ParamSpec("P")
+
+_starting = threading.RLock()
 
 
 class Daemons(Executor):
@@ -76,13 +81,30 @@ def spawning() -> Iterator[SpawnContext]:
 
     A fork would wait forever for the threads of a library that its parent has used, such as polars. And a terminal
     sends Ctrl-C to all processes, but only the parent is to answer it.
+
+    A worker imports the main script only if that has a `__main__` guard. Otherwise it would run the program again.
     """
     resource_tracker.ensure_running()  # its start would change the mask
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
-        yield multiprocessing.get_context("spawn")
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    with _starting:
+        usual = spawn.get_preparation_data
+
+        def without_main(name: str) -> dict[str, Any]:
+            return {key: value for key, value in usual(name).items() if not key.startswith("init_main_from")}
+
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+        try:
+            spawn.get_preparation_data = usual if _main_is_guarded() else without_main  # there is no option for this
+            yield multiprocessing.get_context("spawn")
+        finally:
+            spawn.get_preparation_data = usual
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _main_is_guarded() -> bool:
+    with suppress(OSError):  # a prompt, a notebook or a pipe has no file
+        source = Path(getattr(sys.modules["__main__"], "__file__", None) or "").read_bytes()
+        return re.search(rb"""(?m)^[^#\n]*["']__main__["']""", source) is not None
+    return False
 
 
 def allow_children() -> None:

@@ -24,6 +24,7 @@ from torch import Tensor
 
 from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.daemons import allow_children
+from p2pfl.compute.fork_safety import limit_openmp, unused
 from p2pfl.compute.job import EvaluateJob, FeaturesJob, FitJob, Job
 from p2pfl.compute.shared_memory import SharedMemoryPool
 from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, SentFeatures, WorkerLost, pull_of
@@ -127,8 +128,8 @@ class Forked:
         near, far = multiprocessing.Pipe()
         things = tuple(self._known.things)
         fork = multiprocessing.get_context("fork")
-        process = fork.Process(target=_serve, args=(far, near, self._arena, things), daemon=True)
-        with far, ExitStack() as on_failure:
+        with far, unused(things) as held, ExitStack() as on_failure:
+            process = fork.Process(target=_serve, args=(far, near, held, self._arena, things), daemon=True)
             on_failure.enter_context(near)
             process.start()
             on_failure.pop_all()
@@ -149,10 +150,10 @@ class Forked:
         if self._pipe is not None:
             self._watch(self._pipe)
 
-    def end(self) -> None:
-        """End the process, if there is one. A busy process is killed."""
+    def end(self) -> int | None:
+        """End the process, if there is one, and return its exit code. A busy process is killed."""
         if self._process is None or self._pipe is None:
-            return
+            return None
         self._unwatch(self._pipe)
         if self._parcel is not None:
             self._process.kill()
@@ -161,8 +162,10 @@ class Forked:
             self._pipe.send_bytes(b"")
         self._pipe.close()
         self._process.join()
+        code = self._process.exitcode
         self._process.close()
         self._process = self._pipe = None
+        return code
 
     def _go_on(self) -> None:
         """Send the next parcel to the process, if there is one."""
@@ -173,7 +176,7 @@ class Forked:
                 pipe.send_bytes(msgspec.msgpack.encode(_order(parcel, self._numbers, self._arena)))
             except (OSError, MemoryError) as error:
                 self.end()
-                parcel.future.set_exception(WorkerLost(f"a worker process could not be given its jobs: {error}"))
+                parcel.future.set_exception(WorkerLost.refused(error))
             else:
                 self._watch(pipe)
                 self._parcel = parcel
@@ -195,9 +198,9 @@ class Forked:
         try:
             body = self._pipe.recv_bytes()
         except (EOFError, OSError):
-            self.end()
+            code = self.end()
             if parcel is not None:
-                parcel.future.set_exception(WorkerLost(f"worker process {pid} has died"))
+                parcel.future.set_exception(WorkerLost.ended(f"worker process {pid}", code))
         else:
             assert parcel is not None, "the process answers only parcels"
             self._parcel = None
@@ -339,10 +342,16 @@ def settle() -> None:
 
 
 def _serve(
-    pipe: Connection[Any, Any], near: Connection[Any, Any], arena: SharedMemoryPool, things: Sequence[Thing]
+    pipe: Connection[Any, Any],
+    near: Connection[Any, Any],
+    held: ExitStack,
+    arena: SharedMemoryPool,
+    things: Sequence[Thing],
 ) -> None:
     """Run jobs until the parent asks to stop, or is gone."""
     near.close()  # otherwise the pipe would not close with the parent
+    held.close()
+    limit_openmp()
     settle()
     orders = msgspec.msgpack.Decoder(_Order)
     with asyncio.Runner() as runner, suppress(EOFError, ConnectionError):

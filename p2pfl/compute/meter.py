@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.learn.model import Model
-from p2pfl.learn.training.flops import training_flops
+from p2pfl.learn.training.flops import sketched_flops, training_flops
 
 __all__ = ["FlopMeter", "Watched"]
 
@@ -26,8 +27,12 @@ class FlopMeter:
     The cost of one example is measured once per model, and assumed to be the same for any batch size.
     """
 
-    def __init__(self, before: float | None = 0.0) -> None:
-        """`before`: the count from an earlier part of the run. None: it could not be counted completely."""
+    def __init__(self, before: float | None = 0.0, behind: Compute | None = None) -> None:
+        """`before`: the count from an earlier part of the run. None: it could not be counted completely.
+
+        `behind`: the compute that runs the jobs, if the observed ones only pass them on.
+        """
+        self._behind = behind
         self.flops: float | None = before
         """The count so far. None if it is unknown, for example because a user's function trains."""
         self._per_example: dict[Model, float | None] = {}
@@ -36,14 +41,14 @@ class FlopMeter:
 
     def on(self, compute: Compute) -> Compute:
         """Wrap a compute, to count its trainings."""
-        return Watched(compute, self._note_all)
+        return Watched(compute, partial(self._note_all, compute))
 
-    async def _note_all(self, done: Sequence[tuple[Job[Any], Any]]) -> None:
+    async def _note_all(self, compute: Compute, done: Sequence[tuple[Job[Any], Any]]) -> None:
         for job, _ in done:
-            await self.note(job)
+            await self.note(job, compute)
 
-    async def note(self, job: Job[object]) -> None:
-        """Count a finished job."""
+    async def note(self, job: Job[object], compute: Compute | None = None) -> None:
+        """Count a job that a compute has finished."""
         if not isinstance(job, FitJob) or self.flops is None:
             return
         if job.spec.function:
@@ -51,26 +56,36 @@ class FlopMeter:
             return
         if job.model not in self._per_example:
             async with self._looking:
-                await self._look_at(job)
+                await self._look_at(job, sketch=_has_used_a_device(self._behind or compute))
         counted = self._per_example[job.model]
         if counted is None or self.flops is None:
             self.flops = None
         else:
             self.flops += job.examples * counted
 
-    async def _look_at(self, job: FitJob) -> None:
+    async def _look_at(self, job: FitJob, *, sketch: bool) -> None:
         if job.model not in self._per_example:  # another task may have measured it while this one waited
             x = job.shard.dataset.x
             batch = job.spec.batch_size * x[:1].numel()
             small = max(job.model.layout.numel, batch) < _LARGE
-            self._per_example[job.model] = _count(job) if small else await asyncio.to_thread(_count, job)
+            self._per_example[job.model] = (
+                _count(job, sketch) if small else await asyncio.to_thread(_count, job, sketch)
+            )
 
     def __repr__(self) -> str:
         return f"<FlopMeter {self.flops}>"
 
 
-def _count(job: FitJob) -> float | None:
+def _has_used_a_device(compute: Compute | None) -> bool:
+    if getattr(compute, "usages", None):
+        return True
+    return isinstance(compute, ComputeDecorator) and _has_used_a_device(compute._compute)
+
+
+def _count(job: FitJob, sketch: bool) -> float | None:
     try:
+        if sketch:  # a batch that suits a device may take minutes on the CPU, and more memory than the host has
+            return sketched_flops(job.model, job.shard.dataset)
         return training_flops(job.model, job.shard.dataset, job.spec.batch_size)
     except Exception as error:  # noqa: BLE001 - an error in this figure must not end a run
         log.warning("the operations of %r cannot be counted: %s", job.model, error)

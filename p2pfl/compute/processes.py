@@ -1,9 +1,9 @@
-"""Runs jobs in worker processes with one thread each. They get models and data by forking."""
+"""Runs jobs in worker processes with one thread each. They are forks where those work, else new interpreters."""
 
 from __future__ import annotations
 
+import logging
 import os
-import sys
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -12,9 +12,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from torch import Tensor
 
+from p2pfl.compute.fork_safety import PolarsSearch, can_fork
 from p2pfl.compute.forked import Forked, JobBatch, Known
 from p2pfl.compute.job import Job, alone
 from p2pfl.compute.shared_memory import SharedMemoryPool
+from p2pfl.compute.spawned import DeviceProcesses, Unsendable
 from p2pfl.compute.worker_pool import Portable, WorkerPool, shared_vectors
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError
@@ -23,43 +25,88 @@ from p2pfl.learn.model import Model
 __all__ = ["Processes", "available_cpus"]
 
 ResultT = TypeVar("ResultT")
+log = logging.getLogger("p2pfl.compute")
 
 
 class Processes:
     """Trains and evaluates in `workers` processes of this host. Other jobs run on the local event loop.
 
-    The processes are forked at `start` or at the first jobs, and again for models and data that they do not know. If a
-    process dies, another one repeats its jobs. A job during which two processes have died raises ComputeError.
+    The processes are forked at `start` or at the first jobs, and again for models and data that they do not know. Where
+    a fork would fail (see fork_safety.py), they are new interpreters. If a process dies, another one repeats its jobs.
+    A job during which two processes have died raises ComputeError.
     """
 
     examples_per_second = None  # unknown before it is measured
 
     def __init__(self, workers: int = 0) -> None:
-        """`workers`: 0 means one per available CPU. Raises ConfigError on systems other than Linux."""
-        if sys.platform != "linux":
-            raise ConfigError("--compute processes needs Linux, for its fork and its shared memory; use cohort here")
+        """`workers`: 0 means one per available CPU."""
         if workers < 0:
             raise ConfigError(f"--compute.workers is {workers}; it must not be negative")
+        self._count = workers or available_cpus()
+        self._forks = _Forks(self._count) if can_fork() else None
+        self._fresh: DeviceProcesses | None = None
+        self._polars: PolarsSearch | None = PolarsSearch()  # None once its jobs could not be sent
+        self._closed = False
+
+    def start(self, things: Iterable[Model | Dataset] = ()) -> None:
+        """Fork now, if the host allows it, with these models and data, which are never forgotten."""
+        if self._forks is not None and can_fork():
+            self._forks.start(things)
+
+    @property
+    def parallel(self) -> int:
+        return self._count
+
+    async def run(self, job: Job[ResultT]) -> ResultT:
+        return await alone(self, job)
+
+    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+        if self._forks is None or not can_fork():  # a library may register its device at any time
+            return await self._spawned().run_all(jobs)
+        if self._polars is None or not self._polars.finds(jobs):
+            return await self._forks.run_all(jobs)
+        found = await self._spawned().run_all(jobs)
+        if unsent := [at for at, each in enumerate(found) if isinstance(each, Unsendable)]:
+            if self._polars is not None:
+                log.warning("the workers are forks, in which polars may wait forever, because %s", found[unsent[0]])
+            self._polars = None
+            for at, result in zip(unsent, await self._forks.run_all([jobs[at] for at in unsent]), strict=True):
+                found[at] = result
+        return found
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._forks is not None:
+            self._forks.close()
+        if self._fresh is not None:
+            await self._fresh.close()
+
+    def _spawned(self) -> DeviceProcesses:
+        if self._closed:
+            raise RuntimeError("this compute has been closed")
+        self._fresh = self._fresh or DeviceProcesses(["cpu"], self._count)
+        return self._fresh
+
+    def __repr__(self) -> str:
+        return f"<Processes {self._count}>"
+
+
+class _Forks:
+    """The forked workers of `Processes`, and the memory that they share with their parent."""
+
+    def __init__(self, workers: int) -> None:
         arena = self._arena = SharedMemoryPool()
         known = self._known = Known()
         queue: deque[JobBatch] = deque()
-        self._workers = [Forked(known, arena, queue) for _ in range(workers or available_cpus())]
+        self._workers = [Forked(known, arena, queue) for _ in range(workers)]
         self._crew = WorkerPool(self._workers, self._end)
         self._copies: dict[int, _Copy] = {}  # by identity: the shared vectors of the last call
 
-    def start(self, things: Iterable[Model | Dataset] = ()) -> None:
-        """Fork now, before there are any threads, with these models and data, which are never forgotten."""
+    def start(self, things: Iterable[Model | Dataset]) -> None:
         self._known.keep(things)
         for worker in self._workers:
             worker.end()
             worker.start()
-
-    @property
-    def parallel(self) -> int:
-        return len(self._workers)
-
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await alone(self, job)
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         with self._crew.open():
@@ -68,7 +115,7 @@ class Processes:
                 worker.listen()
             return await self._crew.run_all(self._shared(jobs))
 
-    async def close(self) -> None:
+    def close(self) -> None:
         self._crew.close()
 
     def _end(self) -> None:
@@ -89,9 +136,6 @@ class Processes:
             for job in jobs
         ]
 
-    def __repr__(self) -> str:
-        return f"<Processes {len(self._workers)}>"
-
 
 class _Copy(NamedTuple):
     """A copy in shared memory. A round's model is often passed in several calls, which share it."""
@@ -107,7 +151,7 @@ class _Copy(NamedTuple):
 
 def available_cpus() -> int:
     """The number of CPUs that this process may use, from its affinity and the quota of its control group."""
-    allowed = len(os.sched_getaffinity(0))
+    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     try:
         quota, period = Path("/sys/fs/cgroup/cpu.max").read_text(encoding="ascii").split()
     except (OSError, ValueError):

@@ -6,7 +6,7 @@ import sys
 import sysconfig
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -38,8 +38,8 @@ from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import FitResult
 
 __all__ = [
-    "Answer", "DeviceShare", "JobOrder", "RemoteWorker", "opened", "orders_of", "packed_dataset", "packed_model",
-    "users_modules",
+    "Answer", "DeviceShare", "JobOrder", "RemoteWorker", "is_users", "opened", "orders_of", "packed_dataset",
+    "packed_model", "users_modules",
 ]  # fmt: skip
 
 Array = npt.NDArray[Any]
@@ -77,11 +77,21 @@ def users_modules(model: Model) -> set[ModuleType]:
     """Modules with code of the model that are not installed. A worker may be unable to import them."""
     things = (model.loss, *map(type, (getattr(model.task, "own", model.task), *model.module.modules())))
     names = {getattr(thing, "__module__", "") for thing in things}
-    modules = {sys.modules[name] for name in names if name in sys.modules and name.partition(".")[0] != "p2pfl"}
+    return {sys.modules[name] for name in names if is_users(name) and getattr(sys.modules[name], "__file__", None)}
+
+
+def is_users(name: str) -> bool:
+    """Whether a loaded module is the user's own: a file that is not installed, or the program of a prompt."""
+    if name not in sys.modules or name.partition(".")[0] == "p2pfl":
+        return False
+    file = getattr(sys.modules[name], "__file__", None)
+    return not _is_installed(file) if file else name == "__main__"
+
+
+@cache
+def _is_installed(file: str) -> bool:
     places = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib"))
-    installed = tuple(str(Path(place).resolve()) for place in places)  # an environment may be behind a symbolic link
-    files = {module: getattr(module, "__file__", None) for module in modules}
-    return {module for module, file in files.items() if file and not str(Path(file).resolve()).startswith(installed)}
+    return any(Path(file).resolve().is_relative_to(Path(place).resolve()) for place in places)  # through symbolic links
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import signal
 import traceback
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -22,8 +24,8 @@ from p2pfl.learn.prototypes import PulledTask, SentPull
 from p2pfl.learn.training.train import FitResult
 
 __all__ = [
-    "JobFailure", "Outcome", "Portable", "SentFeatures", "Worker", "WorkerLost", "WorkerPool", "pull_of",
-    "shared_vectors",
+    "JobFailure", "Outcome", "Portable", "SentFeatures", "Worker", "WorkerLost", "WorkerPool", "WorkersBroken",
+    "pull_of", "shared_vectors",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -38,7 +40,30 @@ _TURNS = 2
 
 
 class WorkerLost(ComputeError):
-    """A worker has died during its jobs."""
+    """A worker has died during its jobs, or could not be given them."""
+
+    def __init__(self, what: str, advice: str = "check that there is enough memory") -> None:
+        super().__init__(what)
+        self.advice = advice
+
+    @classmethod
+    def ended(cls, worker: str, code: int | None) -> WorkerLost:
+        """The error for a process that has ended with this exit code."""
+        if code is None or code == -signal.SIGKILL:
+            return cls(f"{worker} has died")
+        how = f"of signal {-code}" if code < 0 else f"with exit code {code}"
+        return cls(f"{worker} has died {how}", "run the job without --compute processes to see why")
+
+    @classmethod
+    def refused(cls, error: OSError | MemoryError) -> WorkerLost:
+        """The error for a process, a file or memory that the system has refused."""
+        what = f"a worker process could not be given its jobs: {error}"
+        limit = {errno.EMFILE: "ulimit -n", errno.EAGAIN: "ulimit -u"}.get(getattr(error, "errno", 0))
+        return cls(what) if limit is None else cls(what, f"raise {limit}, or lower --compute.workers")
+
+
+class WorkersBroken(ComputeError):
+    """A job has failed because of its workers: they cannot take it, or no job has succeeded since one has died."""
 
 
 class JobFailure(msgspec.Struct, array_like=True, tag=True):
@@ -119,6 +144,7 @@ class WorkerPool:
         self._end = end
         self._under_way = 0  # running calls of `run_all`
         self._closed = False
+        self._recovering = False  # whether no training has succeeded since a worker died
 
     @contextmanager
     def open(self) -> Iterator[None]:
@@ -155,11 +181,22 @@ class WorkerPool:
             try:
                 found = await _elsewhere(worker, tuple(parcel.values()))
             except WorkerLost as error:
+                self._recovering = True
                 work.lost(parcel, error)
+                continue
             except ComputeError as error:
-                work.found.update(dict.fromkeys(parcel, error))
-            else:
-                work.found.update(zip(parcel, found, strict=True))
+                found = [error] * len(parcel)
+            if self._recovering:
+                self._recovering = not any(isinstance(each, FitResult) for each in found)
+            work.found.update(zip(parcel, map(_after_death, found) if self._recovering else found, strict=True))
+
+
+def _after_death(found: Outcome) -> Outcome:
+    if type(found) is not ComputeError:
+        return found
+    error = WorkersBroken(f"{found} (no training has succeeded since a worker died)")
+    error.__cause__ = found
+    return error
 
 
 class _Work:
@@ -194,9 +231,7 @@ class _Work:
         """Handle the death of a worker during this parcel."""
         for at, job in reversed(parcel.items()):
             if at in self._suspects:
-                self.found[at] = ComputeError(
-                    f"two workers died during this job; check that there is enough memory ({error})"
-                )
+                self.found[at] = WorkersBroken(f"two workers died during this job ({error}); {error.advice}")
             else:
                 self._suspects.add(at)
                 self._left.appendleft((at, job))

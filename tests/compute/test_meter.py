@@ -10,11 +10,17 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.compute import meter as module
+from p2pfl.compute.accelerated import Accelerated
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import EvaluateJob
 from p2pfl.compute.meter import FlopMeter
+from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.training.accelerator import Accelerator
 from p2pfl.learn.training.flops import training_flops
+from p2pfl.sim.backlog import Backlog
+from p2pfl.sim.devices import Device, DeviceSpec
 from tests.compute.kit import Check, check_compute, fit_job
+from tests.learn.pretend_device import DEVICE
 
 
 @check_compute
@@ -79,3 +85,15 @@ async def test_what_cannot_be_counted_is_told_once_and_ends_nothing(
             await meter.on(Inline()).run(fit_job(seed))
     assert meter.flops is None
     assert [record.getMessage() for record in caplog.records if "cannot be counted: no such" in record.getMessage()]
+
+
+@pytest.mark.parametrize("passed_on", [False, True])
+async def test_the_cpu_gets_no_whole_batch_of_a_model_that_trains_on_a_device(passed_on: bool) -> None:
+    job, seen = replace(fit_job(), spec=TrainSpec(steps=1, batch_size=16, tier="plain")), []
+    expected = job.examples * training_flops(job.model, job.shard.dataset, 16)
+    job.model.module.register_forward_pre_hook(lambda _, given: seen.append((given[0].device.type, len(given[0]))))
+    there = Accelerated(Inline(), Accelerator(DEVICE))
+    meter = FlopMeter(behind=there if passed_on else None)
+    await meter.on(Device(DeviceSpec(), 0, 0, Backlog(there)) if passed_on else there).run(job)
+    assert meter.flops == expected
+    assert max(rows for device, rows in seen if device == "cpu") == 2 and ("pretend", 16) in seen

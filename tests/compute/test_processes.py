@@ -19,6 +19,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.aggregators.mean import WeightedMean
+from p2pfl.app.commands.simulate import simulate_command
 from p2pfl.app.course.config import from_mapping
 from p2pfl.compute import worker_pool
 from p2pfl.compute.inline import Inline
@@ -55,7 +56,7 @@ def alive(pid: int) -> bool:
 
 
 def pids(compute: Processes) -> list[int | None]:
-    return [worker.pid for worker in compute._workers]
+    return [worker.pid for worker in compute._forks._workers]
 
 
 def jobs_of_one_model(count: int) -> list[FitJob]:
@@ -192,7 +193,7 @@ async def test_the_mean_of_results_lies_where_workers_see_it():
     for rank, found in enumerate(await compute.run_all(jobs)):
         mean.add(rank, found.params, 1.0)
     params = mean.value()
-    assert compute._arena.copy(params) is params
+    assert compute._forks._arena.copy(params) is params
     await compute.close()
 
 
@@ -242,7 +243,7 @@ async def main():
     job = fit_job()
     compute.start([job.model])
     await compute.run(job)
-    print(*(worker.pid for worker in compute._workers), flush=True)
+    print(*(worker.pid for worker in compute._forks._workers), flush=True)
     {then}
 
 asyncio.run(main())
@@ -300,7 +301,7 @@ async def test_close_in_the_middle_of_work_lets_it_be_done():
     taken = asyncio.create_task(compute.run_all(jobs))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    assert all(worker.pending for worker in compute._workers[:1])
+    assert all(worker.pending for worker in compute._forks._workers[:1])
     await compute.close()
     assert [result.steps for result in await taken] == [job().steps for job in jobs]
     assert pids(compute) == [None, None]
@@ -311,7 +312,7 @@ async def test_given_up_work_does_not_hold_up_the_end():
     given_up = asyncio.create_task(compute.run(fit_job(epochs=10**7)))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    assert compute._workers[0].pending
+    assert compute._forks._workers[0].pending
     given_up.cancel()
     await asyncio.wait([given_up])
     await compute.close()
@@ -364,3 +365,38 @@ def test_fedproto_leaves_all_its_jobs_to_the_workers(spawned, monkeypatch):
     found = p2pfl.simulate(from_mapping(tables), DeviceProcesses(["cpu"]) if spawned else Processes(2))
     assert [done.metrics for done in found.rounds] == [done.metrics for done in alone.rounds]
     assert found.rounds[-1].metrics["client_loss"] < found.rounds[0].metrics["client_loss"]
+
+
+BREAKING = """
+import os, pathlib
+from torch import nn
+
+class Net(nn.Sequential):
+    calls = 0
+
+    def __init__(self, hidden):
+        super().__init__(nn.Flatten(), nn.Linear(64, 10), nn.LayerNorm(10))
+
+    def forward(self, x):
+        died = pathlib.Path(__file__).with_name("died")
+        if os.getpid() != {parent} and self.training:
+            Net.calls += 1
+            if died.exists():
+                {then}
+            elif Net.calls == 5:
+                died.touch()
+                os._exit(7)
+        return super().forward(x)
+"""
+
+
+@pytest.mark.parametrize(
+    ("then", "cause"), [("pass", ""), ("os._exit(7)", "exit code 7"), ("raise RuntimeError('no way')", "no way")]
+)
+def test_a_run_fails_if_no_worker_trains_after_a_death(then, cause, tmp_path, capsys):
+    (tmp_path / "net.py").write_text(BREAKING.format(parent=os.getpid(), then=then))
+    options = f"digits --model.name {tmp_path}/net.py:Net --course.rounds 4 --topology.n 3 --train.steps 1"
+    code = simulate_command(f"{options} --compute processes --compute.workers 1 --runs {tmp_path}".split())
+    failures = [line for line in capsys.readouterr().out.splitlines() if line.startswith("FAILED")]
+    assert (tmp_path / "died").exists()
+    assert bool(code) == bool(cause) == any(cause in line for line in failures)

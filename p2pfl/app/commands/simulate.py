@@ -256,10 +256,12 @@ def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
         display.line(f"FAILED: training failed on seat {seat} in every round; the last error: {reason}")
     if len(outcome.hopeless) > _MAX_NAMED:
         display.line(f"FAILED: so did training on {len(outcome.hopeless) - _MAX_NAMED} more seats")
+    if outcome.broken_workers and not outcome.hopeless:
+        display.line(f"FAILED: the workers could not train at the end: {outcome.broken_workers}")
     if outcome.skipped_most:
         display.line(f"FAILED: {outcome.reason} by all honest nodes; set course.robust if some nodes lie about rounds")
     unbalanced = outcome.balance is not None and outcome.balance.broken
-    if unbalanced or outcome.hopeless or outcome.skipped_most:
+    if unbalanced or outcome.hopeless or outcome.broken_workers or outcome.skipped_most:
         return Exit.FAILED
     display.line(f"next: {command_line('view', folder.path)}")
     return Exit.DONE

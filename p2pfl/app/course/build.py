@@ -48,7 +48,7 @@ from p2pfl.learn.models.pretrained import check_tokenizer, packing_notes
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.tasks.table import task_name
 from p2pfl.learn.training.backends import Tier, former_tier, gains_together, tier_of
-from p2pfl.learn.training.flops import training_flops
+from p2pfl.learn.training.flops import sketched_flops
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
 from p2pfl.learn.training.train import fit
 from p2pfl.privacy.floors import Floors
@@ -463,7 +463,7 @@ def training_notes(setup: Setup) -> list[str]:
         return []
     sizes = [len(setup.shards[seat]) for seat in islice(setup.shards, _SOME)]
     unequal = 2 * max(map(sizes.count, sizes)) < len(sizes)  # only clients of equal size are batched
-    if unequal or training_flops(model, setup.dataset, train.batch_size) > _FEW_FLOPS:
+    if unequal or sketched_flops(model, setup.dataset) > _FEW_FLOPS:
         return []
     return [
         "--train.tier functional would train clients together, with results that agree with those of hosts to rounding"

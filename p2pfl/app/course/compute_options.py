@@ -6,14 +6,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-import torch
-
 from p2pfl.compute.accelerated import Accelerated
 from p2pfl.compute.cluster import Ray
 from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Compute
-from p2pfl.compute.processes import Processes, available_cpus
+from p2pfl.compute.processes import Processes
 from p2pfl.compute.spawned import DeviceProcesses
 from p2pfl.compute.threads import Threads
 from p2pfl.errors import require, unknown
@@ -48,18 +46,11 @@ class ComputeOptions:
         require(not self.address or self.name == "ray", elsewhere)
 
 
-def _processes(options: ComputeOptions) -> Compute:
-    """Worker processes on the CPU. If torch sees an accelerator, a fork cannot train once its parent has trained."""
-    if torch.accelerator.is_available():
-        return DeviceProcesses(["cpu"], options.workers or available_cpus())
-    return Processes(options.workers)
-
-
 COMPUTES: Mapping[str, Callable[[ComputeOptions], Compute]] = {
     "inline": lambda options: Inline(),
     "cohort": lambda options: CohortCompute(),
     "threads": lambda options: Threads(options.workers or 1),
-    "processes": _processes,
+    "processes": lambda options: Processes(options.workers),
     "ray": lambda options: Ray(options.address, options.workers, options.device, _least(options)),
 }
 

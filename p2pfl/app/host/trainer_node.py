@@ -203,6 +203,8 @@ class TrainerNode:
         """The reasons why a run has failed although it came to its end."""
         for reason in self._attempts.hopeless.values():
             yield f"training failed on this node in every round; the last error: {reason}"
+        if self._attempts.broken and not self._attempts.hopeless:
+            yield f"the workers could not train at the end: {self._attempts.broken}"
         for skipped in (role.skipped_most for role in roles if isinstance(role, Gossiping)):
             if skipped is not None and not skipped.confirmed:
                 yield f"{skipped}; compare the logs of the other nodes before you use this model"

@@ -59,6 +59,7 @@ class Outcome:
     train_flops: float | None = None  # of training on all nodes; None: unknown
     balance: Balance | None = None  # the check that averaging kept the mean, where it must
     hopeless: Mapping[int, str] = field(default_factory=dict)  # seats that failed in every round, with the last error
+    broken_workers: str = field(default="", kw_only=True)  # the error, if workers could not do the last training
     own: Mapping[int, Tensor] = field(default_factory=dict)  # the models of seats that end with another than `params`
     end: Checkpoint = field(default_factory=Checkpoint)
     """The nodes after the last round. With a higher `course.rounds`, `simulate(setup, start=end)` continues from it."""
@@ -153,6 +154,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         reached,
         "" if setup.algorithm.has_model else str(reached.roles[0][0]["result"]),
         skipped,
+        broken_workers=stretch.attempts.broken,
     )
 
 
@@ -220,7 +222,7 @@ class _Stretch:
     def play(self, start: Checkpoint) -> tuple[Recorder, dict[int, Tensor], Checkpoint]:
         """Run on from `start`. Returns the record of the rounds, the final models by seat, and the new checkpoint."""
         setup, before, balance = self.setup, start.standing, self.balance
-        meter = FlopMeter(before.flops)
+        meter = FlopMeter(before.flops, self.compute)
         world = self._world(start, meter)
         expected = 1 if self.coordinated or setup.algorithm.rotates else setup.topology.n
         attackers, metrics = setup.config.attack.seats, setup.config.metrics

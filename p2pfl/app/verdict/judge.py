@@ -29,7 +29,7 @@ from p2pfl.learn.evaluation.outputs import predictions_of
 from p2pfl.learn.evaluation.predictions import Predictions, lead_of
 from p2pfl.learn.evaluation.repeats import repeated_share
 from p2pfl.learn.evaluation.totals import Quality, quality_of
-from p2pfl.learn.training.flops import training_flops
+from p2pfl.learn.training.flops import sketched_flops
 from p2pfl.rounds.learner import Learner
 
 __all__ = ["Judge", "Pooled"]
@@ -162,7 +162,7 @@ class Judge:
             return math.inf
         if self.setup.config.train.function or not len(self.setup.dataset.train_indices):
             return 6.0 * model.layout.numel  # as in linear layers
-        return training_flops(model, self.setup.dataset, 2)
+        return sketched_flops(model, self.setup.dataset)
 
     def _obstacle(self) -> str:
         """Why the final model is not measured here; empty if it is."""

@@ -17,7 +17,11 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.learn.model import Model
 from p2pfl.learn.uncompiled_mode import UncompiledMode
 
-__all__ = ["training_flops"]
+__all__ = ["sketched_flops", "training_flops"]
+
+aten = torch.ops.aten
+_PRODUCTS = {aten.mm, aten.addmm, aten.bmm, aten.baddbmm}  # their last two operands are the factors
+_SKIPPED = 10**7  # operations from which a sketch leaves out a product
 
 
 def training_flops(model: Model, dataset: Dataset, batch_size: int) -> float:
@@ -25,8 +29,17 @@ def training_flops(model: Model, dataset: Dataset, batch_size: int) -> float:
 
     The result does not depend on the training backend. Raises the same errors as the model and its loss.
     """
-    batch = model.task.batch(dataset.train, dataset.train_indices[: max(2, batch_size)], 0)
-    with model.using(model.initial.clone(), training=True) as weights, _Counter() as counter:
+    return _counted(model, dataset, max(2, batch_size), _Counter())
+
+
+def sketched_flops(model: Model, dataset: Dataset) -> float:
+    """The same for a batch of two, without computing its large matrix products, which takes little time."""
+    return _counted(model, dataset, 2, _Counter(sketch=True))
+
+
+def _counted(model: Model, dataset: Dataset, examples: int, counter: _Counter) -> float:
+    batch = model.task.batch(dataset.train, dataset.train_indices[:examples], 0)
+    with model.using(model.initial.clone(), training=True) as weights, counter:
         torch.autograd.grad(model.loss_of(batch), weights, allow_unused=True)
     return float(counter.total) / batch.weight
 
@@ -34,16 +47,20 @@ def training_flops(model: Model, dataset: Dataset, batch_size: int) -> float:
 class _Counter(UncompiledMode):
     """Adds up the operations that run while it is active."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, sketch: bool = False) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.total = 0
+        self._sketch = sketch
 
     def __torch_dispatch__(
         self, func: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         named = dict(kwargs or {})
-        out = func(*args, **named)
         packet = func._overloadpacket
+        if self._sketch and packet in _PRODUCTS and func is packet.default and _is_large(*args[-2:]):
+            out = args[-2].new_ones(*args[-2].shape[:-1], args[-1].shape[-1])  # not zeros, by which a model may divide
+        else:
+            out = func(*args, **named)
         if packet in flop_registry:
             self.total += flop_registry[packet](*args, **named, out_val=out)
         elif packet is torch.ops.aten.mkldnn_rnn_layer:
@@ -51,6 +68,10 @@ class _Counter(UncompiledMode):
         elif packet is torch.ops.aten.mkldnn_rnn_layer_backward:
             self.total += 2 * _lstm(args)
         return out
+
+
+def _is_large(left: torch.Tensor, right: torch.Tensor) -> bool:
+    return 2 * left.numel() * right.shape[-1] >= _SKIPPED
 
 
 def _lstm(args: Sequence[Any]) -> int:

@@ -14,7 +14,7 @@ from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.specs import ModelSpec
-from p2pfl.learn.training.flops import _Counter, training_flops
+from p2pfl.learn.training.flops import _Counter, sketched_flops, training_flops
 
 DIGITS = load_dataset(DataSpec(subsample=0.1), 0)
 
@@ -80,3 +80,11 @@ def test_no_course_loads_the_compiler_of_torch() -> None:
         "assert 'torch._dynamo' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_sketch_has_the_same_count_and_computes_no_large_product() -> None:
+    model = build_model(ModelSpec("mlp", hidden=(2000, 2000)), DIGITS, 0)
+    with FlopCounterMode(display=False) as computed:
+        count = sketched_flops(model, DIGITS)
+    assert count == training_flops(model, DIGITS, 8)
+    assert 0 < computed.get_total_flops() < count / 10

@@ -93,7 +93,7 @@ class _Packer(ForkingPickler):
 
     def reducer_override(self, obj: Any) -> Any:
         if isinstance(obj, Tensor):
-            return obj.__reduce_ex__(_PROTOCOL)
+            return obj.__reduce_ex__(_PROTOCOL)  # type: ignore[no-untyped-call]  # in torch
         if isinstance(obj, TypedStorage) and (storage := obj._untyped_storage).device.type == "cpu":
             return _typed, (self._storages.setdefault(_address(storage), storage), obj.dtype)
         if not isinstance(obj, UntypedStorage) or obj.device.type != "cpu":
@@ -112,14 +112,15 @@ def _mapped(handle: Any) -> mmap.mmap:
 
 
 def _shared(pages: mmap.mmap, offset: int, size: int) -> TypedStorage:
-    return torch.frombuffer(pages, dtype=torch.uint8, count=size, offset=offset)._typed_storage()
+    return _typed(torch.frombuffer(pages, dtype=torch.uint8, count=size, offset=offset).untyped_storage())
 
 
 def _copied(content: bytes) -> TypedStorage:
     flat = torch.frombuffer(bytearray(content), dtype=torch.uint8) if content else torch.empty(0, dtype=torch.uint8)
-    return flat.clone()._typed_storage()
+    return _typed(flat.clone().untyped_storage())
 
 
-def _typed(raw: TypedStorage, dtype: torch.dtype) -> TypedStorage:
+def _typed(storage: UntypedStorage | TypedStorage, dtype: torch.dtype = torch.uint8) -> TypedStorage:
     """torch rebuilds tensors from typed storages, so an untyped one arrives as a storage of bytes."""
-    return TypedStorage(wrap_storage=raw._untyped_storage, dtype=dtype, _internal=True)
+    raw = storage._untyped_storage if isinstance(storage, TypedStorage) else storage
+    return TypedStorage(wrap_storage=raw, dtype=dtype, _internal=True)  # type: ignore[no-untyped-call]  # in torch

@@ -176,6 +176,8 @@ class _Spawned:
             refusal = WorkerLost.refused(error)
             raise WorkersBroken(f"{refusal}; {refusal.advice}") from error
         except Exception as error:  # an object that cannot be serialised may raise anything
+            if str(error).startswith(("OSError", "MemoryError")):  # in the worker
+                raise WorkersBroken(f"{what} cannot be sent: {error}; check the free memory and ulimit -n") from error
             raise Unsendable(
                 f"{what} cannot be sent to the worker on {self._share.device} ({error}); define its classes and "
                 "functions at the top level of a file, start a script under `if __name__ == '__main__':`, or leave "

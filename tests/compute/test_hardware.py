@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -12,18 +14,38 @@ import torch
 from safetensors.torch import load_file
 
 from p2pfl.learn.training.accelerator import devices_of
+from tests.learn.pretend_plugin import python_path
 
-pytestmark = pytest.mark.hardware
-
-OPTIONS = {
-    "cohort": "",
-    "several groups": "--topology.n 2001 --partition.scheme bootstrap --partition.examples-per-client 10",
-    "fused": "--model.hidden 600 --train.tier fused",
-    "functional": "--model.name cnn --train.tier functional",
-    "plain": "--model.name cnn --train.tier plain --train.momentum 0.5",
-    "bfloat16": "--train.precision bfloat16",
-    "processes": "--compute processes --compute.workers 2",
+OPTIONS = {  # the tier, and the options that lead to it
+    "cohort": ("cohort", ""),
+    "several groups": ("cohort", "--topology.n 2001 --partition.scheme bootstrap --partition.examples-per-client 10"),
+    "fused": ("fused", "--model.hidden 600 --train.tier fused"),
+    "functional": ("functional", "--model.name cnn --train.tier functional"),
+    "plain": ("plain", "--model.name cnn --train.tier plain --train.momentum 0.5"),
+    "bfloat16": ("plain", "--train.precision bfloat16"),
+    "processes": ("cohort", "--compute processes --compute.workers 2"),
 }
+BROKEN = """
+from p2pfl.app.commands.main import run
+from p2pfl.learn.training import backends
+backends.together = backends.fit_functional = None
+run()
+"""
+
+
+def play(case: str, device: str, folder: Path, program: Sequence[str] = ("-m", "p2pfl")) -> dict[str, Any]:
+    """The report of a course that has trained in its tier. It has a new process, with no pretend device of this one."""
+    tier, options = OPTIONS[case]
+    command = f"simulate digits --course.rounds 2 --run {device} --compute.device {device} {options} --runs"
+    done = subprocess.run(
+        [sys.executable, *program, *command.split(), folder], capture_output=True, text=True, check=False
+    )
+    said = done.stdout + done.stderr
+    assert done.returncode == 0, said
+    assert f"tier {tier} failed" not in said, f"a slower tier has taken over: {said}"
+    report: dict[str, Any] = msgspec.json.decode((folder / device / "report.json").read_bytes())
+    assert report["tier"].startswith(tier)
+    return report
 
 
 @pytest.fixture
@@ -36,15 +58,20 @@ def device(monkeypatch: pytest.MonkeyPatch) -> str:
     return found[0].type
 
 
+@pytest.mark.hardware
 @pytest.mark.parametrize("case", OPTIONS)
 def test_a_course_ends_with_the_model_of_the_cpu(case: str, device: str, tmp_path: Path) -> None:
-    for where in "cpu", device:  # in new processes, because torch would take the pretend device for its accelerator
-        options = f"-m p2pfl simulate digits --course.rounds 2 --run {where} --compute.device {where} {OPTIONS[case]}"
-        done = subprocess.run([sys.executable, *options.split(), "--runs", tmp_path], capture_output=True, text=True)
-        said = done.stdout + done.stderr
-        assert done.returncode == 0, said
-        assert f"failed on {where}" not in said, "another tier has trained in place of this one"
+    play(case, "cpu", tmp_path)
+    report = play(case, device, tmp_path)
     here, there = (load_file(tmp_path / where / "model.safetensors") for where in ("cpu", device))
     torch.testing.assert_close(there, here, rtol=0, atol=1e-2 if case == "bfloat16" else 1e-3)
-    report = msgspec.json.decode((tmp_path / device / "report.json").read_bytes())
     assert report["device"].startswith(device) and 0 < report["device_load"] <= 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("case", ["cohort", "functional"])
+def test_a_tier_that_fails_is_noticed(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
+    play(case, "pretend", tmp_path / "working")
+    with pytest.raises(AssertionError, match="a slower tier has taken over"):
+        play(case, "pretend", tmp_path / "broken", ("-c", BROKEN))

@@ -72,6 +72,7 @@ def test_a_course_ends_with_the_model_of_the_cpu(case: str, device: str, tmp_pat
 @pytest.mark.parametrize("case", ["cohort", "functional"])
 def test_a_tier_that_fails_is_noticed(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
+    monkeypatch.setitem(OPTIONS, case, (case, f"--train.tier {case} --data.subsample 0.1 --train.steps 1"))
     play(case, "pretend", tmp_path / "working")
     with pytest.raises(AssertionError, match="a slower tier has taken over"):
         play(case, "pretend", tmp_path / "broken", ("-c", BROKEN))

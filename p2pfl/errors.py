@@ -38,7 +38,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable
-from difflib import get_close_matches
 
 from p2pfl.text import plain, printable
 
@@ -233,6 +232,8 @@ def require(holds: bool, sentence: str) -> None:
 
 def unknown(field: str, name: str, choices: Iterable[str]) -> ConfigError:
     """The error for a name that is not among `choices`. It suggests the nearest one."""
+    from difflib import get_close_matches  # noqa: PLC0415 - every command loads this module
+
     known = sorted(choices)
     near = get_close_matches(name, known, n=1, cutoff=0.5)
     mend = (

@@ -54,7 +54,6 @@ from p2pfl.learn.training.train import fit
 from p2pfl.privacy.floors import Floors
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
 from p2pfl.rounds.endless import ENDLESS
-from p2pfl.rounds.finish.final_model import finishing
 from p2pfl.rounds.gossip.open_roles import on_overlay, with_overlay
 from p2pfl.rounds.learner import Learner, SeatExamples
 from p2pfl.rounds.secure_settings import MASKED, absence_notes, server_notes
@@ -286,7 +285,11 @@ class Setup:
         With a journal, the roles save their rounds there, and resume after the last committed one.
         """
         context = self.context(seat, compute, stop, journal, floors)
-        roles = finishing(with_overlay(self.algorithm.play(context), context), context)
+        roles = with_overlay(self.algorithm.play(context), context)
+        if getattr(context.settings, "has_finale", False):
+            from p2pfl.rounds.finish.final_model import finishing  # noqa: PLC0415 - loads the engines of gossip
+
+            roles = finishing(roles, context)
         if journal is not None and (last := journal.last()) is not None:
             (role,) = (role for role in roles if isinstance(role, Resumes))
             role.resume(last.state)

@@ -118,9 +118,8 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     Raises Stalled, which names what the nodes wait for, and any error that a role raises.
     """
     check_end(setup.config)
-    reached = start or Checkpoint()
+    reached, compute = start or Checkpoint(), compute or CohortCompute()
     balance = _balance(setup, told, reached.standing)
-    compute = compute or CohortCompute()
     compute = FormerTiers(compute) if reached.standing.former_tiers else compute
     stretch = _Stretch(setup, compute, ended, told, balance, learned, made)
     rounds: list[Round] = []

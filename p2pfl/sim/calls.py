@@ -1,14 +1,14 @@
 """Asks sleeping seats once each, so that a round of a million clients holds only the few that work at the same time.
 
-A request passes the usual link, codec and handlers. But the node and the roles of a seat are made when the request
-arrives, and are dropped when the reply has left. Before and after that, the seat costs only its link. The packets are
-those of a node that is dialled, asked and dismissed, so all virtual times are the same.
+A request passes the usual link, session, codec and handlers. But the roles of a seat are made when the request arrives,
+and are dropped when the reply has left. Before and after that, the seat costs only its link. The packets are those of a
+node that is dialled, asked and dismissed, so all virtual times are the same.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
@@ -17,17 +17,18 @@ from typing import Any, TypeVar
 from p2pfl.errors import LinkClosed, LinkError, MessageError, P2pflError, RemoteError, RemoteProtocolError
 from p2pfl.link.memory import GOODBYE_SECONDS, MemoryLink, MemoryNetwork
 from p2pfl.node.connection import DUPLICATE, Connection
+from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.flow.statistics import summed
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.sim.network import Network
 from p2pfl.sim.presence import Presence
-from p2pfl.sim.register import Register, id_of, name_of
-from p2pfl.wire.codec import Body, encode
+from p2pfl.sim.register import id_of, name_of
+from p2pfl.wire.codec import Body, Incoming, encode, unpack
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.packet import Packet
-from p2pfl.wire.session import Failed, Replied, Session
+from p2pfl.wire.session import Failed, Session
 
 __all__ = ["Switchboard"]
 
@@ -36,18 +37,18 @@ ReplyT = TypeVar("ReplyT", bound=Message)
 
 @dataclass(frozen=True, slots=True)
 class Switchboard:
-    """Links a node to sleeping seats of its world. `wake(seat)` makes a node with its roles, without starting it."""
+    """Links a node to sleeping seats of its world. `wake(seat)` makes the roles of a seat, as a table of handlers."""
 
     memory: MemoryNetwork
     wire: Network
     presence: Presence
-    register: Register
-    wake: Callable[[int], Node]
+    sleepers: Container[int]
+    wake: Callable[[int], Dispatch]
 
     def calls(self, node: Node, seats: Iterable[int]) -> SleeperCalls | None:
         """Link to the seats that are online; see Membership.calls."""
         wanted = sorted(set(seats))
-        if node.id in self.memory.offline or not all(seat in self.register.sleepers for seat in wanted):
+        if node.id in self.memory.offline or not all(seat in self.sleepers for seat in wanted):
             return None
         return SleeperCalls(self, node, filter(self.presence.online, wanted))
 
@@ -62,20 +63,26 @@ class SleeperCalls:
     """The links of one node to sleeping seats; see Calls."""
 
     def __init__(self, board: Switchboard, node: Node, seats: Iterable[int]) -> None:
+        self.board = board
         self.node = node
+        assert node.seat is not None, "every node of a world has a seat"
+        self.seat = node.seat
+        self.host = Node(transport=board.memory.transport("sleepers"), settings=node.settings)
+        """The node that the handlers of all seats get. It has no links, and is never started."""
+        self.host.home.enter()
         self.links: dict[Peer, MemoryLink] = {}
         self.replies: _CallReplies[Any] | None = None
         self._ended = asyncio.Event()
         memory, context = board.memory, copy_context()
         caller = memory.transport(node.id)
         for seat in seats:
-            peer = _CalledPeer(node, seat)
+            peer = _SeatedPeer(node, seat, node.dispatch)
             board.presence.begin(seat, peer.id)
             if older := memory.links.get(peer.id):  # the last round's goodbye is still on its way
                 next(reversed(older)).send(Session(0.0).bye(DUPLICATE))
             near, far = memory.join(caller, memory.transport(peer.id))
             near.deliver_to(_CallerEnd(self, peer), context)
-            far.deliver_to(_SleeperEnd(board, seat, far), context)
+            far.deliver_to(_SleeperEnd(self, seat, far), context)
             self.links[peer] = near
         self.peers = tuple(self.links)
         self._open = len(self.peers)
@@ -110,14 +117,15 @@ class SleeperCalls:
         self.links, self.peers, self.replies = {}, (), None
 
 
-class _CalledPeer(Peer):
-    """A sleeping seat as its caller sees it. The caller's table needs no record of it."""
+class _SeatedPeer(Peer):
+    """One end of a call, as the other sees it. It needs no record in a table, and `dispatch` handles its messages."""
 
-    __slots__ = ("_seat",)
+    __slots__ = ("_dispatch", "_seat")
 
-    def __init__(self, node: Node, seat: int) -> None:
+    def __init__(self, node: Node, seat: int, dispatch: Dispatch) -> None:
         super().__init__(node, id_of(seat))
         self._seat = seat
+        self._dispatch = dispatch
 
     @property
     def seat(self) -> int:
@@ -126,6 +134,10 @@ class _CalledPeer(Peer):
     @property
     def name(self) -> str:
         return name_of(self._seat)
+
+    @property
+    def dispatch(self) -> Dispatch:
+        return self._dispatch
 
 
 class _CallReplies(Replies[ReplyT]):
@@ -153,21 +165,25 @@ class _CallReplies(Replies[ReplyT]):
         """Decode the answer of a seat, unless its request was cancelled."""
         if self._over:
             return
-        session, dispatch, tag = Session(0.0), peer.dispatch, self._encoded.tag
+        kind, _, content = unpack(packet)
+        if kind == "reply":
+            self.settle(peer, self._decoded(peer, content))
+            return
+        session = Session(0.0)
         session.ask(self._encoded)
-        match session.receive(packet, 0.0):
-            case Replied(_, content):
-                try:
-                    reply = dispatch.checked(self._kinds, content)
-                except RemoteProtocolError as error:
-                    peer.strike(str(error))
-                    self.settle(peer, RemoteError(peer.label, tag, str(error)))
-                else:
-                    if dispatch.tap is not None:
-                        dispatch.tap.received(peer.id, content)
-                    self.settle(peer, reply)
-            case Failed(_, reason, failure):
-                self.settle(peer, failure(peer.label, tag, reason))
+        if isinstance(failed := session.receive(packet, 0.0), Failed):
+            self.settle(peer, failed.failure(peer.label, self._encoded.tag, failed.reason))
+
+    def _decoded(self, peer: Peer, content: Incoming) -> Message | RemoteError:
+        dispatch = self._calls.node.dispatch
+        try:
+            reply = dispatch.checked(self._kinds, content)
+        except RemoteProtocolError as error:
+            peer.strike(str(error))
+            return RemoteError(peer.label, self._encoded.tag, str(error))
+        if dispatch.tap is not None:
+            dispatch.tap.received(peer.id, content)
+        return reply
 
     def settle(self, peer: Peer, result: Message | P2pflError) -> None:
         """End the request to a seat, if it is still open."""
@@ -212,24 +228,23 @@ class _CallerEnd(_End):
 
 
 class _SleeperEnd(_End):
-    """Receives for one sleeping seat. It has a node only while a handler runs."""
+    """Receives for one sleeping seat. It has roles only while a handler runs."""
 
-    __slots__ = ("_board", "_connection", "_link", "_node", "_seat")
+    __slots__ = ("_calls", "_connection", "_link", "_seat")
 
-    def __init__(self, board: Switchboard, seat: int, link: MemoryLink) -> None:
-        self._board = board
+    def __init__(self, calls: SleeperCalls, seat: int, link: MemoryLink) -> None:
+        self._calls = calls
         self._seat = seat
         self._link = link
-        self._node: Node | None = None  # None: the request has not arrived
         self._connection: Connection | None = None
 
     def packet_received(self, packet: Packet) -> None:
         if self._connection is not None:
             self._connection.packet_received(packet)
-        elif packet.said is not None and packet.said[0] == "ask":  # a late cancellation needs no node
-            self._node = node = self._board.wake(self._seat)
-            node.home.enter()
-            self._connection = Connection(Peer(node, self._link.remote), self._link, node.settings, node.home)
+        elif unpack(packet)[0] == "ask":  # a late cancellation needs no roles
+            calls, host = self._calls, self._calls.host
+            caller = _SeatedPeer(host, calls.seat, calls.board.wake(self._seat))
+            self._connection = Connection(caller, self._link, host.settings, host.home)
             self._connection.packet_received(packet)
             for handler in self._connection.handlers:
                 handler.add_done_callback(self._sleep)
@@ -237,9 +252,7 @@ class _SleeperEnd(_End):
     def link_closed(self, error: LinkError) -> None:
         if self._connection is not None:
             self._connection.cancel_handlers()
-        self._board.release(self._link.local)
+        self._calls.board.release(self._link.local)
 
     def _sleep(self, handler: asyncio.Task[None]) -> None:
-        vars(self._node).clear()  # breaks reference cycles, since garbage is rarely collected
-        self._node = self._connection = None
-        self._board.register.drop(self._seat)
+        self._connection = None

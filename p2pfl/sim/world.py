@@ -7,10 +7,12 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 
 from p2pfl.compute.job import Compute
 from p2pfl.link.memory import MemoryNetwork, MemoryTransport
+from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import Event, PeerLost
 from p2pfl.node.membership import Member, Membership
 from p2pfl.node.node import Node
@@ -104,8 +106,8 @@ class World:
     made: Callable[[Seat], None] | None = None
     """Is called for each new node, before it starts."""
     only_asked: bool = False
-    """Whether the roles of `sleepers` need only their handlers, and neither their own task nor a link of their own.
-    `Membership.calls` then makes their nodes only while they answer."""
+    """Whether the roles of `sleepers` need only their handlers, and no node of their own. `Membership.calls` then
+    reaches them without one, so they are never among `seats`, and `made` is not called for them."""
     seats: dict[int, Seat] = field(default_factory=dict, init=False)
     wire: Network = field(init=False)
     memory: MemoryNetwork = field(init=False)
@@ -133,7 +135,7 @@ class World:
         self._backlog = Backlog(self.compute)
         self._group = asyncio.TaskGroup()
         if self.only_asked:
-            board = Switchboard(self.memory, self.wire, self._presence, self._register, self._called)
+            board = Switchboard(self.memory, self.wire, self._presence, self.sleepers, self._handlers)
             self._register.calls = board.calls
 
     async def run(self, observe: Observer) -> None:
@@ -258,19 +260,6 @@ class World:
                 raise Stalled(f"nothing happened for {patience:.0f} virtual seconds: {shown}")
 
     def _make(self, number: int) -> Seat:
-        self.seats[number] = seat = self._seat(number, listens=True)
-        if self.made is not None:
-            self.made(seat)
-        return seat
-
-    def _called(self, number: int) -> Node:
-        """Make the node of a sleeping seat for one request. It is not started, and is none of `seats`."""
-        seat = self._seat(number, listens=False)
-        if self.made is not None:
-            self.made(seat)
-        return seat.node
-
-    def _seat(self, number: int, *, listens: bool) -> Seat:
         leads = number in self.coordinators
         before = self.seats.get(number)
         clock = before.process.wall_seconds if before is not None and before.process is not None else 0.0
@@ -279,21 +268,33 @@ class World:
         roles = tuple(self.play(number, device) if process is None else process.context.run(self.play, number, device))
         life, peer_id = next(self._lives), self.peer_id(number)
         transport = self.memory.transport(peer_id, signer=SimulatedSigner(peer_id, f"{self.seed}/{life}"))
-        node, enrolling = self._node(number, life, transport, roles, listens=listens)
+        node, enrolling = self._node(number, life, transport, roles)
         node.members.given_up = self._has_left
         tap = _Tap(number, self._seen, asyncio.get_running_loop())
         node.observe(tap)
-        return Seat(node, roles, device, tap, process, enrolling=enrolling)
+        self.seats[number] = Seat(node, roles, device, tap, process, enrolling=enrolling)
+        if self.made is not None:
+            self.made(self.seats[number])
+        return self.seats[number]
+
+    def _handlers(self, number: int) -> Dispatch:
+        """Make the roles of a sleeping seat, for one request."""
+        dispatch = Dispatch(partial(self._report, number))
+        dispatch.private = ()  # as on every node in memory
+        dispatch.add(self.play(number, Device(self.devices, self.seed, number, self._backlog)))
+        return dispatch
+
+    def _report(self, number: int, event: Event) -> None:
+        self._observe(asyncio.get_running_loop().time(), number, event)
 
     def _node(
-        self, number: int, life: int, transport: MemoryTransport, roles: tuple[object, ...], *, listens: bool
+        self, number: int, life: int, transport: MemoryTransport, roles: tuple[object, ...]
     ) -> tuple[Node, float]:
         """Make the node of a seat. Also gives the seconds until it knows its seat and gets its roles."""
         if self.mortal and number in self.seats:
             return self._anew(number, life, transport), _ENROLLING_SECONDS * uniform(self.seed, "enrolling", life)
         members = self._register.table(number, life) if self.mortal else self._register.membership(number)
-        listen = transport.peer_id if listens else ()
-        return Node(*roles, transport=transport, listen=listen, members=members, settings=self.settings), 0.0
+        return Node(*roles, transport=transport, listen=transport.peer_id, members=members, settings=self.settings), 0.0
 
     def _has_left(self, number: int) -> bool:
         """Whether the node in this seat never comes back."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import gc
 import tracemalloc
 from random import Random
+from weakref import WeakSet
 
 import pytest
 
@@ -100,7 +100,7 @@ def fail_in_seat_1(monkeypatch):
     train = Trainer.own_update
 
     async def own_update(self, node, request):
-        if node.seat == 1:
+        if self._learner.seat == 1:
             raise RuntimeError("no disk")
         return await train(self, node, request)
 
@@ -128,35 +128,35 @@ def test_updates_do_not_wait_for_a_client_that_has_failed(monkeypatch):
     assert max(waiting) < 30
 
 
-def test_only_the_clients_at_work_have_a_node():
-    nodes, at_once = [], []
+def at_each_request(monkeypatch, note):
+    train = Trainer.own_update
 
-    def made(seat):
-        nodes.append(seat.node)
-        at_once.append(sum(bool(vars(node)) for node in nodes))
+    def own_update(self, node, request):
+        note(self)
+        return train(self, node, request)
 
-    simulate(course(200, course={"rounds": 1}, network={"coordinator_mbps": 100}), made=made)
-    assert len(nodes) == 201
+    monkeypatch.setattr(Trainer, "own_update", own_update)
+
+
+def test_only_the_clients_at_work_have_roles(monkeypatch):
+    roles, at_once = WeakSet(), []
+    at_each_request(monkeypatch, lambda trainer: (roles.add(trainer), at_once.append(len(roles))))
+    simulate(course(200, course={"rounds": 1}, network={"coordinator_mbps": 100}))
+    assert len(at_once) == 200
     assert max(at_once) < 10, "a request takes 0.4 ms to leave, and a client 2 ms to train"
 
 
-def test_a_client_that_waits_for_its_request_costs_less_than_3_kb():
-    sizes = {}
+def test_a_client_that_waits_for_its_request_costs_less_than_3_kb(monkeypatch):
+    sizes = []
 
-    def note(name):
-        gc.collect()
-        sizes.setdefault(name, tracemalloc.get_traced_memory()[0])
-        tracemalloc.stop() if name == "asked" else None
+    def measure(trainer):
+        if tracemalloc.is_tracing():
+            sizes.append(tracemalloc.get_traced_memory()[0])
+            tracemalloc.stop()
 
-    def made(seat):
-        if not seat.node.seat:
-            tracemalloc.start()
-            note("begun")
-        elif "asked" not in sizes:
-            note("asked")
-
+    at_each_request(monkeypatch, measure)
     try:
-        simulate(course(2000, course={"rounds": 1}), made=made)
+        simulate(course(2000, course={"rounds": 1}), made=lambda server: tracemalloc.start())
     finally:
         tracemalloc.stop()
-    assert 500 < (sizes["asked"] - sizes["begun"]) / 2000 < 3000
+    assert 500 < sizes[0] / 2000 < 3000

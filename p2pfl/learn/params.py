@@ -167,7 +167,7 @@ def typed_as(tensor: Tensor, values: Tensor) -> Tensor:
 
 def as_buffer(flat: Tensor) -> memoryview:
     """The bytes of a float32 vector, read-only and not copied. The vector must not be written to afterwards."""
-    return memoryview(flat.detach().numpy().data).cast("B").toreadonly()
+    return (flat.detach() if flat.requires_grad else flat).numpy().data.cast("B").toreadonly()
 
 
 def from_buffer(buffer: memoryview, numel: int) -> Tensor:

@@ -25,8 +25,6 @@ from p2pfl.node.records import MAX_ADDRESSES, MAX_CHARACTERS, MAX_RECORDS, Grant
 
 if TYPE_CHECKING:
     from p2pfl.crypto.signing import Signer
-    from p2pfl.node.node import Node
-    from p2pfl.node.replies import Calls
 
 __all__ = ["MAX_CHARACTERS", "MAX_RECORDS", "Grant", "Member", "Membership", "Roster", "Spread"]
 
@@ -139,10 +137,6 @@ class Membership:
     def would_wake(self, seat: int) -> bool:
         """Whether the node in this seat would start if it were dialled now. It may be unavailable."""
         return self.on_call(seat)
-
-    def calls(self, node: Node, seats: Iterable[int]) -> Calls | None:
-        """Link `node` to nodes on call, for one request. None if there is no cheaper way than `Node.call`."""
-        return None
 
     def __iter__(self) -> Iterator[Member]:
         return iter(self._table.values())

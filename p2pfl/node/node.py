@@ -37,7 +37,7 @@ from p2pfl.node.membership_gossip import Gossip
 from p2pfl.node.peer import Peer, tell_all
 from p2pfl.node.peers import Peers
 from p2pfl.node.relay import Relay, RelayDispatch
-from p2pfl.node.replies import Asking, Replies
+from p2pfl.node.replies import Asking, Caller, Replies
 from p2pfl.node.services import Guard, Services
 from p2pfl.node.settings import NodeSettings
 from p2pfl.node.waiting import Change, Waits
@@ -73,6 +73,7 @@ class Node:
 
     pauses = False  # see `announce_pauses`
     guard: Guard | None = None  # an AccessGuard enters itself here
+    caller: Caller | None = None  # a simulated world enters one here
 
     def __init__(  # noqa: PLR0913 - options, each given by its name
         self,
@@ -104,8 +105,6 @@ class Node:
         self.settings = settings or NodeSettings()
         self.id = self.transport.peer_id
         self.dispatch = RelayDispatch(self.emit)
-        # Such a transport has no buffers and no ports, and each check of a protocol takes 20 us.
-        self._in_process: bool = getattr(self.transport, "in_process", False)
         if self._in_process:
             self.dispatch.private = ()
         self.members = members or Membership(Member(self.id, name, (), seat))
@@ -134,10 +133,18 @@ class Node:
         self.violations = 0  # by peers, of the protocol
         self.given_addresses: tuple[str, ...] = ()  # from `advertise` or `listen`, without those that links showed
         self._own_addresses: OwnAddresses | None = None
-        self._introductions: Introductions | None = None
-        if not self._in_process and isinstance(self.transport, Punching):
-            self._introductions = Introductions(self, self.transport)
+        self._introductions = self._introducer()
         self.add(self.members, self.relay, *filter(None, [self._introductions]), *roles)
+
+    @property
+    def _in_process(self) -> bool:
+        """Whether links stay in this process. They then have no buffers and no ports, which spares slow checks."""
+        return getattr(self.transport, "in_process", False)
+
+    def _introducer(self) -> Introductions | None:
+        if self._in_process or not isinstance(self.transport, Punching):
+            return None
+        return Introductions(self, self.transport)
 
     def _check_addresses(self) -> None:
         if self._advertise and isinstance(self.transport, DialsHearsay):
@@ -423,7 +430,7 @@ class Node:
         return NodeStatistics.of(self._peers.counts(), len(self.peers), self.dispatch.failures, self.violations)
 
     def count_traffic(self, traffic: LinkStatistics) -> None:
-        """Add links to `statistics` that this node has used without accepting them; see `Membership.calls`."""
+        """Add links to `statistics` that this node has used without accepting them; see `Caller`."""
         self._peers.count(traffic)
 
     def accept(self, link: Link) -> None:

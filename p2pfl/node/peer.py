@@ -32,7 +32,6 @@ ReplyT = TypeVar("ReplyT", bound=Message)
 PartT = TypeVar("PartT", bound=Message)
 _MAX_IGNORED = 100  # types of unusable messages that are reported for one peer
 _MAX_CONNECTIONS = 4  # the active one, and duplicates that are still open
-_NO_TRAFFIC = LinkStatistics()  # shared, and never changed
 
 
 class Peer:
@@ -59,7 +58,7 @@ class Peer:
         self._left = False  # whether it has ever said goodbye
         self._loss = ""  # the reason why there is no active connection any more
         self._gone: asyncio.Event | None = None  # made by the first task that waits for the end of a link
-        self._past = _NO_TRAFFIC  # counts of ended links
+        self._past: tuple[LinkStatistics, ...] = ()  # the sum of the counts of ended links, if there are any
         self._conduct: Quarantine | None = None  # made at the first violation
         self._quota: LineQuota | None = None  # limits the log lines about this peer; made on first use
         self._ignored: tuple[str, ...] = ()  # tags of unusable messages that were reported
@@ -228,7 +227,7 @@ class Peer:
 
     def counts(self) -> LinkStatistics:
         """The counts of all links so far."""
-        return summed((self._past, *(connection.link.statistics for connection in self._connections)))
+        return summed((*self._past, *(connection.link.statistics for connection in self._connections)))
 
     def attach(self, link: Link) -> None:
         """Add a new link. If both ends dialled at once, both keep the link that the smaller id dialled.
@@ -278,7 +277,7 @@ class Peer:
 
     def detached(self, connection: Connection, error: LinkError) -> None:
         """Remove a connection that has ended."""
-        self._past = summed((self._past, connection.link.statistics))
+        self._past = (summed((*self._past, connection.link.statistics)),)
         self._connections = tuple(other for other in self._connections if other is not connection)
         self._leaving = tuple(other for other in self._leaving if other is not connection)
         self.node.adopt(connection.handlers)

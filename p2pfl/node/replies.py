@@ -6,7 +6,7 @@ import asyncio
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeGuard, TypeVar, cast
 
@@ -20,7 +20,7 @@ from p2pfl.wire.message import Message, Request, replies_to
 if TYPE_CHECKING:
     from p2pfl.node.services import Services
 
-__all__ = ["Asking", "Calls", "Replies"]
+__all__ = ["Asking", "Caller", "Calls", "Replies"]
 
 _PROGRESS_BYTES = 1 << 18  # a large transfer that moves this much between two losses makes progress
 ReplyT = TypeVar("ReplyT", bound=Message)
@@ -44,7 +44,7 @@ class Asking(ABC, Generic[ReplyT]):
 
 
 class Calls(Protocol):
-    """Links to nodes on call, for one request; see `Membership.calls`."""
+    """Links to nodes on call, for one request."""
 
     peers: tuple[Peer, ...]
     """The nodes that were reached, by seat. Only `ask_all` sends to them."""
@@ -54,6 +54,10 @@ class Calls(Protocol):
 
     async def close(self) -> None:
         """End the links."""
+
+
+Caller = Callable[[Iterable[int]], Calls | None]
+"""Links to the available ones of these seats on call, at less cost than `Node.call`. None: that is not possible."""
 
 
 class Replies(Asking[ReplyT]):

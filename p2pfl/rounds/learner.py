@@ -177,15 +177,19 @@ class Learner:
         shard, limit = ((newer and newer.shard) or self.shard).at(round), spec.limit_seconds
         private = None if self.private is None else self.private.charged(shard, spec, round, seed)
         job = FitJob(params, self.model, shard, spec, seed, round, drift, memory, task=task, private=private)
-        watchdog = asyncio.timeout(limit or None)
+        watchdog = asyncio.timeout(limit) if limit else None
         try:
+            training = self.speed.run(self.compute, job) if spec.within_seconds else self.compute.run(job)
+            if watchdog is None:
+                return await training
             async with watchdog:
-                return await self.speed.run(self.compute, job) if spec.within_seconds else await self.compute.run(job)
+                return await training
         except P2pflError:
             raise
         except Exception as error:  # the user's own model, loss and data may raise anything
             late = f"it took longer than train.limit_seconds = {limit:g}; raise this limit, or train less per round"
-            raise ComputeError(f"local training failed: {late if watchdog.expired() else _named(error)}") from error
+            expired = watchdog is not None and watchdog.expired()
+            raise ComputeError(f"local training failed: {late if expired else _named(error)}") from error
 
     async def clipped_sum(self, params: Tensor, shard: Shard, steps: PrivateSteps) -> Tensor:
         """The sum of the clipped gradients of all examples, without noise. Raises ComputeError if this fails."""

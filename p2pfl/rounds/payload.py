@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from itertools import accumulate
 
 import numpy as np
@@ -19,6 +20,12 @@ from p2pfl.rounds.messages import MODEL
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, schema_bytes
 
 __all__ = ["Payload"]
+
+
+@lru_cache(maxsize=256)
+def _schema(sizes: tuple[tuple[str, int], ...], halved: tuple[int, ...]) -> Schema:
+    """The tensors for parts of these sizes. All clients of a simulation share them."""
+    return tuple(TensorSpec(name, "bf16" if size in halved else "f32", (size,)) for name, size in sizes)
 
 
 class Payload:
@@ -40,9 +47,7 @@ class Payload:
         self._is_model = not more and whole == model.layout.numel
         self.halved = model.wire == "bfloat16"
         long = (whole, model.layout.trainable_numel) if self.halved else ()
-        self.schema: Schema = tuple(
-            TensorSpec(name, "bf16" if size in long else "f32", (size,)) for name, size in self.sizes.items()
-        )
+        self.schema = _schema(tuple(self.sizes.items()), long)
         self.schemas: tuple[Schema, ...] = (self.schema,)  # all that may be sent; nodes agree on them
         self.numel = sum(self.sizes.values())
 
@@ -57,7 +62,7 @@ class Payload:
             parts = zip(self.schema, self.split(vector.detach()).values(), strict=True)
             sent = (narrow(part.numpy()) if spec.dtype == "bf16" else as_buffer(part) for spec, part in parts)
             return Tensors(self.schema, sent)
-        return Tensors(self.schema, tuple(as_buffer(part) for part in self.split(vector).values()))
+        return Tensors(self.schema, map(as_buffer, self.split(vector).values()))
 
     def packed(self, tensors: Tensors) -> Tensor:
         """Convert sent tensors back to the vector, to save it and send it again later."""

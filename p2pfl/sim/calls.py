@@ -47,7 +47,7 @@ class Switchboard:
     wake: Callable[[int], Dispatch]
 
     def calls(self, node: Node, seats: Iterable[int]) -> SleeperCalls | None:
-        """Link to the seats that are online; see Membership.calls."""
+        """Link to the seats that are online; see Caller."""
         wanted = sorted(set(seats))
         if node.id in self.memory.offline or not all(seat in self.sleepers for seat in wanted):
             return None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -11,8 +11,6 @@ from p2pfl.sim.signer import SimulatedSigner
 
 if TYPE_CHECKING:
     from p2pfl.crypto.signing import Signer
-    from p2pfl.node.node import Node
-    from p2pfl.node.replies import Calls
 
 __all__ = ["Register", "id_of", "name_of"]
 
@@ -37,8 +35,6 @@ class Register:
         self.n = n
         self.sleepers = sleepers
         self.online = online
-        self.calls: Callable[[Node, Iterable[int]], Calls | None] = lambda node, seats: None
-        """See Membership.calls."""
         self._made: dict[int, Member] = {}
         self._ids: dict[str, Member] = {}  # the same, by id
 
@@ -107,9 +103,6 @@ class _Registered(Membership):
 
     def would_wake(self, seat: int) -> bool:
         return self.on_call(seat) and self._register.online(seat)
-
-    def calls(self, node: Node, seats: Iterable[int]) -> Calls | None:
-        return self._register.calls(node, seats)
 
     def authenticate(self, signer: Signer | None) -> None:
         """Do nothing: no node can change the shared table, so records need no signatures."""

@@ -28,7 +28,7 @@ from p2pfl.sim.losses import Losses
 from p2pfl.sim.network import Network, NetworkSpec
 from p2pfl.sim.presence import Presence
 from p2pfl.sim.process import Process, note_tasks
-from p2pfl.sim.register import Register
+from p2pfl.sim.register import Register, name_of
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.wire.session import SessionLimits
 
@@ -106,8 +106,8 @@ class World:
     made: Callable[[Seat], None] | None = None
     """Is called for each new node, before it starts."""
     only_asked: bool = False
-    """Whether the roles of `sleepers` need only their handlers, and no node of their own. `Membership.calls` then
-    reaches them without one, so they are never among `seats`, and `made` is not called for them."""
+    """Whether the roles of `sleepers` need only their handlers, and no node of their own. `Node.caller` then reaches
+    them without one, so they are never among `seats`, and `made` is not called for them."""
     seats: dict[int, Seat] = field(default_factory=dict, init=False)
     wire: Network = field(init=False)
     memory: MemoryNetwork = field(init=False)
@@ -134,9 +134,6 @@ class World:
         self._presence = Presence(self._availability, self.memory, self.wire)
         self._backlog = Backlog(self.compute)
         self._group = asyncio.TaskGroup()
-        if self.only_asked:
-            board = Switchboard(self.memory, self.wire, self._presence, self.sleepers, self._handlers)
-            self._register.calls = board.calls
 
     async def run(self, observe: Observer) -> None:
         """Start all nodes, run their roles to the end, and stop the nodes. The first error of a role ends the run."""
@@ -270,6 +267,9 @@ class World:
         transport = self.memory.transport(peer_id, signer=SimulatedSigner(peer_id, f"{self.seed}/{life}"))
         node, enrolling = self._node(number, life, transport, roles)
         node.members.given_up = self._has_left
+        if self.only_asked:
+            board = Switchboard(self.memory, self.wire, self._presence, self.sleepers, self._handlers)
+            node.caller = partial(board.calls, node)
         tap = _Tap(number, self._seen, asyncio.get_running_loop())
         node.observe(tap)
         self.seats[number] = Seat(node, roles, device, tap, process, enrolling=enrolling)
@@ -306,7 +306,7 @@ class World:
 
         It knows the addresses of others, and connects before it knows its seat.
         """
-        own = Member(transport.peer_id, f"seat {number}", version=life)
+        own = Member(transport.peer_id, name_of(number), version=life)
         others = [self.peer_id(other) for other in range(self.n) if other != number]
         members = Membership(own, restarted=False)
         node = Node(transport=transport, listen=own.id, peers=others, members=members, settings=self.settings)

@@ -231,7 +231,7 @@ class Clients:
     async def _call(self, node: Node, drawn: Collection[int]) -> Cohort:
         own = self._own is not None and self.learner.seat in drawn
         seats = [seat for seat in drawn if not own or seat != self.learner.seat]
-        calls = node.members.calls(node, seats)
+        calls = None if node.caller is None else node.caller(seats)
         return Cohort(tuple(await node.call(seats)) if calls is None else calls.peers, own, calls)
 
     async def _asking(self, node: Node, cohort: Cohort, request: Request[ReplyT]) -> Asking[ReplyT]:

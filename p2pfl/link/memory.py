@@ -40,6 +40,7 @@ __all__ = ["Agenda", "MemoryLink", "MemoryListener", "MemoryNetwork", "MemoryTra
 CONNECT_SECONDS = 127.0  # Linux gives up an unanswered connection after this time, and so does this module
 GOODBYE_SECONDS = 2.0  # time that close() waits for the other end
 _ROUNDING = 1e-9  # seconds; a shorter lag counts as none
+_NO_CAPS: dict[str, object] = {}  # shared by all links of a simulation, and only read
 RECORD_OVERHEAD = 18  # bytes that encryption adds to a record on a socket: its length and its authentication tag
 
 Delay = Callable[[str, str, int], float]
@@ -321,7 +322,7 @@ class MemoryLink:
         self.local = near.peer_id
         self.remote = far.peer_id
         self.initiator = initiator
-        self.remote_caps = dict(far.caps)
+        self.remote_caps = dict(far.caps) if far.caps else _NO_CAPS
         self.channel_id = channel_id
         self.statistics = LinkStatistics()
         self.renew_at = math.inf

@@ -16,7 +16,7 @@ import hashlib
 import math
 from array import array
 from bisect import insort
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from random import Random
 
@@ -140,7 +140,7 @@ class _Pipe:
     def __init__(self, mbps: float) -> None:
         self.seconds_per_byte = 8e-6 / mbps if mbps else 0.0
         self.free_at = 0.0  # when all small packets have passed
-        self.busy: list[tuple[float, float]] = []  # the busy periods of large packets: disjoint, in order
+        self.busy: Sequence[tuple[float, float]] = ()  # the busy periods of large packets: disjoint, in order
 
     def take(self, start: float, seconds: float, now: float) -> float:
         """Add a large packet, which passes from `start` on while the pipe is idle. Returns the time when it is done."""
@@ -151,7 +151,7 @@ class _Pipe:
             len(self.busy) == 1 and self.busy[0][0] <= start <= self.busy[0][1]
         ):  # it joins the only queue, the usual case
             done = self.busy[0][1] + seconds
-            self.busy[0] = self.busy[0][0], done
+            self.busy = ((self.busy[0][0], done),)
             return done
         done = start + seconds
         begin, end, apart = start, start, []
@@ -171,7 +171,7 @@ class _Pipe:
         """Add a small packet, which passes before the large ones. This delays large packets that are sent later."""
         since, until = self.busy[-1]
         if until > now:
-            self.busy[-1] = since, until + seconds
+            self.busy = (*self.busy[:-1], (since, until + seconds))
 
 
 class _LinkDelay:

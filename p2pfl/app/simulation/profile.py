@@ -65,6 +65,7 @@ PURPOSES = {
     "p2pfl.sim.register": Purpose.OTHER,
     "p2pfl.sim.report": Purpose.OTHER,
     "p2pfl.sim.network": Purpose.MESSAGES,
+    "p2pfl.sim.calls": Purpose.MESSAGES,
     "p2pfl.sim.backlog": Purpose.TRAINING,
     "p2pfl.sim.devices": Purpose.TRAINING,
     "p2pfl.sim.loop": Purpose.LOOP,

@@ -41,7 +41,9 @@ class LongRounds(logging.Handler):
         if not self._comparing and (self._ended[0] or beat.round > self._round):
             self._comparing = bool(self._ended[0])
             self._round, self._began, self._due, self._beats = beat.round, now, now + _FIRST_SECONDS, {}
-        if beat.unit == "training":
+        if beat.unit != "update" and "update" in self._beats:
+            return  # the clients train in many waves, and the steps of one say nothing about the round
+        if beat.unit != "step":
             self._beats.clear()
         self._beats[beat.unit] = beat
         if now >= self._due:

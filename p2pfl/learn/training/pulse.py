@@ -12,10 +12,10 @@ PULSE = logging.getLogger("p2pfl.progress")
 
 
 class TrainingBeat(NamedTuple):
-    """The attribute `beat` of a record: the step within a training, or the training among those of one call."""
+    """The attribute `beat` of a record: the step of a training, the training of one call, or the update of a round."""
 
     round: int  # from 0
-    unit: Literal["step", "training"]
+    unit: Literal["step", "training", "update"]
     number: int  # from 1
     total: int
 

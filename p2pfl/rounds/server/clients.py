@@ -1,12 +1,12 @@
-"""The server's view of its clients: which ones it asks in a round, and what it collects from them."""
+"""The server's view of its clients: which ones it asks in a round, and for how long it waits for them."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import islice
 from random import Random
 from typing import Protocol, TypeVar
@@ -16,21 +16,21 @@ from torch import Tensor
 from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.aggregators.ranked import Ranked
 from p2pfl.aggregators.robust import Robust
-from p2pfl.aggregators.single import SingleUpdate, SingleUpdates
-from p2pfl.errors import AggregationAborted, ComputeError, P2pflError, RemoteProtocolError, require
-from p2pfl.journal.certificate import Contribution
+from p2pfl.errors import AggregationAborted, ComputeError, RemoteProtocolError, require
 from p2pfl.learn.specs import CLIENT, UNSEEN
-from p2pfl.node.events import AggregationFailed, UpdateMissing
+from p2pfl.learn.training.pulse import Pulse, TrainingBeat
+from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking, Calls, Replies
 from p2pfl.rounds.algorithm import RoleState
-from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated, weighted_mean
+from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
 from p2pfl.rounds.learner import LARGE, Learner, seed_of
 from p2pfl.rounds.messages import Evaluate, Finish, Score, Train, Update, number
-from p2pfl.rounds.offload import HUGE, offload
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
 from p2pfl.rounds.server.client_sampling import ClientRecord
+from p2pfl.rounds.server.collector import Collected, UpdateCollector, seat_of
 from p2pfl.rounds.server.deadline import AdaptiveDeadline, DeadlineDoubled
 from p2pfl.rounds.server.exclusion import Attendance, ClientExcluded, ClientReadmitted
 from p2pfl.rounds.server.profiles import ProfileCollector
@@ -38,7 +38,6 @@ from p2pfl.rounds.server.roll_call import Opening, RollCall
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy, averaging
 from p2pfl.rounds.update_similarity import Diagnosis
-from p2pfl.wire.memory import is_allocated
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 
@@ -52,22 +51,6 @@ _PAUSE_SECONDS = 1.0
 _LINGER_SECONDS = 5.0
 _SLOWEST = 1 << 20  # assumed lowest total rate, in bytes per second, at which clients receive the result
 _AT_ONCE = 1000  # clients that are asked at the same time when all clients are asked
-
-
-@dataclass(frozen=True, slots=True)
-class Collected:
-    """The result of a round. `mean` is the mean of the updates, or None if there was no usable update."""
-
-    mean: Tensor | None
-    count: int
-    num_examples: int
-    loss: float | None
-    contributions: tuple[Contribution, ...] = ()  # by seat, if rounds are certified
-    discount: float = 1.0  # the share of their weight that the updates have kept together
-    metrics: Mapping[str, float] = field(default_factory=dict)  # further metrics of the round
-    refused: bool = False  # whether updates came, but none could be used
-    must_repeat: bool = False  # whether too many clients were lost, so that the round must be repeated
-    updates: Mapping[int, SingleUpdate] = field(default_factory=dict)  # by seat, in place of `mean`, if kept apart
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,7 +238,7 @@ class Clients:
 
         `diagnosis`: measures how similar the updates are.
         """
-        own = [self.learner.seat] if cohort.own else []
+        own, pulse = [self.learner.seat] if cohort.own else [], Pulse()
         collector = UpdateCollector(node, self, sorted([*map(seat_of, cohort.peers), *own]), request, diagnosis)
 
         async def take(peer: Peer, update: Update, seconds: float) -> None:
@@ -263,6 +246,8 @@ class Clients:
             await collector.take(peer, update, request.round)
             self.came(node, peer, update, seconds)
             await collector.settle()
+            if len(cohort) > _AT_ONCE and pulse.is_due():
+                pulse.report(TrainingBeat(request.round, "update", collector.reducer.count, len(cohort)))
 
         async def train_too() -> int:
             await self._train_too(node, request, collector)  # the others train meanwhile
@@ -483,101 +468,6 @@ class Clients:
             node.emit(UpdateMissing(request.round + 1, peer.name, LATE, "late"))
 
 
-class UpdateCollector:
-    """Collects the updates of one round as they arrive."""
-
-    def __init__(
-        self, node: Node, clients: Clients, ranks: Iterable[int], request: Train, diagnosis: Diagnosis | None = None
-    ) -> None:
-        """`ranks`: the order in which updates are added: the seats of the clients, or other numbers."""
-        self.reducer = clients.reducer(ranks, request)
-        self._round = request.round
-        self._node = node
-        self._clients = clients
-        self._diagnosis = diagnosis
-        self._losses: list[tuple[float | None, int]] = []
-        self._contributions: list[Contribution] = []
-        self._weight, self._undiscounted = 0.0, 0.0
-        self._skipped = 0
-
-    def skip(self, failed: dict[Peer, P2pflError]) -> None:
-        """Stop expecting the clients that have failed so far, since the updates of all later seats wait in memory."""
-        for peer in islice(reversed(failed), len(failed) - self._skipped):
-            self.reducer.give_up(seat_of(peer))
-        self._skipped = len(failed)
-
-    async def take(
-        self, peer: Peer | None, update: Update, round: int, *, rank: int | None = None, discount: float = 1.0
-    ) -> None:
-        """Add an update that was requested in `round`.
-
-        `peer`: its sender, or None for the server itself; `rank`: its place in the order, the seat by default.
-
-        Raises RemoteProtocolError or ValueError if the update cannot be used.
-        """
-        try:
-            await self._take(peer, update, round, rank, discount)
-        except (RemoteProtocolError, ValueError):
-            self.reducer.refused += 1
-            if rank is None and peer is not None:
-                self.reducer.give_up(seat_of(peer))
-            raise
-
-    async def _take(self, peer: Peer | None, update: Update, round: int, rank: int | None, discount: float) -> None:
-        learner, rules = self._clients.learner, self._clients.rules
-        seat, peer_id = (learner.seat, self._node.id) if peer is None else (seat_of(peer), peer.id)
-        if update.round != round:
-            raise RemoteProtocolError(f"received an update of round {update.round + 1}")
-        if update.num_examples > rules.most_examples:
-            raise RemoteProtocolError(
-                f"the update claims {update.num_examples} examples; course.most_examples is {rules.most_examples}"
-            )
-        strategy = self._clients.strategy
-        up = strategy.up if strategy.parts_of is None else strategy.parts_of(seat)
-        vector = await offload(up.numel, up.vector, update.params)
-        digest = await learner.digest(vector) if self._clients.certify else ""
-        whole = update.num_examples if rules.by_examples else 1
-        weight = whole * discount
-        # from here on the update counts, even if this is cancelled
-        self.reducer.place(seat if rank is None else rank, vector, weight)
-        self._weight, self._undiscounted = self._weight + weight, self._undiscounted + whole
-        self._losses.append((update.loss, update.num_examples))
-        if self._clients.certify:
-            self._contributions.append(Contribution(seat, peer_id, digest, float(weight)))
-        if self._diagnosis is not None:
-            await self._diagnose(self._diagnosis, vector, weight)
-        elif up.numel >= HUGE and isinstance(self.reducer, WeightedMean) and is_allocated(update.params.buffers[0]):
-            self.reducer.donate(vector)  # it is a link's buffer, or decoded from one
-
-    @staticmethod
-    async def _diagnose(diagnosis: Diagnosis, vector: Tensor, weight: float) -> None:
-        """Add a vector to the diagnosis. Large vectors are handled on another thread."""
-        if vector.numel() < LARGE:
-            diagnosis.add(vector, weight)
-        else:
-            await asyncio.to_thread(diagnosis.add, vector, weight)
-
-    async def settle(self) -> None:
-        """Add up the updates so far, so that their memory is freed. Nothing is lost if this is cancelled."""
-        await offload(self._clients.strategy.up.numel, self.reducer.settle)
-
-    async def collected(self, **metrics: float) -> Collected:
-        """The result of the round. `metrics`: further metrics to report."""
-        try:
-            mean = await self._clients.reduced(self.reducer)
-        except AggregationAborted as error:
-            self._node.emit(AggregationFailed(self._round + 1, str(error)))
-            return Collected(None, 0, 0, None)
-        num_examples = sum(examples for _, examples in self._losses)
-        by_seat = tuple(sorted(self._contributions, key=lambda each: each.seat))
-        discount = self._weight / self._undiscounted if self._undiscounted else 1.0
-        count, loss = self.reducer.count, weighted_mean(self._losses)
-        if self._diagnosis is not None:
-            metrics |= self._diagnosis.figures(mean)
-        updates = self.reducer.by_seat if isinstance(self.reducer, SingleUpdates) else {}
-        return Collected(mean, count, num_examples, loss, by_seat, discount, metrics, updates=updates)
-
-
 def _once(score: Score) -> Score:
     """The same score with a weight of at most 1."""
     return Score(replace(score.rating, num_examples=min(1, score.rating.num_examples)), score.clients)
@@ -587,12 +477,6 @@ def _shorten(limit: asyncio.Timeout, seconds: float) -> None:
     """End the timeout in `seconds`, unless it ends earlier."""
     until = asyncio.get_running_loop().time() + seconds
     limit.reschedule(min(limit.when() or math.inf, until))
-
-
-def seat_of(peer: Peer) -> int:
-    """The seat of a client; -1 if it has lost its seat."""
-    seat = peer.seat
-    return -1 if seat is None else seat
 
 
 def _by_seat(peers: Iterable[Peer]) -> list[Peer]:

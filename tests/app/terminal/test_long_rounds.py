@@ -119,3 +119,13 @@ async def test_a_host_shows_the_steps_of_its_training(tmp_path: Path, capsys: py
         await compute.run(job(steps=15))
     await compute.close()
     assert "round 5 after 10 s: step 11 of 15" in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("slow")
+def test_a_round_of_very_many_clients_counts_its_updates(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    many = "--topology.n 1101 --partition.scheme bootstrap --partition.examples-per-client 2 --course.rounds 1"
+    simulated(tmp_path, *many.split(), "--train.optimizer", "sgd")
+    lines = re.findall(r"round 1 after \d+ s: (.*)", capsys.readouterr().out)
+    counts = [int(re.fullmatch(r"update (\d+) of 1100", line)[1]) for line in lines[-10:]]
+    assert len(counts) == 10
+    assert counts == sorted(set(counts))

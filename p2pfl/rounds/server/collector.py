@@ -1,0 +1,164 @@
+"""Checks the updates of one round, and adds them up as they arrive."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Protocol
+
+from torch import Tensor
+
+from p2pfl.aggregators.mean import WeightedMean
+from p2pfl.aggregators.ranked import Ranked
+from p2pfl.aggregators.single import SingleUpdate, SingleUpdates
+from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
+from p2pfl.journal.certificate import Contribution
+from p2pfl.node.events import AggregationFailed
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.rounds.client_metrics import weighted_mean
+from p2pfl.rounds.learner import LARGE, Learner
+from p2pfl.rounds.messages import Train, Update
+from p2pfl.rounds.offload import HUGE, offload
+from p2pfl.rounds.server.round_rules import RoundRules
+from p2pfl.rounds.server.strategy import Strategy
+from p2pfl.rounds.update_similarity import Diagnosis
+from p2pfl.wire.memory import is_allocated
+
+__all__ = ["Collected", "UpdateCollector", "seat_of"]
+
+
+@dataclass(frozen=True, slots=True)
+class Collected:
+    """The result of a round. `mean` is the mean of the updates, or None if there was no usable update."""
+
+    mean: Tensor | None
+    count: int
+    num_examples: int
+    loss: float | None
+    contributions: tuple[Contribution, ...] = ()  # by seat, if rounds are certified
+    discount: float = 1.0  # the share of their weight that the updates have kept together
+    metrics: Mapping[str, float] = field(default_factory=dict)  # further metrics of the round
+    refused: bool = False  # whether updates came, but none could be used
+    must_repeat: bool = False  # whether too many clients were lost, so that the round must be repeated
+    updates: Mapping[int, SingleUpdate] = field(default_factory=dict)  # by seat, in place of `mean`, if kept apart
+
+
+class RoundClients(Protocol):
+    """The clients of a server, as far as a collector needs them; see Clients."""
+
+    learner: Learner
+    rules: RoundRules
+    strategy: Strategy
+    certify: bool
+
+    def reducer(self, ranks: Iterable[int], request: Train) -> Ranked: ...
+    async def reduced(self, reducer: Ranked) -> Tensor | None: ...
+
+
+class UpdateCollector:
+    """Collects the updates of one round as they arrive."""
+
+    def __init__(
+        self,
+        node: Node,
+        clients: RoundClients,
+        ranks: Iterable[int],
+        request: Train,
+        diagnosis: Diagnosis | None = None,
+    ) -> None:
+        """`ranks`: the order in which updates are added: the seats of the clients, or other numbers."""
+        self.reducer = clients.reducer(ranks, request)
+        self._round = request.round
+        self._node = node
+        self._clients = clients
+        self._diagnosis = diagnosis
+        self._losses: list[tuple[float | None, int]] = []
+        self._contributions: list[Contribution] = []
+        self._weight, self._undiscounted = 0.0, 0.0
+        self._skipped = 0
+
+    def skip(self, failed: dict[Peer, P2pflError]) -> None:
+        """Stop expecting the clients that have failed so far, since the updates of all later seats wait in memory."""
+        for peer in islice(reversed(failed), len(failed) - self._skipped):
+            self.reducer.give_up(seat_of(peer))
+        self._skipped = len(failed)
+
+    async def take(
+        self, peer: Peer | None, update: Update, round: int, *, rank: int | None = None, discount: float = 1.0
+    ) -> None:
+        """Add an update that was requested in `round`.
+
+        `peer`: its sender, or None for the server itself; `rank`: its place in the order, the seat by default.
+
+        Raises RemoteProtocolError or ValueError if the update cannot be used.
+        """
+        try:
+            await self._take(peer, update, round, rank, discount)
+        except (RemoteProtocolError, ValueError):
+            self.reducer.refused += 1
+            if rank is None and peer is not None:
+                self.reducer.give_up(seat_of(peer))
+            raise
+
+    async def _take(self, peer: Peer | None, update: Update, round: int, rank: int | None, discount: float) -> None:
+        learner, rules = self._clients.learner, self._clients.rules
+        seat, peer_id = (learner.seat, self._node.id) if peer is None else (seat_of(peer), peer.id)
+        if update.round != round:
+            raise RemoteProtocolError(f"received an update of round {update.round + 1}")
+        if update.num_examples > rules.most_examples:
+            raise RemoteProtocolError(
+                f"the update claims {update.num_examples} examples; course.most_examples is {rules.most_examples}"
+            )
+        strategy = self._clients.strategy
+        up = strategy.up if strategy.parts_of is None else strategy.parts_of(seat)
+        vector = await offload(up.numel, up.vector, update.params)
+        digest = await learner.digest(vector) if self._clients.certify else ""
+        whole = update.num_examples if rules.by_examples else 1
+        weight = whole * discount
+        # from here on the update counts, even if this is cancelled
+        self.reducer.place(seat if rank is None else rank, vector, weight)
+        self._weight, self._undiscounted = self._weight + weight, self._undiscounted + whole
+        self._losses.append((update.loss, update.num_examples))
+        if self._clients.certify:
+            self._contributions.append(Contribution(seat, peer_id, digest, float(weight)))
+        if self._diagnosis is not None:
+            await self._diagnose(self._diagnosis, vector, weight)
+        elif up.numel >= HUGE and isinstance(self.reducer, WeightedMean) and is_allocated(update.params.buffers[0]):
+            self.reducer.donate(vector)  # it is a link's buffer, or decoded from one
+
+    @staticmethod
+    async def _diagnose(diagnosis: Diagnosis, vector: Tensor, weight: float) -> None:
+        """Add a vector to the diagnosis. Large vectors are handled on another thread."""
+        if vector.numel() < LARGE:
+            diagnosis.add(vector, weight)
+        else:
+            await asyncio.to_thread(diagnosis.add, vector, weight)
+
+    async def settle(self) -> None:
+        """Add up the updates so far, so that their memory is freed. Nothing is lost if this is cancelled."""
+        await offload(self._clients.strategy.up.numel, self.reducer.settle)
+
+    async def collected(self, **metrics: float) -> Collected:
+        """The result of the round. `metrics`: further metrics to report."""
+        try:
+            mean = await self._clients.reduced(self.reducer)
+        except AggregationAborted as error:
+            self._node.emit(AggregationFailed(self._round + 1, str(error)))
+            return Collected(None, 0, 0, None)
+        num_examples = sum(examples for _, examples in self._losses)
+        by_seat = tuple(sorted(self._contributions, key=lambda each: each.seat))
+        discount = self._weight / self._undiscounted if self._undiscounted else 1.0
+        count, loss = self.reducer.count, weighted_mean(self._losses)
+        if self._diagnosis is not None:
+            metrics |= self._diagnosis.figures(mean)
+        updates = self.reducer.by_seat if isinstance(self.reducer, SingleUpdates) else {}
+        return Collected(mean, count, num_examples, loss, by_seat, discount, metrics, updates=updates)
+
+
+def seat_of(peer: Peer) -> int:
+    """The seat of a client; -1 if it has lost its seat."""
+    seat = peer.seat
+    return -1 if seat is None else seat

@@ -174,6 +174,7 @@ def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return args[0]
     inner_args, inner_kwargs = pytree.tree_unflatten([_inner(each) for each in flat], spec)
     found = func(*inner_args, **inner_kwargs)
+    assert all(each.shape == each.inner.shape for each in here), f"{func} resizes; add it to those made on the host"
     if device.type == "cpu":
         return found
     given = {id(each.inner): each for each in here}  # in-place operations return it
@@ -233,6 +234,15 @@ def _empty_strided(size: Any, stride: Any, *, device: Any, dtype: Any = None, **
     return _placed(torch.empty_strided(size, stride, dtype=dtype), device)
 
 
+def _made_on_host(operation: Any) -> Any:
+    """For factories that torch builds by resizing an empty tensor, which a PretendTensor cannot follow."""
+
+    def make(*args: Any, device: Any, dtype: Any = None, **_: object) -> Tensor:
+        return _placed(operation(*args, dtype=dtype), device)
+
+    return make
+
+
 def _copied(to: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     BACKEND.waits += not BACKEND.aside and to.device != source.device
     _inner(to).copy_(_inner(source))
@@ -285,6 +295,8 @@ _library = torch.library.Library("aten", "IMPL")
 _library.impl("empty.memory_format", _empty, "PrivateUse1")
 _library.impl("empty_strided", _empty_strided, "PrivateUse1")
 _library.impl("copy_", _copied, "PrivateUse1")
+for _operation in aten.arange.default, aten.arange.start, aten.arange.start_step, aten.eye.default, aten.eye.m:
+    _library.impl(_operation, _made_on_host(_operation), "PrivateUse1")
 for _name in "linear", "addmm", "bmm":
     _library.impl(_name, _in_precision(torch.bfloat16, getattr(aten, _name)), "AutocastPrivateUse1")
 _library.impl("cross_entropy_loss", _in_precision(torch.float32, aten.cross_entropy_loss), "AutocastPrivateUse1")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -82,3 +83,9 @@ def test_a_fork_cannot_differentiate_on_a_host_with_a_device(present: bool, monk
     child.start()
     child.join()
     assert child.exitcode == int(present)
+
+
+def test_ranges_and_identities_are_made_on_the_device() -> None:
+    for make in (partial(torch.arange, 3), partial(torch.arange, 1, 7, 2.0), partial(torch.eye, 2)):
+        made = make(device=DEVICE)
+        assert (made.device, made.shape, made.tolist()) == (DEVICE, make().shape, make().tolist())

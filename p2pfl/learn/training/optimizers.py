@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 __all__ = ["Slots", "is_mindful", "memory_numel", "optimizer_of", "restore", "slots_of", "take_step"]
 
 _COUNTERS = ("step", "mu_product")  # state that torch usually keeps in host memory
+# In each step they ask for the stream of the first GPU, which starts CUDA there, also for weights on the CPU.
+_CAPTURE_CHECKS = ("_accelerator_graph_capture_health_check", "_cuda_graph_capture_health_check")
 
 
 def is_mindful(spec: TrainSpec) -> bool:
@@ -54,9 +56,12 @@ def optimizer_of(spec: TrainSpec, weights: Sequence[Tensor], lr: float) -> Optim
     if "capturable" in keywords and weights[0].device.type in ("cpu", "mps"):
         keywords["capturable"] = False  # torch refuses it there, and each host of a course chooses its own device
     try:
-        return kind(weights, **keywords)
+        optimizer: Optimizer = kind(weights, **keywords)
     except (TypeError, ValueError) as error:
         raise ConfigError(f"train.optimizer {spec.optimizer} does not accept its parameters: {error}") from error
+    if weights[0].is_cpu:
+        vars(optimizer).update(dict.fromkeys(_CAPTURE_CHECKS, lambda: None))
+    return optimizer
 
 
 def take_step(optimizer: Optimizer, gradients: Sequence[Tensor | None]) -> None:

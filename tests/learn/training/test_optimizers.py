@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -235,3 +236,21 @@ def test_a_checkpoint_keeps_awkward_state(name, parameters, tmp_path, monkeypatc
     killed_after(1, work, monkeypatch)
     expected = fit_one(replace(work, checkpoints=None)).params
     torch.testing.assert_close(fit_one(work).params, expected, rtol=0, atol=1e-6 if name == "SGD" else 0)
+
+
+@pytest.mark.parametrize("name", ["Adam", "AdamW", "NAdam", "RMSprop"])
+def test_a_step_on_the_cpu_does_not_start_the_gpu(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    weight, started = torch.ones(3, requires_grad=True), []
+    ours, theirs = optimizer_of(TrainSpec(optimizer=name), [weight], 0.1), getattr(torch.optim, name)([weight])
+
+    def current_stream() -> SimpleNamespace:
+        started.append("cuda:0")
+        return SimpleNamespace(is_capturing=lambda: False)
+
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available: torch.device("cuda"))
+    monkeypatch.setattr(torch.accelerator, "current_stream", current_stream)
+    take_step(ours, [torch.ones(3)])
+    assert not started
+    assert (weight < 1).all()
+    take_step(theirs, [torch.ones(3)])
+    assert started, "torch no longer asks for the stream, so optimizer_of need not prevent it"

@@ -40,6 +40,7 @@ from p2pfl.app.runs.run_folder import RunFolder, set_aside
 from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers, tracked
 from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.missing_lines import MissingLines
 from p2pfl.app.simulation.profile import Profile, profile_table, profiling
 from p2pfl.app.simulation.report import figures_of
 from p2pfl.app.simulation.run import Outcome, simulate
@@ -170,7 +171,7 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
     # Check the availability trace now, because the next step deletes files of an earlier run with this name.
     Availability(options.config.availability, options.config.seed, setup.topology.n)
     display = Display(as_json=options.json, total=options.config.course.rounds, verbose=options.verbose)
-    losses = LossHistory()
+    losses, missing = LossHistory(), MissingLines(display.line)
     with (
         showing_long_rounds(display) as long_rounds,
         _started(compute, setup),
@@ -187,8 +188,8 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
             outcome = simulate(
                 setup,
                 compute,
-                lambda done: _show_round(display, folder, done, setup),
-                _told(display, folder, losses),
+                lambda done: _show_round(display, folder, done, setup, missing),
+                _told(display, folder, losses, missing),
                 start,
                 lambda reached: reached.save(folder.path),
                 learned=ModelKeeper(folder, setup.layout, options.keep_every).keep if options.keep_every else None,
@@ -386,7 +387,8 @@ def _folder(options: SimulateOptions[Any], where: Path, start: Checkpoint) -> Ru
     return folder
 
 
-def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup) -> None:
+def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup, missing: MissingLines) -> None:
+    missing.sum_up()
     folder.metrics(**asdict(done))
     display.row("round", **asdict(done))
     shown = measured(done.metrics)
@@ -398,7 +400,7 @@ def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup) 
         display.line(warning)
 
 
-def _told(display: Display, folder: RunFolder, losses: LossHistory) -> Observer:
+def _told(display: Display, folder: RunFolder, losses: LossHistory, missing: MissingLines) -> Observer:
     """Log and print events. `losses` gets them too."""
     distortions: Counter[str] = Counter()  # by setting
 
@@ -411,6 +413,10 @@ def _told(display: Display, folder: RunFolder, losses: LossHistory) -> Observer:
         if isinstance(event, ClientsEvaluated):
             folder.clients(event.round, event.clients)
         losses.notice(event)
+        if isinstance(event, UpdateMissing) and not missing.admits(event):
+            return
+        if isinstance(event, CourseEnded):
+            missing.sum_up()
         if isinstance(event, SumDistorted):
             distortions[event.setting] += 1
         if isinstance(event, _SHOWN) or (isinstance(event, SumDistorted) and distortions[event.setting] <= _MAX_NAMED):

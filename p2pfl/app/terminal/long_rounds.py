@@ -16,6 +16,7 @@ __all__ = ["LongRounds", "showing_long_rounds"]
 
 _FIRST_SECONDS = 10.0  # of a round, before its first line; the pauses then double
 _MAX_SECONDS = 60.0  # between two lines
+_REPLIES = frozenset({"update", "evaluation"})  # what a server with very many clients counts
 
 
 class LongRounds(logging.Handler):
@@ -41,7 +42,7 @@ class LongRounds(logging.Handler):
         if not self._comparing and (self._ended[0] or beat.round > self._round):
             self._comparing = bool(self._ended[0])
             self._round, self._began, self._due, self._beats = beat.round, now, now + _FIRST_SECONDS, {}
-        if beat.unit != "update" and "update" in self._beats:
+        if beat.unit not in _REPLIES and not _REPLIES.isdisjoint(self._beats):
             return  # the clients train in many waves, and the steps of one say nothing about the round
         if beat.unit != "step":
             self._beats.clear()

@@ -12,10 +12,10 @@ PULSE = logging.getLogger("p2pfl.progress")
 
 
 class TrainingBeat(NamedTuple):
-    """The attribute `beat` of a record: the step of a training, the training of one call, or the update of a round."""
+    """The attribute `beat` of a record: a step of a training, a training of one call, or a reply to a server."""
 
     round: int  # from 0
-    unit: Literal["step", "training", "update"]
+    unit: Literal["step", "training", "update", "evaluation"]
     number: int  # from 1
     total: int
 

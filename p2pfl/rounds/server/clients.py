@@ -419,7 +419,11 @@ class Clients:
         scores = ClientScores(self.learner.metrics, self.learner.tables)
         if self._own is not None and not unseen:
             await self._score_too(node, self._own, request, scores)
+        pulse, asked = Pulse(), 0
         while seats := list(islice(there, _AT_ONCE)):
+            if asked and pulse.is_due():
+                pulse.report(TrainingBeat(request.round, "evaluation", asked, len(self.seats)))
+            asked += len(seats)
             batch = await self._call(node, seats)
             await self._score(node, batch, request, scores)
             await self._release(node, batch)

@@ -22,6 +22,7 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training import pulse
+from p2pfl.rounds.server import clients
 
 COURSE = "[course]\nname = 'fedavg'\nrounds = 2\n[topology]\nn = 3\n[train]\noptimizer = 'Adam'\n"
 
@@ -122,10 +123,13 @@ async def test_a_host_shows_the_steps_of_its_training(tmp_path: Path, capsys: py
 
 
 @pytest.mark.usefixtures("slow")
-def test_a_round_of_very_many_clients_counts_its_updates(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    many = "--topology.n 1101 --partition.scheme bootstrap --partition.examples-per-client 2 --course.rounds 1"
-    simulated(tmp_path, *many.split(), "--train.optimizer", "sgd")
-    lines = re.findall(r"round 1 after \d+ s: (.*)", capsys.readouterr().out)
-    counts = [int(re.fullmatch(r"update (\d+) of 1100", line)[1]) for line in lines[-10:]]
-    assert len(counts) == 10
-    assert counts == sorted(set(counts))
+def test_a_round_of_very_many_clients_counts_their_replies(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(clients, "_AT_ONCE", 1)
+    many = "--topology.n 201 --partition.scheme bootstrap --partition.examples-per-client 2 --course.evaluate clients"
+    simulated(tmp_path, *many.split(), "--course.rounds", "1", "--train.optimizer", "sgd")
+    lines = re.findall(r"round 1 after \d+ s: (\w+) (\d+) of 200$", capsys.readouterr().out, re.MULTILINE)
+    replies = [(unit == "evaluation", int(number)) for unit, number in lines if unit != "training"]
+    assert {evaluating for evaluating, _ in replies} == {False, True}
+    assert replies == sorted(set(replies))

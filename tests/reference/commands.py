@@ -14,7 +14,7 @@ from unittest import mock
 import tyro
 
 from p2pfl.app.audit.command import AuditOptions
-from p2pfl.app.commands import flower, host, join
+from p2pfl.app.commands import flower, host
 from p2pfl.app.commands.client import ClientOptions
 from p2pfl.app.commands.main import COMMANDS, main
 from p2pfl.app.commands.simulate import SimulateOptions
@@ -37,7 +37,7 @@ DATACLASSES: dict[str, type] = {
     "doctor": DoctorOptions,
 }
 """The commands that parse into a dataclass. All others have an argparse parser."""
-OF_NODE = {"host": host._HELP, "join": join._HELP}
+OF_NODE = {"host": host._HOST_HELP, "join": host._JOIN_HELP}
 """The commands that are `node` with other defaults."""
 OF_FLOWER = {
     "flower simulate": flower.FlowerSimulateOptions,

@@ -1,44 +1,80 @@
-"""The commands `p2pfl node` and `p2pfl host`. The latter starts a hub with all that `p2pfl join` needs."""
+"""The commands `p2pfl host` and `p2pfl join`: nodes with the defaults of a hub, and with those of an invitation.
+
+They load torch last, so that their help and a bad invitation need not wait for it.
+"""
 
 from __future__ import annotations
 
-import logging
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.config import Config
-from p2pfl.app.course.options import last_value, wants_help
-from p2pfl.app.host.options import NODE, NodeOptions, Preset, host_command
-from p2pfl.app.host.service.network_access import hub_key, hub_options
-from p2pfl.app.host.service.process import HostProgram, Preview, run_program
-from p2pfl.app.host.service.supervisor import supervise
-from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.commands.main import loading
+from p2pfl.app.course.options import answer_plain_help, last_value, wants_help
+from p2pfl.app.host.preset import Preset
+from p2pfl.app.host.service.invitation import is_invitation
+from p2pfl.app.host.service.network_access import hub_key, hub_options, invited, leading_words
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.errors import require
-from p2pfl.learn.arithmetic import make_reproducible
 
-if TYPE_CHECKING:
-    from p2pfl.app.tuning.on_hosts import HubSearch
-
-__all__ = ["hub_command", "hub_preset", "run_host"]
-
-log = logging.getLogger("p2pfl.app")
+__all__ = ["hub_command", "hub_preset", "join_command", "join_preset"]
 
 _COURSE = "course.toml"
-_HELP = HelpPage(
-    "listen advertise name data.source without-data course.rounds course.privacy topology.n topology.open policy fresh "
-    "over verbose json",
-    "p2pfl host [COURSE.toml]",
-    f"Start the hub of a course: wait for the other sites, and show how they join. The course file is {_COURSE} by "
-    "default. The same command resumes after an interruption. --open is short for --topology.open.",
+_HOST_HELP = HelpPage(
+    usage="p2pfl host [COURSE.toml]",
+    about=f"Start the hub of a course: wait for the other sites, and show how they join. The course file is {_COURSE} "
+    "by default. The same command resumes after an interruption. --open is short for --topology.open.",
+    written={
+        "--listen TEXT ...": "Addresses to listen on, such as :7700 (this host only). (default: 0.0.0.0:7700)",
+        "--advertise TEXT ...": "Addresses at which others can dial this node, if they differ from --listen: behind a "
+        "proxy, or behind a router that forwards a port.",
+        "--name TEXT": "Name of this node.",
+        "--data, --data.source TEXT": "The path of your own data, or a name such as `digits`; see --help data.source.",
+        "--without-data": "Start this node without training data.",
+        "--course.rounds INT": "The maximum number of rounds.",
+        "--course.privacy TEXT": "`plain`: the server sees the update of each client. `secagg`: it sees only their "
+        "sum, if it follows the protocol. --help course.privacy lists the other protocols.",
+        "--topology.n INT": "Number of nodes, with the server.",
+        "--topology.open": "Let nodes join and leave at any time.",
+        "--policy PATH": "A file with the rules of this site; by default policy.toml, if it exists.",
+        "--fresh": "Begin a new run, even if this node has an unfinished run of the course.",
+        "--over TEXT ...": "Search for the best value of a setting, with one run for each trial: a range such as "
+        "`train.lr=0.001..1`, or a list such as `train.batch_size=8,16,32`.",
+        "-v, --verbose": "Print every event, with peer ids.",
+        "--json": "One JSON object per line on stdout instead of text.",
+    },
+    tables="course, general, topology, data, partition, model, train, metrics, compress, privacy, attack, network, "
+    "devices, availability, policy, trust, monitor, compute",
+)
+_JOIN_HELP = HelpPage(
+    usage="p2pfl join [INVITATION]",
+    about="Train with others, on your own data. The data stay on this host. The same command resumes after an "
+    "interruption."
+    "\n\nINVITATION is the text that begins with p2pfl1 or p2pfl8, a file with it, or - for standard input; by "
+    "default the one that you used last in this folder.",
+    written={
+        "--data, --data.source TEXT": "This host's own data, if it is not at the path that the course names.",
+        "--label, --data.label TEXT": "The column to predict, if this host's own table has another name for it than "
+        "the course.",
+        "--column TEXT ...": "THEIRS=MINE: the name that this host's table has for a column of the course.",
+        "--data.drop TEXT ...": "Columns of this host's table to leave out.",
+        "--data.missing TEXT": "`refuse`, `drop` or `fill`: the treatment of empty cells at this host, if not that of "
+        "the course.",
+        "--name TEXT": "Name of this node.",
+        "--policy PATH": "A file with the rules of this site; by default policy.toml, if it exists.",
+        "--dry-run": "Print the terms of the course and exit: what would leave this site, who could read it, and which "
+        "rules of the policy it breaks.",
+        "--code TEXT ...": "Names in a peer's course that this host may run, open or download: import paths such as "
+        "my_model:Net, and names or folders of pretrained models.",
+        "--fresh": "Begin a new run, even if this node has an unfinished run of the course.",
+        "-v, --verbose": "Print every event, with peer ids.",
+        "--json": "One JSON object per line on stdout instead of text.",
+    },
+    tables="policy, trust, general, monitor, compute, data, model, train",
 )
 
 
 def hub_command(arguments: list[str]) -> int:
-    """Run the command. Returns the exit code; raises UserError, and SystemExit after --help."""
-    return run_host(*hub_preset(arguments))
+    """Run `p2pfl host`. Returns the exit code; raises UserError, and SystemExit after --help."""
+    return _run(*hub_preset(arguments))
 
 
 def hub_preset(arguments: list[str]) -> tuple[list[str], Preset]:
@@ -54,35 +90,34 @@ def hub_preset(arguments: list[str]) -> tuple[list[str], Preset]:
     if not (wants_help(rest) or last_value("--network-key", rest)):
         hub_key()
     values = {**hub_options(), "invite": True}
-    return rest, Preset(program, _HELP, course, values)
+    return rest, Preset(program, _HOST_HELP, course, values)
 
 
-def run_host(arguments: list[str], preset: Preset = NODE) -> int:
-    """Parse options, run the course or the search, handle signals. Returns the exit code; raises UserError."""
-    death = supervise(arguments)
-    if isinstance(death, Exit):
-        return death
-    options, config, data = host_command(arguments, preset)
-    make_reproducible()
-
-    def make(given: NodeOptions) -> HostProgram:
-        nonlocal death
-        if death is not None:
-            log.warning("%s; it starts again", death)
-            death = None
-        given, course = (given, config) if search is None else search.trial(given)
-        host = TrainerNode(given, course, data)
-        return Preview(host.node, host.preview) if given.dry_run else host
-
-    with _search(options, config) as search:
-        if search is not None and not search.advance():
-            return Exit.DONE
-        return run_program(options, make, supervised=options.restarts > 0, more=search.advance if search else None)
+def join_command(arguments: list[str]) -> int:
+    """Run `p2pfl join`. Returns the exit code; raises UserError, and SystemExit after --help."""
+    return _run(*join_preset(arguments))
 
 
-def _search(options: NodeOptions, config: Config[Any] | None) -> AbstractContextManager[HubSearch | None]:
-    if config is None or not options.tuning.over:
-        return nullcontext()
-    from p2pfl.app.commands.hub_search import open_search  # noqa: PLC0415 - loads the simulator and all of `tune`
+def join_preset(arguments: list[str]) -> tuple[list[str], Preset]:
+    """Separate the options from the invitation, and store the invitation. Raises UserError."""
+    given, rest = _split(arguments)
+    if wants_help(rest):
+        return rest, Preset("p2pfl join", _JOIN_HELP)
+    return rest, Preset("p2pfl join", _JOIN_HELP, values=invited(given))
 
-    return open_search(options, config)
+
+def _split(arguments: list[str]) -> tuple[str, list[str]]:
+    """Separate the invitation from the options. A line break in it has made several arguments of one."""
+    words, rest = leading_words(arguments)
+    if words:
+        return " ".join(words), rest
+    place = next((place for place, each in enumerate(arguments) if is_invitation(each)), None)
+    return ("", arguments) if place is None else (arguments[place], arguments[:place] + arguments[place + 1 :])
+
+
+def _run(arguments: list[str], preset: Preset) -> int:
+    answer_plain_help(arguments, preset.page)
+    with loading():
+        from p2pfl.app.commands.node import run_host  # noqa: PLC0415 - loads torch
+
+    return run_host(arguments, preset)

@@ -40,10 +40,10 @@ COMMANDS = {
     "simulate": Command("commands.simulate:simulate_command", torch=True, forms={
         "COURSE.toml [OPTIONS]": "run a course in one process, on virtual time",
     }),
-    "host": Command("commands.host:hub_command", torch=True, forms={
+    "host": Command("commands.host:hub_command", forms={
         "[COURSE.toml]": "start the hub of a course, and show the others how to join",
     }),
-    "join": Command("commands.join:join_command", torch=True, forms={
+    "join": Command("commands.host:join_command", forms={
         "INVITATION --data FILE": "take part in a course, with your own data",
     }),
     "invite": Command("commands.invite:invite_command", forms={
@@ -51,7 +51,7 @@ COMMANDS = {
         "--list": "list the invitations and removals",
     }),
     "remove": Command("commands.remove:remove_command", {"SITE": "put a site out of the course, at all nodes"}),
-    "node": Command("commands.host:run_host", torch=True, forms={
+    "node": Command("commands.node:run_host", torch=True, forms={
         "[OPTIONS]": "run a node on this host (as python -m p2pfl.node)",
     }),
     "client": Command("commands.client:client_command", forms={

@@ -13,7 +13,7 @@ from difflib import get_close_matches
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, get_origin, get_type_hints
+from typing import Annotated, Any, NoReturn, TypeVar, get_origin, get_type_hints
 
 import tyro
 from tyro.constructors import ConstructorRegistry, StructConstructorSpec, StructFieldSpec, StructTypeInfo
@@ -21,7 +21,7 @@ from tyro.constructors import ConstructorRegistry, StructConstructorSpec, Struct
 from p2pfl.app.terminal.help import HelpPage, options_of
 from p2pfl.errors import ConfigError
 
-__all__ = ["add_code", "last_value", "parse", "parse_course", "parse_options", "wants_help"]
+__all__ = ["add_code", "answer_plain_help", "last_value", "parse", "parse_course", "parse_options", "wants_help"]
 
 _ONLY_DOCSTRINGS = (tyro.conf.HelptextFromCommentsOff,)  # searching the comments for help texts would cost time
 
@@ -40,11 +40,7 @@ def parse(options: Any, arguments: list[str], program: str, default: Any = None,
     """Parse arguments into the dataclass `options`. Raises ConfigError for a mistake, and SystemExit after --help."""
     kind, said = get_origin(options) or options, io.StringIO()
     if wants_help(arguments):
-        topic = last_value("--help", arguments) or last_value("-h", arguments)
-        topic = "" if topic.startswith("-") else topic
-        sys.stdout.write((page or HelpPage()).text(kind, default, program, topic, _SHORT))
-        sys.stdout.flush()  # a closed pipe must fail here, where the command handles it
-        raise SystemExit(0)
+        _show((page or HelpPage()).text(kind, default, program, _topic(arguments), _SHORT))
     read = partial(
         tyro.cli, options, prog=program, args=_spelt_out(arguments), default=default, config=_ONLY_DOCSTRINGS
     )
@@ -58,6 +54,23 @@ def parse(options: Any, arguments: list[str], program: str, default: Any = None,
             raise
         known = {each.name: each.value for each in options_of(kind, default)}
         raise ConfigError(_of_switch(arguments, known) or _sentence(said.getvalue(), program, sorted(known))) from None
+
+
+def answer_plain_help(arguments: list[str], page: HelpPage) -> None:
+    """Print a written first page and raise SystemExit, if the arguments have --help without a topic."""
+    if wants_help(arguments) and not _topic(arguments):
+        _show(page.first())
+
+
+def _topic(arguments: list[str]) -> str:
+    topic = last_value("--help", arguments) or last_value("-h", arguments)
+    return "" if topic.startswith("-") else topic
+
+
+def _show(text: str) -> NoReturn:
+    sys.stdout.write(text)
+    sys.stdout.flush()  # a closed pipe must fail here, where the command handles it
+    raise SystemExit(0)
 
 
 def _only_named(arguments: list[str]) -> ConstructorRegistry:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, TypeVar
@@ -12,6 +12,7 @@ import tyro
 from p2pfl.app.course.compute_options import ComputeOptions
 from p2pfl.app.course.config import Config, to_mapping, written_tables
 from p2pfl.app.course.options import last_value, parse, parse_course
+from p2pfl.app.host.preset import Preset
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.search import AnnouncedTrial
@@ -21,7 +22,7 @@ from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.training.per_seat import OF_HOSTS, check_host_train
 
-__all__ = ["NODE", "Hosting", "HubTuning", "Joining", "LocalData", "NodeOptions", "Preset", "host_command"]
+__all__ = ["NODE", "Hosting", "HubTuning", "Joining", "LocalData", "NodeOptions", "host_command"]
 
 SettingsT = TypeVar("SettingsT")
 
@@ -182,17 +183,6 @@ class Joining:
     data: LocalData = field(default_factory=LocalData)
     model: LocalModel = field(default_factory=LocalModel)
     train: LocalTrain = field(default_factory=LocalTrain)
-
-
-@dataclass(frozen=True, slots=True)
-class Preset:
-    """A command's defaults for its node. The user's options override them."""
-
-    program: str
-    page: HelpPage
-    course: str | None = None
-    values: Mapping[str, Any] = field(default_factory=dict)
-    """Fields of NodeOptions."""
 
 
 NODE = Preset(

@@ -9,7 +9,7 @@ import shutil
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import MISSING, dataclass, fields, is_dataclass
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass
 from functools import cache
 from itertools import pairwise
 from types import ModuleType
@@ -42,32 +42,47 @@ class HelpPage:
     """The first page of a command's help."""
 
     common: str = ""
-    """The names of the common options, separated by spaces; empty: all options."""
+    """The names of the common options, separated by spaces; empty: those in `written`, or else all options."""
     usage: str = ""
     """The command with its arguments, if they are not in the program's name."""
     about: str = ""
     """The description; by default the docstring of the options."""
+    written: Mapping[str, str] = field(default_factory=dict)
+    """The common options as the page shows them, and their meanings. With these, `first` needs no dataclass, whose
+    module may take seconds to load."""
+    tables: str = ""
+    """The tables that a written page lists."""
+
+    def first(self) -> str:
+        """The written first page."""
+        rows = "\n".join(_row(names, meaning) for names, meaning in self.written.items())
+        parts = [f"usage: {self.usage} [OPTIONS]", *map(_filled, self.about.split("\n\n")), f"common options:\n{rows}"]
+        return "\n\n".join([*parts, _more(self.tables)]) + "\n"
 
     def text(self, kind: type, default: object, program: str, topic: str, short: Mapping[str, str]) -> str:
         """The help on `topic`: a table, an option, `all`, or nothing. `short`: options by their short spellings."""
         options = list(options_of(kind, default))
         tables = dict.fromkeys(each.table for each in options)
+        names = self.common.split() or [each.rpartition("--")[2].split()[0] for each in self.written]
         parts = [f"usage: {self.usage or program} [OPTIONS]"]
         about = [_filled(each) for each in (self.about or inspect.getdoc(kind) or "").split("\n\n")]
         chosen = [each for each in options if topic == each.table or f".{topic}." in f".{each.name[2:]}."]
-        if topic == "all" or not self.common:
+        if topic == "all" or not names:
             chosen, parts = options, [*parts, *about]
         if chosen:
             for heading in dict.fromkeys(each.heading for each in chosen):
                 parts.append(_listed(heading, (each for each in chosen if each.heading == heading), short))
         else:
-            common = [each for name in self.common.split() for each in options if each.name == f"--{name}"]
+            common = [each for name in names for each in options if each.name == f"--{name}"]
             parts += [*about, _listed("common options:", common, short, brief=True)]
-        if self.common:
-            unknown = f"There is no table {topic!r}. " if topic and not chosen else ""
-            more = f"{unknown}--help TABLE shows the options of one table, and --help all shows everything. The tables:"
-            parts.append(f"{_filled(more)}\n{_filled(', '.join(tables), '  ', 2)}")
+        if names:
+            parts.append(_more(", ".join(tables), f"There is no table {topic!r}. " if topic and not chosen else ""))
         return "\n\n".join(parts) + "\n"
+
+
+def _more(tables: str, before: str = "") -> str:
+    more = f"{before}--help TABLE shows the options of one table, and --help all shows everything. The tables:"
+    return f"{_filled(more)}\n{_filled(tables, '  ', 2)}"
 
 
 def options_of(kind: type, default: object = None, prefix: str = "") -> Iterator[OptionHelp]:
@@ -142,14 +157,17 @@ def _listed(heading: str, options: Iterable[OptionHelp], short: Mapping[str, str
     lines = [_filled(heading)]
     for each in options:
         names = ", ".join((*(name for name, full in short.items() if full == each.name), each.name))
-        start = f"  {names} {each.value}".rstrip()
         meaning = re.split(r"(?<=\.) (?!`)", each.meaning)[0] if brief else each.meaning
         meaning = f"{meaning} (default: {each.default})" if each.default else meaning
-        if len(start) + 2 > _INDENT or not meaning:
-            lines.append(start)
-            start = ""
-        lines.append(_filled(meaning, start.ljust(_INDENT), _INDENT))
+        lines.append(_row(f"{names} {each.value}".rstrip(), meaning))
     return "\n".join(filter(None, lines))
+
+
+def _row(names: str, meaning: str) -> str:
+    start = f"  {names}"
+    if len(start) + 2 > _INDENT or not meaning:
+        return f"{start}\n{_filled(meaning, ' ' * _INDENT, _INDENT)}".rstrip()
+    return _filled(meaning, start.ljust(_INDENT), _INDENT)
 
 
 def _filled(text: str, start: str = "", indent: int = 0) -> str:

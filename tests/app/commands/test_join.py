@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.commands.host import hub_preset
-from p2pfl.app.commands.join import join_preset
+from p2pfl.app.commands.host import hub_preset, join_preset
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.service.invitation import Invitation

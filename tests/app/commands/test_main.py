@@ -204,3 +204,36 @@ def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: 
     program = f"import sys, p2pfl.app.commands.main, {module}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, check=True).stdout
     assert set(unneeded).intersection(loaded.split()) == set()
+
+
+def test_help_and_early_mistakes_need_no_torch(tmp_path: Path) -> None:
+    light = [name for name, command in COMMANDS.items() if not command.torch]
+    assert {
+        *[
+            "sample",
+            "host",
+            "join",
+            "invite",
+            "client",
+            "status",
+            "view",
+            "report",
+            "runs",
+            "doctor",
+            "topology",
+            "key",
+            "id",
+        ]
+    } <= {*light}
+    program = f"""
+import contextlib, sys
+from p2pfl.app.commands.main import main
+for name in {light}:
+    with contextlib.suppress(SystemExit):
+        main([name, "--help"])
+    assert "torch" not in sys.modules, name
+assert main(["join", "no-invitation"]) == main(["host"]) == 2
+assert "torch" not in sys.modules
+"""
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import tyro
 
-from p2pfl.app.commands import client, host, join, simulate, tune
+from p2pfl.app.commands import client, simulate, tune
 from p2pfl.app.commands.main import main
 from p2pfl.app.commands.tune_options import TuneOptions
 from p2pfl.app.course.config import from_mapping
@@ -34,8 +34,6 @@ def listed(text: str) -> set[str]:
     [
         (["simulate"], simulate._HELP),
         (["tune"], tune._HELP),
-        (["host"], host._HELP),
-        (["join"], join._HELP),
         (["client"], client._HELP),
         (["node", "--course", "digits"], NODE.page),
     ],
@@ -44,6 +42,18 @@ def test_the_first_page_has_the_common_options(command: list[str], page: HelpPag
     text = shown(*command, "--help")
     assert listed(text) == {f"--{name}" for name in page.common.split()}
     assert "-v, --verbose" in text
+
+
+@pytest.mark.parametrize("command", ["host", "join"])
+def test_a_written_first_page_agrees_with_the_options(command: str) -> None:
+    written, derived = shown(command, "--help"), shown(command, "--help", "nothing")
+    rows = [re.findall(r"^  (-.*?)(?:  |$)", text, re.MULTILINE) for text in (written, derived)]
+    assert rows[0] == rows[1]  # names, short spellings and values
+    assert "-v, --verbose" in rows[0]
+    assert written.partition("tables:")[2] == derived.partition("tables:")[2] != ""
+    assert set(re.findall(r"\(default: \S+", written)) <= set(re.findall(r"\(default: \S+", derived))
+    for topic in re.findall(r"--help\s+(\w+\.\w+)", written):
+        assert listed(shown(command, "--help", topic)) == {f"--{topic}"}
 
 
 def test_the_listed_tables_have_all_options() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.commands.host import run_host
+from p2pfl.app.commands.node import run_host
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config, to_mapping
 from p2pfl.app.runs.run_folder import finished_trials

@@ -1,0 +1,54 @@
+"""The command `p2pfl node`. `p2pfl host` and `p2pfl join` run it with other defaults."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.app.course.config import Config
+from p2pfl.app.host.options import NODE, NodeOptions, host_command
+from p2pfl.app.host.preset import Preset
+from p2pfl.app.host.service.process import HostProgram, Preview, run_program
+from p2pfl.app.host.service.supervisor import supervise
+from p2pfl.app.host.trainer_node import TrainerNode
+from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.learn.arithmetic import make_reproducible
+
+if TYPE_CHECKING:
+    from p2pfl.app.tuning.on_hosts import HubSearch
+
+__all__ = ["run_host"]
+
+log = logging.getLogger("p2pfl.app")
+
+
+def run_host(arguments: list[str], preset: Preset = NODE) -> int:
+    """Parse options, run the course or the search, handle signals. Returns the exit code; raises UserError."""
+    death = supervise(arguments)
+    if isinstance(death, Exit):
+        return death
+    options, config, data = host_command(arguments, preset)
+    make_reproducible()
+
+    def make(given: NodeOptions) -> HostProgram:
+        nonlocal death
+        if death is not None:
+            log.warning("%s; it starts again", death)
+            death = None
+        given, course = (given, config) if search is None else search.trial(given)
+        host = TrainerNode(given, course, data)
+        return Preview(host.node, host.preview) if given.dry_run else host
+
+    with _search(options, config) as search:
+        if search is not None and not search.advance():
+            return Exit.DONE
+        return run_program(options, make, supervised=options.restarts > 0, more=search.advance if search else None)
+
+
+def _search(options: NodeOptions, config: Config[Any] | None) -> AbstractContextManager[HubSearch | None]:
+    if config is None or not options.tuning.over:
+        return nullcontext()
+    from p2pfl.app.commands.hub_search import open_search  # noqa: PLC0415 - loads the simulator and all of `tune`
+
+    return open_search(options, config)

@@ -187,7 +187,7 @@ def _dirichlet(labels: Integers, clients: int, spec: PartitionSpec, rng: np.rand
     https://arxiv.org/abs/1905.12022.
     """
     parts: list[Parts] = [[] for _ in range(clients)]
-    for label in np.unique(labels):
+    for label in np.unique(labels, return_counts=True)[0]:  # without counts, it would load numpy.ma
         members = rng.permutation(np.flatnonzero(labels == label))
         shares = rng.dirichlet(np.full(clients, spec.alpha))
         if spec.by == "group":  # many ids have one example, which rounding would always give to the last client

@@ -14,7 +14,6 @@ from p2pfl.errors import CourseError
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.algorithm import Algorithm
-from p2pfl.rounds.sums.engine import table_algorithm
 from p2pfl.rounds.sums.method import Question, TableSettings, Told
 
 __all__ = ["FinalResult", "FunctionMethod", "sum_algorithm"]
@@ -104,4 +103,6 @@ def sum_algorithm(
     `answer(question, table)` gives a site's numbers or arrays by name. `advance(question, total)` gets their sums over
     all sites, and gives the next question or a `FinalResult`. A question is a dict; the first has the settings.
     """
+    from p2pfl.rounds.sums.engine import table_algorithm  # noqa: PLC0415 - only methods on tables need it
+
     return table_algorithm(name, settings, lambda context: FunctionMethod(context.settings, answer, advance))

@@ -54,7 +54,6 @@ from p2pfl.learn.training.train import fit
 from p2pfl.privacy.floors import Floors
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
 from p2pfl.rounds.endless import ENDLESS
-from p2pfl.rounds.gossip.open_roles import on_overlay, with_overlay
 from p2pfl.rounds.learner import Learner, SeatExamples
 from p2pfl.rounds.secure_settings import MASKED, absence_notes, server_notes
 from p2pfl.rounds.server.client import Trainer
@@ -285,7 +284,11 @@ class Setup:
         With a journal, the roles save their rounds there, and resume after the last committed one.
         """
         context = self.context(seat, compute, stop, journal, floors)
-        roles = with_overlay(self.algorithm.play(context), context)
+        roles = self.algorithm.play(context)
+        if self.has_overlay:
+            from p2pfl.rounds.gossip.open_roles import with_overlay  # noqa: PLC0415 - loads the overlay
+
+            roles = with_overlay(roles, context)
         if getattr(context.settings, "has_finale", False):
             from p2pfl.rounds.finish.final_model import finishing  # noqa: PLC0415 - loads the engines of gossip
 
@@ -343,8 +346,11 @@ class Setup:
             least=self.config.topology.least if self.config.topology.open else 0,
             data=self.config.data,
         )
-        spec = self.config.topology
-        return on_overlay(context, spec.degree, spec.least) if self.has_overlay else context
+        if not self.has_overlay:
+            return context
+        from p2pfl.rounds.gossip.open_roles import on_overlay  # noqa: PLC0415 - loads the overlay
+
+        return on_overlay(context, self.config.topology.degree, self.config.topology.least)
 
 
 def build_topology(spec: TopologySpec, course: Algorithm) -> Schedule:

@@ -18,7 +18,7 @@ from typing import Annotated, Any, NoReturn, TypeVar, get_origin, get_type_hints
 import tyro
 from tyro.constructors import ConstructorRegistry, StructConstructorSpec, StructFieldSpec, StructTypeInfo
 
-from p2pfl.app.terminal.help import HelpPage, options_of
+from p2pfl.app.terminal.help import HelpPage, is_flat, options_of
 from p2pfl.errors import ConfigError
 
 __all__ = ["add_code", "answer_plain_help", "last_value", "parse", "parse_course", "parse_options", "wants_help"]
@@ -83,13 +83,21 @@ def _only_named(arguments: list[str]) -> ConstructorRegistry:
         if not is_dataclass(default) or type(default) is not kind:
             return None
         hints = get_type_hints(kind, include_extras=True)
-        hints |= {name: type(getattr(default, name)) for name, hint in hints.items() if isinstance(hint, TypeVar)}
         names = (each.name for each in fields(default) if each.init)
-        named = (name for name in names if name in typed or get_origin(hints[name]) is Annotated)  # may be renamed
-        specs = tuple(StructFieldSpec(name, hints[name], getattr(default, name), helptext="") for name in named)
+        named = (name for name in names if name in typed or is_flat(hints[name]))
+        specs = tuple(_field(name, hints[name], getattr(default, name)) for name in named)
         return StructConstructorSpec(partial(replace, info.default), specs)
 
     return registry
+
+
+def _field(name: str, hint: Any, value: object) -> StructFieldSpec:
+    """A field for tyro. A table gets the plain class of its value: to check a generic one, tyro would load typeguard."""
+    if isinstance(hint, TypeVar):
+        hint = type(value)
+    elif is_flat(hint):
+        hint = Annotated[type(value), *hint.__metadata__]
+    return StructFieldSpec(name, hint, value, helptext="")
 
 
 def wants_help(arguments: list[str]) -> bool:

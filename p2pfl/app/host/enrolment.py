@@ -14,7 +14,6 @@ from typing import Any
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import Config, course_hash, stored_course
-from p2pfl.app.course.fedgcn import with_neighbour_sums
 from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.permission import bare_part, host_part, refuse_foreign_code
 from p2pfl.app.host.course_text import (
@@ -89,6 +88,8 @@ class Enrolment:
         """Exchange FedGCN's sums with the other hosts, if the course has them. Raises UserError, CourseError."""
         if not enrolled.setup.config.partition.exchanges_sums:
             return enrolled
+        from p2pfl.app.course.fedgcn import with_neighbour_sums  # noqa: PLC0415 - only graphs need it
+
         node, mark = self.node, enrolled.kept.mark
         if enrolled.courier not in node.roles:  # the sums need all sites, so these must get the course meanwhile
             node.add(enrolled.courier)

@@ -51,7 +51,6 @@ from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.status.of_setup import facts_of
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.app.verdict.judge import Judge
-from p2pfl.app.verdict.of_tables import table_verdict
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.array_functions import ArrayFunctions, ArrayResult
 from p2pfl.compute.attempts import Attempts
@@ -331,6 +330,8 @@ class TrainerNode:
         )
 
     async def _report_result(self, enrolled: Enrolled, played: Played, result: bytes) -> None:
+        from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - only methods on tables need it
+
         found = result_figures(enrolled.setup.config.course.name, result)
         compare, seat = self._options.compare_alone, enrolled.kept.mark.seat
         found |= await asyncio.to_thread(table_verdict, enrolled.setup, found, compare, seat)

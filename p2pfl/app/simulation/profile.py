@@ -19,12 +19,14 @@ from contextlib import contextmanager
 from enum import StrEnum
 from functools import lru_cache
 from types import FrameType
-
-from rich.table import Table
+from typing import TYPE_CHECKING
 
 from p2pfl.app.terminal.console import table
 from p2pfl.errors import ConfigError
 from p2pfl.sim.loop import VirtualLoop
+
+if TYPE_CHECKING:
+    from rich.table import Table
 
 __all__ = ["PURPOSES", "Profile", "Purpose", "profile_table", "profiling", "purpose_of"]
 

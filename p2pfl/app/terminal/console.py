@@ -9,18 +9,21 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 import orjson
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
-from rich.table import Table
 from rich.text import Text
 
 from p2pfl.errors import ConfigError
 from p2pfl.text import json_line, printable
+
+if TYPE_CHECKING:
+    from rich.progress import Progress, TaskID
+    from rich.table import Table
 
 __all__ = ["Display", "plain_console", "spread_table", "table", "writing"]
 
@@ -44,10 +47,6 @@ class Display:
         self._human = not (as_json or quiet)
         self._console = plain_console(stderr=as_json)
         self._live = self._console.is_terminal and self._human and bar
-        self._progress = Progress(
-            TextColumn("{task.description}", markup=False), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn(),
-            console=self._console, disable=not self._live,
-        )  # fmt: skip
         self._task: TaskID | None = None
         self._total = total
         self._heard = True
@@ -63,6 +62,14 @@ class Display:
     def is_terminal(self) -> bool:
         """Whether people see the text on a terminal, so that nothing stores it."""
         return self._console.is_terminal and self._human
+
+    @cached_property
+    def _progress(self) -> Progress:
+        from rich import progress  # noqa: PLC0415 - only a terminal needs it
+
+        text = progress.TextColumn("{task.description}", markup=False)
+        columns = progress.BarColumn(), progress.MofNCompleteColumn(), progress.TimeElapsedColumn()
+        return progress.Progress(text, *columns, console=self._console)
 
     def line(self, text: str) -> None:
         """Print one line of text for people."""
@@ -127,14 +134,16 @@ class Display:
             self._heard = False
 
     def __enter__(self) -> Self:
-        self._progress.start()
+        if self._live:
+            self._progress.start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._log = None
-        self._progress.stop()
+        if self._live:
+            self._progress.stop()
 
 
 def plain_console(*, stderr: bool = False) -> Console:
@@ -159,6 +168,8 @@ def writing(option: str, path: Path) -> Iterator[None]:
 
 def table(title: str, columns: list[str], rows: list[list[str]]) -> Table:
     """Make a table with right-aligned cells."""
+    from rich.table import Table  # noqa: PLC0415 - most runs print none
+
     made = Table(title=Text(printable(title)), title_justify="left")
     for column in columns:
         made.add_column(Text(printable(column)), justify="right")

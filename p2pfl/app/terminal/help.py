@@ -17,7 +17,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import tyro
 
-__all__ = ["HelpPage", "OptionHelp", "options_of"]
+__all__ = ["HelpPage", "OptionHelp", "is_flat", "options_of"]
 
 _TABLES = {"Policy": "policy", "IdentityOptions": "trust", "LogOptions": "monitor", "MonitorOptions": "monitor"}
 """The tables of options without a prefix, by the class that declares them. All others are in `general`."""
@@ -95,8 +95,7 @@ def options_of(kind: type, default: object = None, prefix: str = "") -> Iterator
         usual = each.default if each.default_factory is MISSING else each.default_factory()
         value, name = getattr(default, each.name, usual), prefix + each.name.replace("_", "-")
         if is_dataclass(value):
-            flat = any(getattr(mark, "name", None) == "" for mark in marks)
-            yield from options_of(type(value), value, prefix if flat else f"{name}.")
+            yield from options_of(type(value), value, prefix if is_flat(marked[each.name]) else f"{name}.")
             continue
         owner, meaning = declared.get(each.name, ("", "The algorithm." if name == "course.name" else ""))
         table = prefix.partition(".")[0] or _TABLES.get(owner, "general")
@@ -108,6 +107,11 @@ def options_of(kind: type, default: object = None, prefix: str = "") -> Iterator
         else:
             forms = [(name, _value(hints[each.name]), _shown(value))]
         yield from (OptionHelp(f"--{name}", table, takes, shown, meaning, heading) for name, takes, shown in forms)
+
+
+def is_flat(hint: object) -> bool:
+    """Whether a field with this type is a dataclass whose options have no prefix."""
+    return any(getattr(mark, "name", None) == "" for mark in getattr(hint, "__metadata__", ()))
 
 
 def _declarations(kind: type) -> dict[str, tuple[str, str]]:

@@ -84,7 +84,7 @@ class Judge:
     @property
     def distinct_rows(self) -> int:
         """The number of different held-out rows on this host."""
-        return sum(len(np.unique(rows.indices.numpy())) for _, rows in self._measured)
+        return sum(len(torch.unique(rows.indices)) for _, rows in self._measured)
 
     async def verdict(self, pooled: Pooled | None = None) -> dict[str, Any]:
         """The entry `verdict` of report.json. `pooled`: what a host has learned from the others."""

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from p2pfl.errors import ImpossibleValue
-from p2pfl.node.events import Event, Trouble
+from p2pfl.node.events import Trouble
 from p2pfl.node.records import Member, Roster
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["NeighboursChanged", "PeerSample", "SeatShared", "Shuffle", "Shuffled", "Unlink", "Unlinked", "Wish"]
+__all__ = ["PeerSample", "SeatShared", "Shuffle", "Shuffled", "Unlink", "Unlinked", "Wish"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,16 +63,6 @@ class Unlinked(Message, reveals=Reveals.NOTHING):
 
 class Unlink(Request[Unlinked], reveals=Reveals.NOTHING):
     """The sender is no longer a neighbour, and will send nothing more."""
-
-
-@dataclass(frozen=True, slots=True)
-class NeighboursChanged(Event):
-    """The node has gained or lost a neighbour in an open course. `seats`: those that it has now."""
-
-    seats: tuple[int, ...]
-
-    def __str__(self) -> str:
-        return f"neighbours: seats {', '.join(map(str, self.seats))}" if self.seats else "no neighbours"
 
 
 @dataclass(frozen=True, slots=True)

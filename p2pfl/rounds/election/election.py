@@ -18,7 +18,8 @@ from p2pfl.errors import LinkError, P2pflError, RemoteError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.election.consensus import Candidacy
-from p2pfl.rounds.election.messages import Consult, Follow, LeaderElected, Leadership, Promised, Stand, VoterState
+from p2pfl.rounds.election.events import LeaderElected
+from p2pfl.rounds.election.messages import Consult, Follow, Leadership, Promised, Stand, VoterState
 from p2pfl.rounds.election.voting import Voting
 
 __all__ = ["Election"]

@@ -1,4 +1,4 @@
-"""The messages of voters, and the events of elections; see council.py.
+"""The messages of voters; see council.py.
 
 All messages are requests: a node that has not started its roles refuses a request, but is not blamed for that.
 """
@@ -9,13 +9,12 @@ from dataclasses import dataclass
 
 from p2pfl.errors import ImpossibleValue
 from p2pfl.journal.certificate import Certificate
-from p2pfl.node.events import Event
 from p2pfl.rounds.election.consensus import Refusal
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
-    "Consult", "Endorse", "Endorsed", "Follow", "LeaderElected", "Leadership", "Promised", "Stand", "VoterState",
+    "Consult", "Endorse", "Endorsed", "Follow", "Leadership", "Promised", "Stand", "VoterState",
 ]  # fmt: skip
 
 _MOST = 1 << 53  # terms, rounds
@@ -27,17 +26,6 @@ class Leadership:
 
     term: int
     seat: int
-
-
-@dataclass(frozen=True, slots=True)
-class LeaderElected(Event):
-    """A node coordinates from now on, as far as this node knows."""
-
-    term: int
-    seat: int
-
-    def __str__(self) -> str:
-        return f"seat {self.seat} coordinates in term {self.term}"
 
 
 class VoterState(Message, tag="Standing", reveals=Reveals.NOTHING):

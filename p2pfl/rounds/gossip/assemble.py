@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from p2pfl.learn.model import Model
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.compatibility import check_seat
-from p2pfl.rounds.gossip.live_graph import LiveGraph
-from p2pfl.rounds.gossip.partial import keeping
-from p2pfl.rounds.gossip.robust import RobustMixer, check_robust_gossip
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import MixingStrategy
-from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import UNSET, Requirement, only
 from p2pfl.topology.graph import Topology
+
+if TYPE_CHECKING:
+    from p2pfl.rounds.gossip.synchronous import Mixer
 
 __all__ = [
     "OWN_FORMAT", "WITH_FEEDBACK", "connected", "everybody", "gossip_algorithm", "mixer_of", "symmetric", "traits_of",
@@ -37,6 +37,10 @@ WITH_FEEDBACK = (
 
 
 def mixer_of(context: SeatContext) -> type[Mixer]:
+    from p2pfl.rounds.gossip.live_graph import LiveGraph  # noqa: PLC0415 - see gossip_algorithm
+    from p2pfl.rounds.gossip.robust import RobustMixer  # noqa: PLC0415 - the same
+    from p2pfl.rounds.gossip.synchronous import Mixer  # noqa: PLC0415 - the same
+
     if isinstance(context.topology, LiveGraph):
         from p2pfl.rounds.gossip.open_mixer import OpenMixer, OpenRobustMixer  # noqa: PLC0415 - loads what few need
 
@@ -75,6 +79,9 @@ def gossip_algorithm(
     `steps` raises ConfigError if the settings and the graph conflict. `traits`: see `server_algorithm`. The default
     invariant is I10. An algorithm that needs a `symmetric` graph must also keep the sum of all models.
     """
+    from p2pfl.rounds.gossip.partial import keeping  # noqa: PLC0415 - algorithms with a server load this module too
+    from p2pfl.rounds.gossip.robust import check_robust_gossip  # noqa: PLC0415 - the same
+    from p2pfl.rounds.gossip.synchronous import Mixer  # noqa: PLC0415 - the same
 
     def strategy(context: SeatContext) -> MixingStrategy:
         found = steps(context)

@@ -6,9 +6,12 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random
+from typing import TYPE_CHECKING
 
-from p2pfl.node.overlay.overlay import Overlay
 from p2pfl.topology.graph import Topology
+
+if TYPE_CHECKING:
+    from p2pfl.node.overlay.overlay import Overlay
 
 __all__ = ["GapProbe", "LiveGraph", "RoundGraph"]
 

@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -20,7 +21,6 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import CourseEnded, Trouble, UpdateMissing
 from p2pfl.node.node import Node
-from p2pfl.node.overlay.overlay import Overlay
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import CatchUp, Lead, NeighbourRounds, Pull, Pulled, WentOnAlone, links
@@ -30,6 +30,9 @@ from p2pfl.rounds.offload import offload
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
+
+if TYPE_CHECKING:
+    from p2pfl.node.overlay.overlay import Overlay
 
 __all__ = [
     "GossipTraining", "Gossiping", "RoundsDone", "RoundsSkipped", "awaited_until", "change_by", "consensus_distance",

@@ -26,7 +26,7 @@ from p2pfl.node.access.guard import AccessNews, SiteRemoved
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.durable import RoundCommitted
-from p2pfl.rounds.election.messages import LeaderElected
+from p2pfl.rounds.election.events import LeaderElected
 from p2pfl.rounds.gossip.push_sum_account import owed, whole
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Score, Update

@@ -12,7 +12,7 @@ from p2pfl.app.status.turnover import TurnoverLog
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
-from p2pfl.node.overlay.messages import NeighboursChanged
+from p2pfl.node.overlay.events import NeighboursChanged
 from tests.app.host.kit import course
 from tests.app.status.kit import sentence, watched
 from tests.node.kit import QUIET, until

@@ -2,16 +2,8 @@ import pytest
 
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.rounds.election.consensus import Refusal
-from p2pfl.rounds.election.messages import (
-    Consult,
-    Endorse,
-    Endorsed,
-    Follow,
-    LeaderElected,
-    Promised,
-    Stand,
-    VoterState,
-)
+from p2pfl.rounds.election.events import LeaderElected
+from p2pfl.rounds.election.messages import Consult, Endorse, Endorsed, Follow, Promised, Stand, VoterState
 from p2pfl.wire.codec import Incoming, decode, encode, pack, unpack
 from tests.rounds.election.test_consensus import certificate, committed
 

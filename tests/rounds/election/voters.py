@@ -17,7 +17,7 @@ from p2pfl.node.events import Event
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.election.consensus import same_round
 from p2pfl.rounds.election.council import Council, Deposed
-from p2pfl.rounds.election.messages import LeaderElected
+from p2pfl.rounds.election.events import LeaderElected
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.network import NetworkSpec

@@ -16,7 +16,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import RoundStarted, Trouble
-from p2pfl.node.overlay.messages import NeighboursChanged
+from p2pfl.node.overlay.events import NeighboursChanged
 from p2pfl.rounds.gossip.live_graph import GapProbe
 from p2pfl.rounds.gossip.node import GossipTraining
 from p2pfl.sim.report import Departed

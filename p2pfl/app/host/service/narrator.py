@@ -17,7 +17,7 @@ from p2pfl.node import events
 from p2pfl.node.introductions import PeerRouted
 from p2pfl.node.naming import called, with_name, without_ids
 from p2pfl.node.node import Node
-from p2pfl.node.overlay.messages import NeighboursChanged
+from p2pfl.node.overlay.events import NeighboursChanged
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.durable import RoundCommitted

@@ -73,7 +73,7 @@ class Folder:
 
     def names(self) -> Iterable[str]:
         """The names of all files; see Disk."""
-        return [path.name for path in self.path.iterdir() if not path.name.startswith(".")]
+        return [name for name in os.listdir(self.path) if not name.startswith(".")]  # noqa: PTH208 - paths are slow
 
     async def delete(self, name: str) -> None:
         """Delete a file; see Disk."""

@@ -13,7 +13,6 @@ import os
 import signal
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -220,6 +219,8 @@ def _attempts(trials: Sequence[Trial], kinds: Sequence[str], seeds: Sequence[int
     if options.jobs == 1:
         yield from ((trial, try_seed(trial, kinds, seed)) for trial in trials for seed in seeds)
         return
+    from concurrent.futures import ProcessPoolExecutor  # noqa: PLC0415 - only --jobs needs it
+
     with spawning() as spawn:
         pool = ProcessPoolExecutor(options.jobs, spawn, _begin, (options,))
     with pool:

@@ -14,10 +14,8 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import is_course_file, load_config, with_topology
 from p2pfl.app.course.options import add_code
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
-from p2pfl.app.message_flow.check import Flow, check_course, check_module, draw, draw_svg
 from p2pfl.app.terminal.console import table, writing
 from p2pfl.compute.inline import Inline
-from p2pfl.data.splitting.skew import PartitionReport
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import one_line
 
@@ -75,6 +73,8 @@ def _by_dataset(setup: Setup) -> list[Setup]:
 
 
 def _show_shards(console: Console, setup: Setup, picture: Path | None) -> None:
+    from p2pfl.data.splitting.skew import PartitionReport  # noqa: PLC0415 - only `data` needs it
+
     report = PartitionReport.of(list(setup.shards.values()))
     console.print(one_line(repr(setup.dataset)), markup=False)
     rows = report.table()
@@ -136,14 +136,19 @@ def check_command(arguments: list[str]) -> int:
         refuse_code_from_elsewhere(Path(options.course), config, options.code)
     if config is not None and config.partition.scheme != "own":  # "own": the files are on other hosts
         prepare(config)
-    flow = _flow(options.course) if config is None else check_course(ALGORITHMS[config.course.name], config.course)
+    from p2pfl.app.message_flow import check  # noqa: PLC0415 - loads the node, which `data` does not need
+
+    name, settings = (options.course, None) if config is None else (config.course.name, config.course)
+    is_module = config is None and name not in ALGORITHMS
+    flow = check.check_module(name) if is_module else check.check_course(ALGORITHMS[name], settings)
     for line in flow.lines():
         sys.stdout.write(f"{line}\n")
     if options.to is not None:
         if options.to.suffix not in (".svg", ".mmd"):
             raise ConfigError(f"--to is {options.to}; name a file that ends in .svg or .mmd")
         with writing("--to", options.to):
-            options.to.write_text(draw_svg(flow) if options.to.suffix == ".svg" else draw(flow), encoding="utf-8")
+            draw = check.draw_svg if options.to.suffix == ".svg" else check.draw
+            options.to.write_text(draw(flow), encoding="utf-8")
         sys.stdout.write(f"drawn in {options.to}\n")
     for note in () if config is None else (*code_notes(config), *privacy_notes(config), *attack_notes(config)):
         sys.stdout.write(f"note: {one_line(note)}\n")
@@ -152,9 +157,3 @@ def check_command(arguments: list[str]) -> int:
     if not flow.problems:
         sys.stdout.write("the message flow is sound\n")
     return 2 if flow.problems else 0
-
-
-def _flow(name: str) -> Flow:
-    if name in ALGORITHMS:
-        return check_course(ALGORITHMS[name])
-    return check_module(name)

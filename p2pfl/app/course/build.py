@@ -56,7 +56,6 @@ from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
 from p2pfl.rounds.endless import ENDLESS
 from p2pfl.rounds.learner import Learner, SeatExamples
 from p2pfl.rounds.secure_settings import MASKED, absence_notes, server_notes
-from p2pfl.rounds.server.client import Trainer
 from p2pfl.topology.families import build
 from p2pfl.topology.file import loads
 from p2pfl.topology.graph import OPEN, Topology
@@ -211,6 +210,8 @@ class Setup:
         """
         if self.adversary is not None or self.variants is not None or self.public is not None:
             return ()
+        from p2pfl.rounds.server.client import Trainer  # noqa: PLC0415 - loads the node, which `prepare` does not need
+
         seat = next(iter(self.algorithm.learners(self.topology.union)))
         match self.roles(seat, Inline()):
             case (Trainer(only_trains=True, server=0),):

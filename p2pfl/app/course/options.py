@@ -92,7 +92,7 @@ def _only_named(arguments: list[str]) -> ConstructorRegistry:
 
 
 def _field(name: str, hint: Any, value: object) -> StructFieldSpec:
-    """A field for tyro. A table gets the plain class of its value: to check a generic one, tyro would load typeguard."""
+    """A field for tyro. A table gets the class of its value, because tyro loads typeguard for a generic class."""
     if isinstance(hint, TypeVar):
         hint = type(value)
     elif is_flat(hint):

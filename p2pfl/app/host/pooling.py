@@ -23,8 +23,6 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
-from p2pfl.rounds.sums.adder import SumAdder
-from p2pfl.rounds.sums.contributor import Contributor, SumRules
 
 __all__ = ["JointPreparation"]
 
@@ -42,6 +40,8 @@ class JointPreparation:
 
     async def contribute(self, dataset: Dataset, journal: Journal) -> None:
         """Answer the hub's sum from these data. Raises ConfigError if this site has answered from others."""
+        from p2pfl.rounds.sums.contributor import Contributor, SumRules  # noqa: PLC0415 - only courses that pool need sums
+
         sums = await asyncio.to_thread(summand, dataset, self.draft.kind, self.policy.rows)
 
         async def answer(question: bytes) -> Summand:  # the outline fixes the sum, so the hub has nothing to steer
@@ -91,6 +91,8 @@ class JointPreparation:
                 f"only {len(sites)} sites offer data, too few to hide their statistics; start with --fresh"
             )
         if sites:
+            from p2pfl.rounds.sums.adder import SumAdder  # noqa: PLC0415 - only courses that pool need sums
+
             masked = len(sites) >= MIN_MASKED and self.node.transport.signer is not None
             total: Sums = (await SumAdder(self.node, self.draft.run, _TOPIC, sites, masked=masked).total(b"")).reals
         else:

@@ -70,7 +70,6 @@ from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import HoldsModel, HoldsResult
 from p2pfl.rounds.durable import CheckpointFound
-from p2pfl.rounds.gossip.node import Gossiping
 from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.rounds.secure_settings import stranger_notes
 from p2pfl.rounds.server.client import Trainer
@@ -204,7 +203,7 @@ class TrainerNode:
             yield f"training failed on this node in every round; the last error: {reason}"
         if self._attempts.broken and not self._attempts.hopeless:
             yield f"the workers could not train at the end: {self._attempts.broken}"
-        for skipped in (role.skipped_most for role in roles if isinstance(role, Gossiping)):
+        for skipped in (getattr(role, "skipped_most", None) for role in roles):  # see Gossiping
             if skipped is not None and not skipped.confirmed:
                 yield f"{skipped}; compare the logs of the other nodes before you use this model"
 

@@ -137,12 +137,15 @@ def shown_importance(figures: Mapping[str, Any]) -> ShownResult:
 
 def print_result(display: Display, figures: Mapping[str, Any]) -> None:
     """Print the tables and pictures of the result in a report.json, if it has one, and then its notes."""
+    importance, shown = shown_importance(figures).pictures, shown_result(figures)
+    if not importance and shown is None:
+        return
     from p2pfl.app.runs.text_pictures import picture_lines  # noqa: PLC0415 - loads rich
     from p2pfl.app.terminal.console import table  # noqa: PLC0415 - the same
 
-    for line in (line for picture in shown_importance(figures).pictures for line in picture_lines(picture)):
+    for line in (line for picture in importance for line in picture_lines(picture)):
         display.line(line)
-    if (shown := shown_result(figures)) is None:
+    if shown is None:
         return
     display.line(shown.sentence)
     for each in shown.tables:

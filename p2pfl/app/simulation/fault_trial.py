@@ -34,8 +34,6 @@ from p2pfl.privacy.encoding import MAX_BITS
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm, HoldsModel, Resumes, SeatContext
 from p2pfl.rounds.compatibility import check_options
-from p2pfl.rounds.finish.final_model import finishing
-from p2pfl.rounds.gossip.open_roles import on_overlay, with_overlay
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure_settings import SecAggSpec
@@ -300,14 +298,26 @@ class Trial:
             seat, self.topology, learner, self.settings, None, journal, self.compress,
             privacy=self.privacy, account=account,
         )  # fmt: skip
-        if (spec := self.opening) is not None:
-            place = replace(place, least=spec.least) if self.leading else on_overlay(place, spec.degree, spec.least)
-        roles = finishing(with_overlay(self.course.play(place), place), place)
+        roles = self._play(place)
         if (commit := journal.last()) is not None:
             for role in roles:
                 if isinstance(role, Resumes):
                     role.resume(commit.state)
         return roles
+
+    def _play(self, place: SeatContext) -> tuple[object, ...]:
+        if (spec := self.opening) is None:
+            roles = self.course.play(place)
+        else:
+            from p2pfl.rounds.gossip.open_roles import on_overlay, with_overlay  # noqa: PLC0415 - loads the overlay
+
+            place = replace(place, least=spec.least) if self.leading else on_overlay(place, spec.degree, spec.least)
+            roles = with_overlay(self.course.play(place), place)
+        if not getattr(place.settings, "has_finale", False):
+            return roles
+        from p2pfl.rounds.finish.final_model import finishing  # noqa: PLC0415 - loads the engine that agrees
+
+        return finishing(roles, place)
 
     async def haunted(self, world: World, history: History, faults: Sequence[Fault]) -> None:
         """Run a world with these faults, and record how it ends. Needs a VirtualLoop."""

@@ -27,8 +27,6 @@ from p2pfl.learn.evaluation.totals import Quality, quality_from, totals_of, tota
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
-from p2pfl.rounds.sums.adder import SumAdder
-from p2pfl.rounds.sums.contributor import Contributor, SumDesk, SumRules
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -62,6 +60,8 @@ class MetricsPool:
         self._count = 0  # of the sites in the sum
         self._told: asyncio.Future[Quality | None] = asyncio.get_running_loop().create_future()
         if self._terms.pooling:
+            from p2pfl.rounds.sums.contributor import SumDesk  # noqa: PLC0415 - only courses that pool need sums
+
             SumDesk.of(node)  # it puts off an adder that is ready before this site
             node.add(self)
 
@@ -95,6 +95,8 @@ class MetricsPool:
 
     async def _offer(self, judge: Judge) -> str:
         """Answer the adder from now on. Returns why the answer is a refusal, or an empty text."""
+        from p2pfl.rounds.sums.contributor import Contributor, SumRules  # noqa: PLC0415 - as in __init__
+
         found = await asyncio.to_thread(getattr, judge, "predictions")
         refusal, totals = "", np.zeros(0)
         if isinstance(found, str):
@@ -151,6 +153,8 @@ class MetricsPool:
 
     async def _add(self) -> Quality | None:
         """Add the totals of all sites, and tell them the result."""
+        from p2pfl.rounds.sums.adder import SumAdder  # noqa: PLC0415 - as in __init__
+
         node, sites, quality = self._node, self._sites(), None
         try:
             self._count = len(sites)

@@ -25,7 +25,8 @@ def repeated_share(held_out: Sequence[Shard], trained: Sequence[Shard]) -> float
     stored = any(shard.dataset.store is not None for shard in trained)
     if stored or not 0 < numbers <= _MAX_NUMBERS or not any(map(len, held_out)):
         return None
-    return float(np.isin(_hashes(held_out), _hashes(trained)).mean())
+    wanted, known = _hashes(held_out), np.sort(_hashes(trained))
+    return float((known.take(known.searchsorted(wanted), mode="clip") == wanted).mean())  # np.isin loads numpy.ma
 
 
 def _hashes(shards: Sequence[Shard]) -> npt.NDArray[np.uint64]:

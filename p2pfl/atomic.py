@@ -34,8 +34,10 @@ def whole_file(path: Path, *, durable: bool = True, shared: bool = False, replac
             part.replace(path)
         else:
             path.hardlink_to(part)  # atomic like a rename, but fails if another process was faster
-    finally:
+            part.unlink()
+    except BaseException:
         part.unlink(missing_ok=True)  # frees space on a full disk
+        raise
     if durable:
         sync(path.parent)
 

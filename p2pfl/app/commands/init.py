@@ -21,8 +21,7 @@ from p2pfl.app.course.options import parse
 from p2pfl.app.course.own_data import names_function
 from p2pfl.app.site.policy_file import POLICY, TEMPLATE
 from p2pfl.data.specs import DataSpec, is_table
-from p2pfl.data.tables.ratings import find_ratings
-from p2pfl.data.tables.survey import Decision, public_values, repeated_ids, survey
+from p2pfl.data.tables.decision import Decision
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.privacy.protocols.exact import MIN_MASKED
@@ -213,6 +212,8 @@ def _with_noise(settings: _Settings, epsilon: float, given: Mapping[str, Any]) -
     proposed.append(Decision("privacy.epsilon", epsilon, "For the whole run. Further runs on these rows add to it."))
     proposed += [_LINEAR] * (is_of_table or "data.source" not in kept)
     if is_of_table:
+        from p2pfl.data.tables.survey import public_values  # noqa: PLC0415 - loads polars
+
         spec = msgspec.convert(_tables(kept)["data"], DataSpec)
         for each in public_values(Path(spec.source), spec, MIN_ROWS):
             before = kept["data.drop"].reason if each.field == "drop" and "data.drop" in kept else ""
@@ -234,6 +235,8 @@ def _with_noise(settings: _Settings, epsilon: float, given: Mapping[str, Any]) -
 
 def _person_notes(settings: _Settings) -> list[str]:
     """A note for each dropped id that repeats, unless the course protects persons."""
+    from p2pfl.data.tables.survey import repeated_ids  # noqa: PLC0415 - loads polars
+
     spec = msgspec.convert(_tables(settings)["data"], DataSpec)
     return [
         f"values of {name!r} repeat, but epsilon covers single rows, not persons with several; if the column names "
@@ -260,6 +263,9 @@ def _of_table(path: Path, given: Mapping[str, Any], algorithm: str) -> Sequence[
     spec = msgspec.convert({**given, "source": str(path)}, DataSpec)
     if not (path.is_file() and is_table(path)) or spec.text_column or spec.task == "language":
         return ()
+    from p2pfl.data.tables.ratings import find_ratings  # noqa: PLC0415 - loads polars
+    from p2pfl.data.tables.survey import survey  # noqa: PLC0415 - the same
+
     if find_ratings(path, spec):
         return ()
     of_tables = ALGORITHMS[algorithm].of_tables

@@ -6,9 +6,8 @@ import math
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -17,10 +16,11 @@ import polars as pl
 from p2pfl.data.names import listed, matches
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, read_grid
+from p2pfl.data.tables.decision import Decision
 from p2pfl.data.tables.features import MISSING, Column, is_of_names, read_columns
 from p2pfl.data.tables.numerals import GAPS
 
-__all__ = ["Decision", "public_values", "repeated_ids", "survey"]
+__all__ = ["public_values", "repeated_ids", "survey"]
 
 _LABELS = ("label", "labels", "target", "class", "outcome", "diagnosis", "result", "y")
 """Usual names of the column to predict."""
@@ -37,15 +37,6 @@ _CELLS = 1 << 26  # numbers in the one-hot encoding of one column
 _MAX_DIGITS = 12  # of a range that is written as whole numbers
 _WORDS = 4  # in the average cell of free text
 _SHARED = 10  # rows that share the average value of a category
-
-
-@dataclass(frozen=True, slots=True)
-class Decision:
-    """The value of a setting, and the reason for it."""
-
-    field: str
-    value: Any
-    reason: str
 
 
 def survey(path: Path, spec: DataSpec, *, label: str | None) -> list[Decision]:

@@ -9,8 +9,6 @@ from typing import ClassVar
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.compression.entropy import ENTROPY
 from p2pfl.learn.compression.pipeline import Ef21, ErrorFeedback, Stage, Transform, chain
-from p2pfl.learn.compression.quantize import bfloat16, codebook, float16, qsgd, sign, uniform
-from p2pfl.learn.compression.sparsify import low_rank, random_k, top_k
 from p2pfl.learn.params import Layout
 
 __all__ = ["CompressSpec", "DownSpec", "UpSpec"]
@@ -76,6 +74,11 @@ class DownSpec:
         return chain(numel, *self._stages(layout, unbiased=True))
 
     def _stages(self, layout: Layout | None, *, unbiased: bool) -> list[Callable[[int], Stage]]:
+        if self.lossless:
+            return []
+        from p2pfl.learn.compression.quantize import bfloat16, codebook, float16, qsgd, sign, uniform  # noqa: PLC0415 - few courses compress
+        from p2pfl.learn.compression.sparsify import low_rank, random_k, top_k  # noqa: PLC0415 - the same
+
         stages: list[Callable[[int], Stage]] = []
         if self.select == "top-k":
             stages.append(top_k(self.fraction))

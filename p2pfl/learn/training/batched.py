@@ -110,11 +110,13 @@ def _train(chain: LinearChain, fits: Sequence[Fit], width: int) -> Fetch:
     done = _progress(fits, parts, losses)
     cohort = _Cohort(chain, store, parts, StepCoefficients.of(fits[0]), () if done.steps else origins)
     objective = objective_of(loss, fits[0].shard.dataset.y, chain.outputs)
+    training, clients, running = cohort, len(fits), losses
     for x, targets in itertools.islice(plan.batches(), done.steps, None):
-        clients = len(x)
-        training = cohort.first(clients)
+        if x.shape[0] < clients:
+            clients = x.shape[0]
+            training, running = cohort.first(clients), losses[:clients]
         for _ in range(spec.repeat):
-            losses[:clients] += training.step(x, targets, objective)
+            running.add_(training.step(x, targets, objective))
         if spec.follow:
             training.follow(spec.follow)
         done.add((), ())
@@ -244,7 +246,6 @@ class _Cohort:
             for at, layer in enumerate(chain.layers)
             if isinstance(layer, Dense | Convolution) and any(map(self._trains, layer.entries))
         )
-        self._clients = len(parts[0].weight)
         factors = {layer.weight for layer in chain.layers if isinstance(layer, Dense) and self._trains(layer.weight)}
         self._origins = {at: origin for at, origin in enumerate(origins) if at in factors}  # to be copied later
         for at, origin in enumerate(origins):
@@ -253,8 +254,6 @@ class _Cohort:
 
     def first(self, clients: int) -> _Cohort:
         """The first `clients` clients: the others have finished their steps."""
-        if clients == self._clients:
-            return self
         return _Cohort(self._chain, self._store, [part.first(clients) for part in self._parts], self._descent)
 
     def step(self, x: Tensor, targets: Targets, objective: Objective) -> Tensor:
@@ -413,7 +412,7 @@ class _Plan:
         share, counts, all_rows = present / self.counts.clamp(min=1).unsqueeze(2), self.counts, self.rows
         if not self.y.is_cpu:
             present, share, all_rows = upload(present, device), upload(share, device), upload(all_rows, device)
-        active = [sum(steps > at for steps in self.steps) for at in range(self.steps[0])]
+        active = self.counts.count_nonzero(1).tolist()
         for first in range(0, len(active), several := max(1, GATHER // (width * len(self.steps)))):
             some, clients = slice(first, first + several), active[first]
             rows = all_rows[some, :clients]

@@ -196,7 +196,11 @@ _HEAVY = ("torch", "numpy", "aiohttp")
         ("status", ("torch", "prometheus_client", "p2pfl.node.node")),
         full("predict", ("aiohttp", "p2pfl.rounds.vertical.parties")),
         full("simulate", ("aiohttp", "p2pfl.rounds.sums.engine", "p2pfl.rounds.streaming.streamer")),
-        full("node", ("p2pfl.app.commands.simulate", "p2pfl.rounds.vertical.tree_active")),
+        full("node", ("p2pfl.app.commands.simulate", "p2pfl.rounds.vertical.tree_active", "p2pfl.rounds.gossip.node")),
+        full("node", ("p2pfl.rounds.sums.messages", "p2pfl.rounds.election.messages", "p2pfl.node.overlay.messages")),
+        full("init", ("polars", "p2pfl.node.node")),
+        full("data", ("p2pfl.node.node",)),
+        full("fuzz", ("p2pfl.node.overlay.overlay", "p2pfl.rounds.finish.agreeing")),
     ],
 )
 def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: tuple[str, ...]) -> None:
@@ -237,3 +241,17 @@ assert "torch" not in sys.modules
 """
     done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+def test_a_plain_simulation_loads_nothing_that_only_other_courses_need(tmp_path: Path) -> None:
+    program = """
+import sys
+from p2pfl.app.commands.main import main
+assert main(["simulate", "digits", "--course.rounds", "1"]) == 0
+print(*sys.modules)
+"""
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True)
+    loaded = set(done.stdout.splitlines()[-1].split())
+    ours = ("rounds.sums.messages", "rounds.gossip.synchronous", "node.overlay", "learn.compression.quantize")
+    assert "p2pfl.rounds.server.server" in loaded
+    assert not loaded & {"aiohttp", "polars", "typeguard", "rich.progress", *(f"p2pfl.{name}" for name in ours)}

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-__all__ = ["Activation", "elu", "gelu", "leaky_relu", "logistic", "relu", "sigmoid", "silu", "tanh"]
+__all__ = ["Activation", "elu", "gelu", "leaky_relu", "log_softmax", "logistic", "relu", "sigmoid", "silu", "tanh"]
 
 _aten = torch.ops.aten
 
 
 @dataclass(frozen=True, slots=True)
 class Activation:
-    """An elementwise function."""
+    """A function of each element, or of each example's row."""
 
     name: str
     forward: Callable[[Tensor], Tensor]  # may overwrite its input where `backward` does not need it
@@ -68,6 +68,15 @@ def elu(alpha: float) -> Activation:
         "elu",
         lambda z: torch.where(z > 0, z, z.expm1().mul_(alpha)),
         lambda d, _, a: _aten.elu_backward.default(d, alpha, 1.0, 1.0, True, a),
+    )
+
+
+def log_softmax() -> Activation:
+    """The logarithm of the softmax of each row. torch computes every row separately, in both directions."""
+    return Activation(
+        "log_softmax",
+        lambda z: torch.log_softmax(z, 2),
+        lambda d, _, a: _aten._log_softmax_backward_data.default(d, a, 2, a.dtype),
     )
 
 

@@ -1,6 +1,8 @@
 """Detects modules that are a chain of layers, by passing a symbol through their forward.
 
 A chain has linear layers and activations. Small convolutions and pooling may come before its first linear layer.
+Only such a chain may read the shape of an example, or use log_softmax: other models that do so keep the tier, and with
+it the bits, that they had in 0.2.0.
 
 Each operation on the symbol is recorded, however the module is written or nested. An operation that a chain cannot have
 ends the search, and is given as the reason. torch.fx could do the same. But it replaces methods of nn.Module while it
@@ -11,13 +13,14 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Never
 from weakref import ref
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
@@ -26,7 +29,17 @@ from torch.overrides import TorchFunctionMode
 from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import Layout
 from p2pfl.learn.seeded import seeded
-from p2pfl.learn.training.batched_activations import Activation, elu, gelu, leaky_relu, relu, sigmoid, silu, tanh
+from p2pfl.learn.training.batched_activations import (
+    Activation,
+    elu,
+    gelu,
+    leaky_relu,
+    log_softmax,
+    relu,
+    sigmoid,
+    silu,
+    tanh,
+)
 from p2pfl.learn.training.batched_images import (
     Convolution,
     Flattening,
@@ -42,6 +55,7 @@ from p2pfl.learn.training.batched_images import (
 __all__ = ["Dense", "LinearChain", "chain_of"]
 
 _MAX_PRODUCTS = 750_000  # multiplications in the convolutions of one example; with more, torch's own are as fast
+_READS_SHAPE = "its forward looks at an example's shape, which torch.flatten(x, 1) would not need"
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +237,7 @@ class _Trace:
     in_images: bool = False  # whether `layers` end between an Unflattening and a Flattening
     flattens: bool = False
     flat_to: int | None = None  # the size of a flat example that the forward has written down
+    needs_images: str = ""  # the reason why this is no chain, unless it has convolutions or pooling
 
     def chain(self, end: object) -> LinearChain:
         if not isinstance(end, _Symbol) or end.at != len(self.layers):
@@ -231,6 +246,8 @@ class _Trace:
         if not dense:
             raise _NoChain("it has no linear layer")
         images = any(isinstance(layer, Unflattening) for layer in self.layers)
+        if self.needs_images and not images:
+            raise _NoChain(self.needs_images)
         found = LinearChain(tuple(self.layers), self.flattens, self.layout, self.example if images else ())
         used = [at for layer in found.weighted for at in layer.entries]
         if len(set(used)) < len(used):
@@ -273,7 +290,7 @@ class _Symbol(_Opaque, what="a value"):
 
     def __getattr__(self, name: str) -> Any:
         if name == "shape":
-            return _Shape()
+            return _Shape(self)
         if name in _METHODS:
             _check_mode()
             return partial(_METHODS[name], self)
@@ -295,12 +312,30 @@ def _check_mode() -> None:
 
 
 class _Shape(_Opaque, what="the batch's shape"):
-    """Stands for a batch's shape. A forward may only read the number of examples from it."""
+    """Stands for a batch's shape. The number of examples is a symbol, and the sizes of an example are numbers."""
 
-    def __getitem__(self, dim: object) -> _Rows:
-        if dim != 0:
-            raise _NoChain("its forward looks at an example's shape")
-        return _Rows()
+    def __init__(self, x: _Symbol) -> None:
+        self._trace = x.trace
+        self._sizes = x.trace.shape if x.at == len(x.trace.layers) else ()  # empty: not known
+
+    def __getitem__(self, dim: int | slice) -> Any:
+        if dim == 0:
+            return _Rows()
+        found = tuple(self)[dim]
+        is_size = isinstance(found, tuple) and not any(isinstance(size, _Rows) for size in found)
+        return torch.Size(found) if is_size else found
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter((_Rows(), *self._read()))
+
+    def __len__(self) -> int:
+        return 1 + len(self._read())
+
+    def _read(self) -> tuple[int, ...]:
+        if not self._sizes:
+            raise _NoChain(_READS_SHAPE)
+        self._trace.needs_images = _READS_SHAPE
+        return self._sizes
 
 
 def _name_of(func: Callable[..., Any]) -> str:
@@ -328,6 +363,9 @@ def _flatten(x: _Symbol, start_dim: int = 0, end_dim: int = -1) -> _Symbol:
 
 def _reshape(x: _Symbol, *shape: Any) -> _Symbol:
     trace, (rows, *sizes) = x.trace, shape[0] if len(shape) == 1 else shape
+    if any(isinstance(size, np.integer) for size in sizes):  # from numpy.prod
+        sizes = [int(size) for size in sizes]
+        trace.needs_images = trace.needs_images or "its forward reshapes by numpy's integers, and not by Python's"
     by_rows = (isinstance(rows, _Rows) or rows == -1) and all(isinstance(size, int) for size in sizes)
     if by_rows and len(sizes) == 1:
         trace.flat_to = None if sizes[0] == -1 else sizes[0]
@@ -431,8 +469,8 @@ def _pooled(x: _Symbol, window: Window, **kind: bool) -> _Symbol:
     return x.then(ImagePooling(window, shape, **kind))
 
 
-def _size(x: _Symbol, dim: int | None = None) -> _Rows | _Shape:
-    return _Shape() if dim is None else _Shape()[dim]
+def _size(x: _Symbol, dim: int | None = None) -> Any:
+    return _Shape(x) if dim is None else _Shape(x)[dim]
 
 
 def _dropout(x: _Symbol, p: float = 0.5, training: bool = True, inplace: bool = False) -> _Symbol:
@@ -471,6 +509,14 @@ def _leaky_relu(x: _Symbol, negative_slope: float = 0.01, inplace: bool = False)
     return x.then(leaky_relu(negative_slope))
 
 
+def _log_softmax(x: _Symbol, dim: int | None = None, dtype: object = None, _stacklevel: int = 0) -> _Symbol:
+    after_linear = any(isinstance(layer, Dense) for layer in x.trace.layers)
+    if not after_linear or dim not in (None, 1, -1) or dtype is not None:
+        raise _NoChain("its forward uses log_softmax in another way than over the outputs of a linear layer")
+    x.trace.needs_images = "its forward uses log_softmax, which the loss cross_entropy does not need"
+    return x.then(log_softmax())
+
+
 _METHODS: Mapping[str, Callable[..., Any]] = {
     "flatten": _flatten,
     "view": _reshape,
@@ -480,6 +526,7 @@ _METHODS: Mapping[str, Callable[..., Any]] = {
     "relu": _relu,
     "tanh": _tanh,
     "sigmoid": _sigmoid,
+    "log_softmax": _log_softmax,
 }
 _FUNCTIONS: Mapping[Any, Callable[..., _Symbol]] = {
     functional.linear: _linear,
@@ -501,6 +548,8 @@ _FUNCTIONS: Mapping[Any, Callable[..., _Symbol]] = {
     functional.gelu: _gelu,
     functional.elu: _elu,
     functional.leaky_relu: _leaky_relu,
+    torch.log_softmax: _log_softmax,
+    functional.log_softmax: _log_softmax,
 }
 _HARMLESS = (
     *("device", "dim", "dtype", "is_floating_point", "is_leaf", "layout", "ndim", "numel", "requires_grad", "shape"),

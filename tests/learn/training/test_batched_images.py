@@ -1,10 +1,12 @@
 """Convolutions and pooling in the cohort tier, against autograd. A client's bits never depend on the other clients."""
 
+import math
 import random
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
@@ -224,3 +226,68 @@ def test_the_shape_and_the_settings_choose_the_tier(
     model, spec = bound(make, images(shape)), TrainSpec(**given)
     assert tier_of(model, spec).name == tier
     assert (former_tier(model, spec) is None) == (tier != "cohort")
+
+
+class Habitual(nn.Module):
+    """A network that flattens by `flat`, and ends in `end`. Without `convolves`, it is a single linear layer."""
+
+    def __init__(self, flat: Callable[[Tensor], Tensor], end: Callable[[Tensor], Tensor], convolves: bool) -> None:
+        super().__init__()
+        self.flat, self.end = flat, end
+        self.first = nn.Sequential(nn.Conv2d(2, 4, (3, 1)), nn.ReLU(), nn.MaxPool2d(2)) if convolves else nn.Identity()
+        self.last = nn.Linear(24 if convolves else 72, 10)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.end(self.last(self.flat(self.first(x))))
+
+
+def unpacking(x: Tensor) -> Tensor:
+    rows, channels, height, width = x.shape
+    return x.reshape(rows, channels * height * width)
+
+
+FLAT, LOGITS = nn.Flatten(), nn.Identity()
+HABITS = [
+    (lambda x: x.view(-1, math.prod(x.size()[1:])), LOGITS, functional.cross_entropy),
+    (lambda x: x.view(-1, x.shape[1] * x.size(2) * x.size(-1)), LOGITS, functional.cross_entropy),
+    (lambda x: x.view(-1, np.prod(x.shape[1:])), LOGITS, functional.cross_entropy),
+    (lambda x: torch.reshape(x, (-1, x.shape[1:].numel())), LOGITS, functional.cross_entropy),
+    (unpacking, LOGITS, functional.cross_entropy),
+    (FLAT, lambda z: functional.log_softmax(z, dim=1), functional.cross_entropy),
+    (FLAT, nn.LogSoftmax(-1), functional.nll_loss),
+    (FLAT, lambda z: z.log_softmax(1), functional.nll_loss),
+]
+
+
+@pytest.mark.parametrize(("flat", "end", "loss"), HABITS)
+def test_habits_of_tutorials_train_in_a_cohort_but_only_with_images(
+    flat: Callable[[Tensor], Tensor], end: Callable[[Tensor], Tensor], loss: Callable[..., Tensor]
+) -> None:
+    dataset, spec = images((2, 6, 6)), TrainSpec(batch_size=5)
+    torch.manual_seed(0)
+    model, linear = (Model.of(Habitual(flat, end, each), loss, dataset.x, dataset.y) for each in (True, False))
+    assert (tier_of(model, spec).name, former_tier(model, spec).name) == ("cohort", "plain")
+    assert (tier_of(linear, spec).name, former_tier(linear, spec)) == ("plain", None)
+    fits = clients(model, dataset, spec, [13, 5, 9, 7, 6, 11, 8])
+    for work, found in zip(fits, together(chain(model), fits), strict=True):
+        assert_same(found, together(chain(model), [work])[0])
+        assert_like_autograd(found, work)
+    assert_like_autograd(together(chain(model), [replace(fits[0], accelerator=Accelerator(DEVICE))])[0], fits[0])
+
+
+@pytest.mark.parametrize(
+    ("flat", "end", "reason"),
+    [
+        (lambda x: x.view(-1, math.prod(x.size()) // 3), LOGITS, "the batch's size"),
+        (lambda x: x.flatten(1) if x.shape[:2] != (7, 4) else x.flatten(1).relu(), LOGITS, "the batch's size"),
+        (lambda x: x.flatten(1) if x.shape[-4] > 1 else x, LOGITS, "the batch's size"),
+        (lambda x: x.view(-1, x.shape[2] * x.shape[3]), LOGITS, "pieces of 6"),
+        (lambda x: x.flatten(1).view(-1, x.shape[1]), LOGITS, "an example's shape"),
+        (lambda x: x.log_softmax(1).flatten(1), LOGITS, "log_softmax"),
+        (FLAT, nn.LogSoftmax(0), "log_softmax"),
+    ],
+)
+def test_habits_that_involve_the_batch_are_no_chain(
+    flat: Callable[[Tensor], Tensor], end: Callable[[Tensor], Tensor], reason: str
+) -> None:
+    assert reason in chain_of(Habitual(flat, end, convolves=True), (2, 6, 6))

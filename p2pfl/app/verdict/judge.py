@@ -29,7 +29,8 @@ from p2pfl.learn.evaluation.outputs import predictions_of
 from p2pfl.learn.evaluation.predictions import Predictions, lead_of
 from p2pfl.learn.evaluation.repeats import repeated_share
 from p2pfl.learn.evaluation.totals import Quality, quality_of
-from p2pfl.learn.training.flops import sketched_flops
+from p2pfl.learn.training.flops import longest_flops
+from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.rounds.learner import Learner
 
 __all__ = ["Judge", "Pooled"]
@@ -43,6 +44,7 @@ _MAX_OUTPUTS = 20_000_000  # for all held-out rows
 _MAX_OWN_MODELS = 1000
 
 _SAMPLE = 2000  # training rows that are measured to find out why a model is bad
+_LEAST_SAMPLE = 50  # if fewer are affordable, none are measured
 _UNBALANCED = 0.75  # the accuracy of guessing
 _COMPARED = 64  # examples of two stores
 
@@ -155,14 +157,18 @@ class Judge:
         return [self.setup.dataset.train]
 
     @cached_property
-    def _flops(self) -> float:
-        """The operations for training on one example; infinite for a large model."""
+    def _forward_flops(self) -> float:
+        return self._flops(backward=False)
+
+    def _flops(self, *, backward: bool) -> float:
+        """The operations for the longest example; infinite for a large model."""
         model = self.setup.model
         if model.layout.numel > _MAX_NUMBERS:
             return math.inf
         if self.setup.config.train.function or not len(self.setup.dataset.train_indices):
-            return 6.0 * model.layout.numel  # as in linear layers
-        return sketched_flops(model, self.setup.dataset)
+            return (6.0 if backward else 2.0) * model.layout.numel  # as in linear layers
+        datasets = [self.setup.dataset, *(rows.dataset for rows in self._trained)]
+        return longest_flops(model, [*dict.fromkeys(datasets)], backward=backward)
 
     def _obstacle(self) -> str:
         """Why the final model is not measured here; empty if it is."""
@@ -186,7 +192,7 @@ class Judge:
             return "each client has its own model, but no held-out rows of its own; set partition.consistent = true"
         if not rows:
             return "the clients have models of their own" if self._is_personal else "this node has no held-out rows"
-        costly = rows * self._flops / 3 > _MAX_FLOPS or rows * len(setup.dataset.classes) > _MAX_OUTPUTS
+        costly = rows * self._forward_flops > _MAX_FLOPS or rows * len(setup.dataset.classes) > _MAX_OUTPUTS
         return "measuring would take long; p2pfl evaluate does it" if costly and self.compare != "always" else ""
 
     # -- the quality -------------------------------------------------------------------------------------------------
@@ -259,25 +265,37 @@ class Judge:
 
     def _affords(self) -> bool:
         """Whether the models for the comparison are cheap to train, or the user wants them in any case."""
+        if self.compare == "always":
+            return True
         config, twice = self.setup.config, 2 if len(self._sites) > 1 else 1
         steps = [(twice * steps_of(site, config.course.rounds), site.train) for site in self._sites]
-        flops = self._flops * sum(count * spec.batch_size for count, spec in steps)
-        real = self._has_own_files or config.partition.scheme == "natural"
-        cheap = sum(count for count, _ in steps) <= (_MAX_STEPS if real else _MAX_TRIAL_STEPS) and flops <= _MAX_FLOPS
-        return self.compare == "always" or (cheap and not any(spec.function for _, spec in steps))
+        most = _MAX_STEPS if self._has_own_files or config.partition.scheme == "natural" else _MAX_TRIAL_STEPS
+        if sum(count for count, _ in steps) > most or any(spec.function for _, spec in steps):
+            return False
+        evaluated = [rows for site in self._sites if (rows := self._compared_on(site))] * 2
+        evaluated += [rows for _, rows in self._measured if len(self._sites) > 1]
+        left = _MAX_FLOPS - self._forward_flops * sum(map(len, evaluated))
+        trained = sum(count * spec.batch_size for count, spec in steps)
+        # The forward pass comes first, because the count of a backward pass takes much memory in a large model.
+        return trained * self._forward_flops <= left and trained * self._flops(backward=True) <= left
+
+    def _compared_on(self, site: Learner) -> Shard | None:
+        """The rows on which a site's two models are compared: its own, or else the common ones."""
+        return self._held_out(site) or (None if self._is_personal or len(self._measured) > 1 else self._measured[0][1])
 
     def _comparison(self, models: list[Tensor], by: str) -> Comparison:
         """`models`: that of each site alone, and then perhaps the one from all rows."""
-        model, gains = self.setup.model, []
-        for site, alone in zip(self._sites, models, strict=False):
-            own = self._held_out(site)
-            if rows := own or (None if self._is_personal or len(self._measured) > 1 else self._measured[0][1]):
+        model, gains, last = self.setup.model, [], self.setup.config.course.rounds - 1
+        for number, (site, alone) in enumerate(zip(self._sites, models, strict=False), 1):
+            Pulse().report(TrainingBeat(last, "evaluation", number, len(models)))
+            if rows := self._compared_on(site):
                 ours, theirs = (predictions_of(p, model, rows) for p in (self.own.get(site.seat, self.params), alone))
                 metric = "accuracy" if by == "auc" and len(np.unique(ours.targets)) < 2 else by
                 values = ours.value(metric), theirs.value(metric), lead_of(ours, theirs, metric)
-                gains.append(SiteGain(site.seat, metric, *values, len(rows), own is not None))
+                gains.append(SiteGain(site.seat, metric, *values, len(rows), self._held_out(site) is not None))
         if len(models) == len(self._sites):
             return Comparison(tuple(gains))
+        Pulse().report(TrainingBeat(last, "evaluation", len(models), len(models)))
         pooled = Predictions.joined([predictions_of(models[-1], model, rows) for _, rows in self._measured])
         return Comparison(tuple(gains), pooled.value(by))
 
@@ -316,7 +334,11 @@ class Judge:
         if isinstance(self.predictions, str) or not self._trained:
             return None, False
         model, params, rows = self.setup.model, self._measured[-1][0], self._trained[-1]
-        rows = replace(rows, indices=rows.indices[:: 1 + len(rows) // _SAMPLE])
+        flops = 0.0 if self.compare == "always" else 3 * self._forward_flops  # for a row, in the three passes below
+        sample = _SAMPLE if flops * _SAMPLE <= _MAX_FLOPS else int(_MAX_FLOPS / flops)
+        if sample < min(len(rows), _LEAST_SAMPLE):
+            return None, False
+        rows = replace(rows, indices=rows.indices[:: 1 + len(rows) // max(1, sample)])
         before, after = (evaluate(each, model, rows).loss for each in (model.initial, params))
         return quality_of(predictions_of(params, model, rows)), not after <= before + abs(before) / 2
 

@@ -14,10 +14,12 @@ import torch
 from torch.utils.flop_counter import flop_registry
 
 from p2pfl.data.dataset import Dataset
+from p2pfl.data.stores.fields import Fields, Uneven
+from p2pfl.data.tokens import PADDING
 from p2pfl.learn.model import Model
 from p2pfl.learn.uncompiled_mode import UncompiledMode
 
-__all__ = ["sketched_flops", "training_flops"]
+__all__ = ["longest_flops", "sketched_flops", "training_flops"]
 
 aten = torch.ops.aten
 _PRODUCTS = {aten.mm, aten.addmm, aten.bmm, aten.baddbmm}  # their last two operands are the factors
@@ -29,18 +31,45 @@ def training_flops(model: Model, dataset: Dataset, batch_size: int) -> float:
 
     The result does not depend on the training backend. Raises the same errors as the model and its loss.
     """
-    return _counted(model, dataset, max(2, batch_size), _Counter())
+    return _counted(model, dataset, dataset.train_indices[: max(2, batch_size)], _Counter())
 
 
 def sketched_flops(model: Model, dataset: Dataset) -> float:
     """The same for a batch of two, without computing its large matrix products, which takes little time."""
-    return _counted(model, dataset, 2, _Counter(sketch=True))
+    return _counted(model, dataset, dataset.train_indices[:2], _Counter(sketch=True))
 
 
-def _counted(model: Model, dataset: Dataset, examples: int, counter: _Counter) -> float:
-    batch = model.task.batch(dataset.train, dataset.train_indices[:examples], 0)
+def longest_flops(model: Model, datasets: Sequence[Dataset], *, backward: bool) -> float:
+    """A sketch for the longest example of some data sets, because a batch is padded to its longest.
+
+    If examples have no lengths, it is that of the first data set's first training rows. Without `backward`, only the
+    forward pass counts, which keeps no activations in memory.
+    """
+    dataset, rows, most = datasets[0], datasets[0].train_indices[:2], 0
+    for each in datasets:
+        if len(lengths := _lengths(each)) and (longest := int(lengths.max())) > most:
+            dataset, rows, most = each, lengths.argmax().repeat(model.least), longest
+    return _counted(model, dataset, rows, _Counter(sketch=True), backward=backward)
+
+
+def _lengths(dataset: Dataset) -> torch.Tensor:
+    """The number of tokens or places in each row; empty if no row is padded."""
+    x, store = dataset.x, dataset.store
+    if isinstance(store, Fields):
+        uneven = [field.lengths(x) for field in store.tensors.values() if isinstance(field, Uneven)]
+        return torch.stack(uneven).sum(0) if uneven else torch.empty(0)
+    has_tokens = store is None and x.dim() == 2 and x.dtype == torch.int32
+    return x.ne(PADDING).sum(1) if has_tokens else torch.empty(0)
+
+
+def _counted(model: Model, dataset: Dataset, rows: torch.Tensor, counter: _Counter, *, backward: bool = True) -> float:
+    batch = model.task.batch(dataset.train, rows, 0)
     with model.using(model.initial.clone(), training=True) as weights, counter:
-        torch.autograd.grad(model.loss_of(batch), weights, allow_unused=True)
+        if backward:
+            torch.autograd.grad(model.loss_of(batch), weights, allow_unused=True)
+        else:
+            with torch.no_grad():
+                model.loss_of(batch)
     return float(counter.total) / batch.weight
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import doctest
+import logging
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,9 +24,11 @@ from p2pfl.app.verdict import findings
 from p2pfl.app.verdict.judge import Judge
 from p2pfl.compute.inline import Inline
 from p2pfl.learn.evaluation.totals import Quality
+from p2pfl.learn.training.pulse import PULSE
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.loop import run_virtual
 from tests.app.host.kit import patients
+from tests.learn.kit import save_tokenizer
 
 
 def config(**tables):
@@ -214,3 +217,46 @@ def test_terminal_report_and_page_tell_the_same(tmp_path: Path, monkeypatch, cap
     compared = comparison_of(read_all([Path("runs/local"), Path("runs/fedavg")]), Goal())
     assert "local" not in compared.sentence and "partition.consistent" in compared.detail
     assert "held-out auc" in [column.title for column in compared.columns]
+
+
+class Reader(torch.nn.Module):
+    """A text classifier with a frozen body of 2,048 operations for each token. It counts the tokens of evaluations."""
+
+    evaluated = 0
+
+    def __init__(self):
+        super().__init__()
+        self.body, self.head = torch.nn.Linear(32, 32).requires_grad_(False), torch.nn.Linear(32, 2)
+
+    def forward(self, x):
+        x = x[:, : int(x.ge(0).sum(1).max())] if x.dim() == 2 else x[..., 0]
+        Reader.evaluated += 0 if self.training else x.numel()
+        return self.head(self.body(x.ge(0).float()[..., None].expand(-1, -1, 32).contiguous()).mean(1))
+
+
+@pytest.mark.parametrize("kind", ["texts", "uneven"])
+@pytest.mark.parametrize(("rows", "measures", "compares"), [(3, False, False), (20, True, False), (400, True, True)])
+def test_auto_stays_within_its_budget_with_a_few_long_examples(tmp_path, monkeypatch, kind, rows, measures, compares):
+    lengths = [200 if at > 5 and at % 2 else 2 for at in range(40)]
+    tables = {"partition": {"scheme": "iid"}, "model": {"name": f"{__name__}:Reader"}}
+    tables |= {"course": {"rounds": 1}, "train": {"steps": 1, "batch_size": 1}}
+    if kind == "texts":
+        lines = (f"{'to ' * length},{at // 2 % 2}" for at, length in enumerate(lengths))
+        (tmp_path / "a.csv").write_text("\n".join(["text,label", *lines]))
+        data = {"source": str(tmp_path / "a.csv"), "text": "text", "tokenizer": str(save_tokenizer(tmp_path))}
+        setup = prepare(config(**tables, data=data | {"window": 200}))
+    else:
+        examples = [{"x": torch.ones(length, 1), "label": at // 2 % 2} for at, length in enumerate(lengths)]
+        setup = prepare(config(**tables), data=examples)
+    monkeypatch.setattr("p2pfl.app.verdict.judge._MAX_FLOPS", rows * 200 * 2048)
+    monkeypatch.setattr(Reader, "evaluated", 0)
+    verdict = run_virtual(Judge(setup, Inline(), setup.model.initial, {}).verdict())
+    assert (Reader.evaluated > 0, bool(verdict["comparison"]["sites"])) == (measures, compares)
+    assert Reader.evaluated <= rows * 200
+
+
+def test_the_evaluations_of_a_comparison_report_their_progress(caplog):
+    with caplog.at_level(logging.DEBUG, PULSE.name):
+        judged(sites(noisy))
+    beats = [record.beat for record in caplog.records if record.name == PULSE.name]
+    assert [beat[2:] for beat in beats if beat.unit == "evaluation"][-4:] == [(1, 4), (2, 4), (3, 4), (4, 4)]

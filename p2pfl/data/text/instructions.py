@@ -42,7 +42,7 @@ def read_instructions(spec: DataSpec, given: Given | None = None) -> Dataset:
         path = Path(spec.source).expanduser()
         there = f"data.source: there is no file or folder {path}; the path is relative to {Path.cwd()}"
         require(path.exists(), there)
-        name, source, parts = path.stem, str(path), read_records(path)
+        name, source, parts = path.stem, str(path), _records(path)
     else:
         name, source = given.name.rpartition(":")[2], given.name
         try:
@@ -74,6 +74,22 @@ def read_instructions(spec: DataSpec, given: Given | None = None) -> Dataset:
         cut = f"{long} of {len(found)} examples are longer than data.window ({spec.window} tokens) and are cut off"
         notes.append(f"{cut}{f'; {lost} of them lose their whole answer and are left out' * (lost > 0)}")
     return _packed(name, examples, spec, encoder.get_vocab_size(), notes)
+
+
+def _records(path: Path) -> Split:
+    """The records of a file or folder. A .txt file without instructions gets the advice for plain text."""
+    if path.suffix.lower() != ".txt":
+        return read_records(path)
+    try:
+        parts = read_records(path)
+        Columns(str(path), parts[0][0] if parts[0] else ())
+    except ConfigError as error:
+        raise ConfigError(
+            f"with data.tokenizer, data.source is read as a table of instructions ({str(error).partition(';')[0]}); "
+            'if it is plain text, save it in a .jsonl file with a line {"text": "..."} for each passage, and set '
+            "data.text to 'text'"
+        ) from error
+    return parts
 
 
 def _conversations(source: str, parts: Split, spec: DataSpec) -> tuple[list[Conversation], list[tuple[str, bool]]]:

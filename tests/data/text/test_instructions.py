@@ -211,3 +211,17 @@ def test_records_in_memory(words: str) -> None:
     assert parts.test_indices.tolist() == [3]
     with pytest.raises(ConfigError, match=r"gives a int; instructions are a list of dicts"):
         load_dataset(spec, given=Given(5, "./mine.py:chats"))
+
+
+@pytest.mark.parametrize("text", ["to be\nor, not\nto be\n", "to\nbe\nor\nnot\n", "to be or not to be"])
+def test_plain_text_with_a_tokenizer_gets_advice_that_works(words: str, tmp_path: Path, text: str) -> None:
+    (tmp_path / "plain.txt").write_text(text)
+    with pytest.raises(ConfigError, match=r"data.tokenizer.*plain.txt.*\.jsonl.*data.text"):
+        loaded(tmp_path / "plain.txt", words)
+    assert len(loaded(lines(tmp_path / "plain.jsonl", *[{"text": text}] * 5), words, text="text").train) >= 4
+
+
+def test_a_txt_file_may_be_a_table_of_instructions(words: str, tmp_path: Path) -> None:
+    (tmp_path / "pairs.txt").write_text("prompt\tanswer\n" + "to be\tor not\n" * 5)
+    pairs = lines(tmp_path / "pairs.jsonl", *[{"prompt": "to be", "answer": "or not"}] * 5)
+    assert loaded(tmp_path / "pairs.txt", words).y.equal(loaded(pairs, words).y)

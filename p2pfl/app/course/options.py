@@ -152,6 +152,9 @@ def parse_course(
     typed, code = last_value("--course.name", arguments), _all("--code", arguments)
     code += [name for each in defaults.values() for name in getattr(each, "code", ())]
     config = read_config(file, typed, last_value("--world.profile", arguments), check=False, code=code)
+    origin = file if file.exists() else f"the example {file}"
+    note = f"The defaults shown are the values of {origin}. docs/course-files.md has the defaults of a course file."
+    page = replace(page or HelpPage(), note=note)
     parsed = parse(options[type(config.course)], arguments, program, options(config=config, **defaults), page)
     check_config(parsed.config)  # and not the file alone: an option may resolve a conflict in it
     refuse_code_from_elsewhere(file, config, (*code, *([typed] if typed else [])), parsed.config)

@@ -17,11 +17,11 @@ __all__ = ["EXIT_CODES", "Exit", "at_last", "exit_of", "leaving"]
 
 EXIT_CODES = """\
 exit codes:
-    0   done, or stopped as asked
+    0   done, or a node was stopped as asked
     1   failed
     2   a mistake in the options or files: correct it before you start again
    75   no link to any peer for too long; the state is saved, so start again
-  130   interrupted twice, or while loading, and ended at once"""
+  130   interrupted; for a running node, only after a second signal"""
 
 _LAST: ContextVar[list[Callable[[], None]]] = ContextVar("last")  # functions that run when this process ends
 

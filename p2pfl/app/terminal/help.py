@@ -47,6 +47,8 @@ class HelpPage:
     """The command with its arguments, if they are not in the program's name."""
     about: str = ""
     """The description; by default the docstring of the options."""
+    note: str = ""
+    """A paragraph after the options, such as the origin of their defaults."""
     written: Mapping[str, str] = field(default_factory=dict)
     """The common options as the page shows them, and their meanings. With these, `first` needs no dataclass, whose
     module may take seconds to load."""
@@ -75,6 +77,7 @@ class HelpPage:
         else:
             common = [each for name in names for each in options if each.name == f"--{name}"]
             parts += [*about, _listed("common options:", common, short, brief=True)]
+        parts += [_filled(self.note)] if self.note else []
         if names:
             parts.append(_more(", ".join(tables), f"There is no table {topic!r}. " if topic and not chosen else ""))
         return "\n\n".join(parts) + "\n"

@@ -56,6 +56,15 @@ def test_help_of_a_course_shows_its_own_fields_with_the_values_of_the_file(capsy
     assert "(default: 0.2)" in said
 
 
+@pytest.mark.parametrize(("course", "origin"), [([], "the example digits"), ([DIGITS], DIGITS)])
+def test_help_names_the_course_whose_values_it_shows(
+    course: list[str], origin: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["simulate", *course, "--help"])
+    assert f"values of {origin}." in " ".join(capsys.readouterr().out.split())
+
+
 MISTAKES = {
     ("simulat", DIGITS): "there is no command 'simulat'",
     ("simulate",): "the course file is missing",

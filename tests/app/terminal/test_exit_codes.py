@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import sys
+from contextvars import Context
 from pathlib import Path
 
 import pytest
@@ -86,7 +87,7 @@ def test_the_last_act_comes_after_all_others_and_then_the_process_ends(
 
 def test_it_is_done_at_once_where_the_process_is_not_ours_to_end() -> None:
     done: list[str] = []
-    at_last(lambda: done.append("it"))
+    Context().run(at_last, lambda: done.append("it"))  # another test may have run the program in this process
     assert done == ["it"]
 
 

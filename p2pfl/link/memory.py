@@ -316,7 +316,7 @@ class MemoryLink:
     relay = ""
     suite = ""  # nothing is encrypted
     arriving = 0  # packets come whole
-    peer: MemoryLink  # the other end
+    peer: MemoryLink  # the other end, until both have ended and nothing is under way
 
     def __init__(self, near: MemoryTransport, far: MemoryTransport, channel_id: bytes, *, initiator: bool) -> None:
         self.local = near.peer_id
@@ -424,7 +424,7 @@ class MemoryLink:
 
     def cut(self, reason: str = "") -> None:
         """Break the link. Packets on their way are lost, and both ends get LinkTruncated with the reason."""
-        for end in (self, self.peer):
+        for end in (self, self.peer) if hasattr(self, "peer") else ():
             end.abort(LinkTruncated(f"the link to {end.remote[:10]} was cut{reason and ': '}{reason}"))
 
     def die(self, *, silently: bool) -> None:
@@ -471,7 +471,10 @@ class MemoryLink:
                 self.peer._context.run(self.peer._take, item, size)
             self.peer.abort(LinkTruncated(f"decryption failed: bytes were {self.harm} on the way"))
             return
-        self.peer._context.run(self.peer._take, item, size)
+        other = self.peer
+        other._context.run(other._take, item, size)
+        if self._error is not None and other._error is not None and not (self._wire or other._wire):
+            del self.peer, other.peer  # a simulation rarely collects garbage, and each round may leave a million links
 
     def _begin(self, receiver: Receiver) -> None:
         if self._dead:

@@ -14,6 +14,7 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import NoUpdates
+from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import UpdateMissing
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.sim.calls import Switchboard
@@ -160,3 +161,17 @@ def test_a_client_that_waits_for_its_request_costs_less_than_3_kb(monkeypatch):
     finally:
         tracemalloc.stop()
     assert 500 < sizes[0] / 2000 < 3000
+
+
+@pytest.mark.parametrize("world", ["usual", "deadline", "offline", "lost links"])
+def test_a_round_leaves_no_links_for_the_garbage_collector(world, monkeypatch):
+    links, join, alive = WeakSet(), MemoryNetwork.join, []
+
+    def noted(*ends):
+        links.update(made := join(*ends))
+        return made
+
+    monkeypatch.setattr(MemoryNetwork, "join", noted)
+    simulate(course(50, **WORLDS[world]), ended=lambda done: alive.append(len(links)))
+    assert len(alive) == 3
+    assert max(alive) < 10

@@ -198,8 +198,6 @@ class LanguageModel(_Pretrained):
         adapters = _adapters(base, checkpointing, rank=rank, **settings)
         model = _load("AutoModelForCausalLM", pretrained, base)
         super().__init__(model, adapters, base, checkpointing)
-        rates = (value for name, value in text_settings(model).to_dict().items() if "drop" in name)
-        self._has_dropout = any(isinstance(rate, float) and rate > 0 for rate in rates)
         nested = text_settings(model) is not model.config
         self._marks_text = nested and "token_type_ids" in inspect.signature(model.forward).parameters
         if not has_position_table(model):
@@ -224,12 +222,12 @@ class LanguageModel(_Pretrained):
 
         Padding at the end of a row changes nothing, because no real token attends to it. Padding between tokens
         separates examples that share a row: each of them sees only itself. Positions that are padding in all rows
-        are not computed, except in a training with dropout, whose draws depend on the shape.
+        are not computed, except in a training, whose last bits and random draws depend on the shape.
         """
         width, rows = tokens.shape[1], tokens.cpu()  # waits for a device, as the shapes depend on the tokens
         self.check_tokens(rows)
         packed = is_packed(rows)
-        if not (self.training and self._has_dropout and (packed or width <= self.longest)):
+        if not (self.training and (packed or width <= self.longest)):
             used = 1 + int(rows.ge(0).any(0).cumsum(0).argmax())
             tokens, rows = tokens[:, :used], rows[:, :used]
         if not packed:

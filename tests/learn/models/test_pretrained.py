@@ -232,9 +232,11 @@ def test_a_classifier_pads_each_batch_to_its_longest_text_and_evaluates_by_lengt
     torch.testing.assert_close(together, torch.cat([module(row[None]) for row in tokens]))
 
 
-def test_a_language_model_computes_each_batch_only_up_to_its_longest_text(llama: str) -> None:
-    module, widths = made("language-model", texts(), llama, 2).module.train(), []
+def test_a_language_model_evaluates_each_batch_only_up_to_its_longest_text_and_trains_on_all(llama: str) -> None:
+    module, widths = made("language-model", texts(), llama, 2).module.eval(), []
     module.model.register_forward_pre_hook(lambda _, inputs: widths.append(inputs[0].shape[1]))
     logits, whole = module(functional.pad(ROWS[1:3], (0, 30), value=PADDING)), module(ROWS[:3])
     assert (widths, logits.shape[2]) == ([5, 6], 36)
     torch.testing.assert_close(logits[:, :, :5], whole[1:, :, :5])
+    module.train()(functional.pad(ROWS[1:3], (0, 30), value=PADDING))
+    assert widths[-1] == 36, "another shape would change the last bits of a released course"

@@ -33,7 +33,7 @@ from p2pfl.wire.session import Failed, Session
 __all__ = ["Switchboard"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
-_WAVE = 64  # seats whose roles are made together, which takes half the time of making them one by one
+_WAVE = 256  # seats whose roles are made together, which takes half the time of making them one by one
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
 """Asks sleeping seats once each, so that a round of a million clients holds only the few that work at the same time.
 
-A request passes the usual link, session, codec and handlers. But the roles of a seat are made when the request arrives,
-and are dropped when the reply has left. Before and after that, the seat costs only its link. The packets are those of a
-node that is dialled, asked and dismissed, so all virtual times are the same.
+A request passes the usual link, session, codec and handlers. But the roles of the seats are made in waves, as the
+requests arrive, and each is dropped when its reply has left. Before and after that, a seat costs only its link. The
+packets are those of a node that is dialled, asked and dismissed, so all virtual times are the same.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from p2pfl.wire.session import Failed, Session
 __all__ = ["Switchboard"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
-_WAVE = 256  # seats whose roles are made together, which takes half the time of making them one by one
+_WAVE = 256  # seats whose roles are made together, which is faster than making each for its request
 
 
 @dataclass(frozen=True, slots=True)

@@ -281,7 +281,10 @@ class World:
         """Make the roles of a sleeping seat, for one request."""
         dispatch = Dispatch(partial(self._report, number))
         dispatch.private = ()  # as on every node in memory
-        dispatch.add(self.play(number, Device(self.devices, self.seed, number, self._backlog)))
+        try:
+            dispatch.add(self.play(number, Device(self.devices, self.seed, number, self._backlog)))
+        except Exception as error:  # noqa: BLE001 - a link calls this, so a task must raise it to end the run
+            self._group.create_task(_raise(error))
         return dispatch
 
     def _report(self, number: int, event: Event) -> None:
@@ -367,6 +370,10 @@ class World:
             self.wire.forget(seat.node.id)
             self._register.drop(number)
             vars(seat.node).clear()  # breaks reference cycles, since garbage collection would cost 10% more time
+
+
+async def _raise(error: Exception) -> None:
+    raise error
 
 
 async def _enter(node: Node) -> None:

@@ -17,6 +17,7 @@ from p2pfl.errors import NoUpdates
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import UpdateMissing
 from p2pfl.rounds.server.client import Trainer
+from p2pfl.sim import calls
 from p2pfl.sim.calls import Switchboard
 
 
@@ -115,6 +116,13 @@ def test_a_failing_client_is_reported_as_by_a_whole_node(monkeypatch):
     assert all("seat 1" in reason and "no disk" in reason for _, reason in missing)
 
 
+def test_a_role_that_cannot_be_made_ends_the_run_with_its_error(monkeypatch):
+    setup = course()
+    monkeypatch.setattr(Trainer, "__init__", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        simulate(setup)
+
+
 def test_updates_do_not_wait_for_a_client_that_has_failed(monkeypatch):
     fail_in_seat_1(monkeypatch)
     waiting, place = [], WeightedMean.place
@@ -140,11 +148,13 @@ def at_each_request(monkeypatch, note):
 
 
 def test_only_the_clients_at_work_have_roles(monkeypatch):
-    roles, at_once = WeakSet(), []
-    at_each_request(monkeypatch, lambda trainer: (roles.add(trainer), at_once.append(len(roles))))
+    roles, at_once, make = WeakSet(), [], Trainer.__init__
+    monkeypatch.setattr(Trainer, "__init__", lambda self, *given: roles.add(self) or make(self, *given))
+    monkeypatch.setattr(calls, "_WAVE", 20)
+    at_each_request(monkeypatch, lambda trainer: at_once.append(len(roles)))
     simulate(course(200, course={"rounds": 1}, network={"coordinator_mbps": 100}))
     assert len(at_once) == 200
-    assert max(at_once) < 10, "a request takes 0.4 ms to leave, and a client 2 ms to train"
+    assert 20 <= max(at_once) < 20 + 10, "a request takes 0.4 ms to leave, and a client 2 ms to train"
 
 
 def test_a_client_that_waits_for_its_request_costs_less_than_3_kb(monkeypatch):
@@ -156,6 +166,7 @@ def test_a_client_that_waits_for_its_request_costs_less_than_3_kb(monkeypatch):
             tracemalloc.stop()
 
     at_each_request(monkeypatch, measure)
+    monkeypatch.setattr(calls, "_WAVE", 1)
     try:
         simulate(course(2000, course={"rounds": 1}), made=lambda server: tracemalloc.start())
     finally:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.utils import _pytree as pytree
+from torch.utils._mode_utils import no_dispatch
 from torch.utils.backend_registration import _DummyBackendModule, _setup_privateuseone_for_python_backend
 
 __all__ = ["BACKEND", "DEVICE", "PretendTensor", "plug_in"]
@@ -23,6 +24,7 @@ aten = torch.ops.aten
 _CROSSING = {aten._to_copy.default, aten.copy_.default}  # operations between devices
 _READING = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}  # the host needs a value, or a size
 _INDEXED = {aten.index, aten.index_put_, aten.index_put, aten._index_put_impl_}  # CUDA takes indices from the CPU here
+_RESHAPING = {aten.squeeze_, aten.unsqueeze_, aten.t_, aten.transpose_}  # in place
 _FILLING = {"fill", "masked_fill", "index_fill", "index_put", "_index_put_impl", "_foreach_mul", "_foreach_div"}
 
 
@@ -174,6 +176,9 @@ def _compute(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return args[0]
     inner_args, inner_kwargs = pytree.tree_unflatten([_inner(each) for each in flat], spec)
     found = func(*inner_args, **inner_kwargs)
+    if func.overloadpacket in _RESHAPING:
+        with no_dispatch():
+            func(*args, **kwargs)  # changes only the shape of the wrapper
     assert all(each.shape == each.inner.shape for each in here), f"{func} resizes; add it to those made on the host"
     if device.type == "cpu":
         return found

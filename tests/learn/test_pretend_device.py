@@ -89,3 +89,9 @@ def test_ranges_and_identities_are_made_on_the_device() -> None:
     for make in (partial(torch.arange, 3), partial(torch.arange, 1, 7, 2.0), partial(torch.eye, 2)):
         made = make(device=DEVICE)
         assert (made.device, made.shape, made.tolist()) == (DEVICE, make().shape, make().tolist())
+
+
+def test_a_shape_that_changes_in_place_changes_on_the_device() -> None:
+    matrix = torch.ones(2, 3, device=DEVICE)
+    assert (torch.ones(2, device=DEVICE) @ matrix).shape == (3,)
+    assert matrix.t_().unsqueeze_(0).shape == (1, 3, 2)

@@ -1,4 +1,4 @@
-"""A client's own minimum requirements for secure aggregation, which no course can lower."""
+"""The gate through which a site enters every sum: its own minimum requirements, which no course can lower."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["Floors"]
 
 @dataclass(frozen=True, slots=True)
 class Floors:
-    """A client's minimum requirements for a session, whatever the course says. Raises ConfigError.
+    """A site's minimum requirements for a sum, whatever the course says. Raises ConfigError.
 
     `admits` decides whether the node with an id may take part. A node that is not admitted could be the server itself.
     """
@@ -37,6 +37,10 @@ class Floors:
     """The id of the server, which may be on the list too."""
     min_rows: int = 0
     """The fewest rows behind a value that a method on tables publishes; 0: only the course's own limit."""
+    needs_masks: bool = False
+    """Whether the site's policy or its course promises that no node sees the site's own share of a sum."""
+    forbids_single_rows: bool = False
+    """Whether no total may have fewer than `min_rows` rows behind it, even for the node that adds."""
 
     def __post_init__(self) -> None:
         require(self.min_cohort >= 3, f"min_cohort is {self.min_cohort}; it must be at least 3, or a sum hides nothing")
@@ -51,13 +55,25 @@ class Floors:
         """The number of these members that count for `min_cohort`."""
         return len(peers) - (not self.counts_server and self.server in peers)
 
-    def check(self, roster: SessionRoster) -> None:
-        """Raise AggregationAborted for a list of clients that does not meet these requirements."""
-        strangers = tuple(peer for peer in roster.peers if not self.admits(peer))
-        if strangers:
+    def admit(self, peers: Collection[str], *, masked: bool = True, rows: int | None = None) -> None:
+        """Raise AggregationAborted unless this site may add to a sum over these peers.
+
+        `rows`: the rows or persons behind its share; None if they are checked when it trains, or noise protects them.
+        """
+        if rows is not None and rows < self.min_rows and (self.needs_masks or self.forbids_single_rows):
+            raise AggregationAborted("this site adds to a sum only with the rows that its min_rows asks for")
+        if not masked:
+            if self.needs_masks:
+                raise AggregationAborted(f"this site adds only to a masked sum of at least {self.min_cohort} sites")
+            return
+        if strangers := tuple(peer for peer in peers if not self.admits(peer)):
             raise AggregationAborted("is on the list of clients, but is not admitted here", culprits=strangers)
-        if (count := self.counted(roster.peers)) < self.min_cohort:
+        if (count := self.counted(peers)) < self.min_cohort:
             raise AggregationAborted(f"{count} clients are on the list, but this client asks for {self.min_cohort}")
+
+    def check(self, roster: SessionRoster) -> None:
+        """`admit` for a session of secure aggregation, which has a threshold too."""
+        self.admit(roster.peers)
         plan = roster.plan
         if not self.accepts(plan, server_holds=self.server in roster):
             raise AggregationAborted(

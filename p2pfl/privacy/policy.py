@@ -25,8 +25,15 @@ class Policy:
     """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over at least three
     sites besides the hub. `noise`: they leave only with differential privacy."""
     min_rows: int | None = None
-    """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. The
-    default is 10. Without a policy file or this option, a course without a secure sum only causes a warning."""
+    """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
+    data.person, it counts persons. The default is 10. Without a policy file or this option, a course without a secure
+    sum only causes a warning."""
+    person: str = ""
+    """The column of this site's table that names the person of each row. A course that does not have it as data.person
+    is refused."""
+    single_rows: bool = False
+    """Accept a course whose totals can show single rows, such as `boost` without noise. Otherwise a site with `require`
+    or `min_rows` refuses it, and any other site asks on a terminal."""
     columns: tuple[str, ...] = ()
     """The columns of this site's table that may be used. All others are left out. Empty: all may be used."""
     values: tuple[str, ...] = ()
@@ -84,7 +91,21 @@ class Policy:
         usual = Floors()
         cohort = usual.min_cohort if self.min_cohort is None else self.min_cohort
         threshold = usual.min_threshold if self.min_threshold is None else self.min_threshold
-        return Floors(cohort, threshold, self.sessions_per_hour, counts_server=not self.sum_rules, min_rows=self.rows)
+        return Floors(
+            cohort,
+            threshold,
+            self.sessions_per_hour,
+            counts_server=not self.sum_rules,
+            min_rows=self.rows,
+            needs_masks=bool(self.sum_rules),
+            forbids_single_rows=bool(self.row_rule),
+        )
+
+    @property
+    def row_rule(self) -> str:
+        """The rule that forbids totals of single rows; empty if there is none, or if `single_rows` allows them."""
+        given = "min_rows" if self.min_rows is not None and self.min_rows > 1 else ""
+        return "" if self.single_rows else f'require = "{self.require}"' if self.require else given
 
     @property
     def sum_rules(self) -> list[str]:

@@ -57,11 +57,7 @@ class FedGcSettings(FedAvgSettings):
     @property
     def exposed(self) -> str:
         """Notes for the user about what others learn in this course."""
-        return (
-            "the server sees each single update, and can infer training data\n"
-            f"the server and all other clients get the embeddings of {self.projections} single examples in each round, "
-            "and can test which examples they are of"
-        )
+        return "the server sees each single update, and can infer training data"
 
 
 def _filled(projections: Tensor, rows: int) -> Tensor:

@@ -75,10 +75,7 @@ class FedSageSettings(FedAvgSettings):
     @property
     def exposed(self) -> str:
         """Notes for the user about what others learn in this course."""
-        return (
-            "the server and all clients get this node's generator and embeddings of its nodes, which imitate its data\n"
-            "any of them can send a generator whose gradient shows the features of this node's nodes"
-        )
+        return "the server sees each single update; all clients get this node's generator, which imitates its data"
 
 
 class Staged(Payload):

@@ -65,13 +65,6 @@ class CoxSettings(RegressionSettings):
             f"{_UNMASKED}; choose the baseline 'site' or the privacy 'masked', or accept it with course.min_rows = 0",
         )
 
-    @property
-    def exposed(self) -> str:
-        """A note for the user on what others can learn."""
-        if self.baseline == "common" and self.min_rows <= 1:
-            return "with exact times, whoever adds the sums can read single rows from the totals, in spite of masks"
-        return super(CoxSettings, self).exposed
-
 
 class CoxLearner(RegressionLearner):
     """The method `cox`."""

@@ -64,15 +64,6 @@ class TreeSettings(TableSettings):
         """The share that is drawn for a label of classes, or of numbers."""
         return self.column_share
 
-    @property
-    def exposed(self) -> str:
-        """A note for the user on what others can learn."""
-        whose = "the totals of all sites" if self.privacy == "masked" else "the sums of each single site"
-        return (
-            f"whoever adds the sums sees {whose} for each node and bin; in deep nodes many bins hold one row, and show "
-            "its label and its path; min_rows limits only the leaves of the result"
-        )
-
 
 class TreeQuestion(Struct):
     """Asks for the histograms of some nodes of the growing trees. Without nodes, it asks for the metrics."""

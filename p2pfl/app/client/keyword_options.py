@@ -67,6 +67,8 @@ class NodeKeywords(TypedDict, total=False):
     seeds: Literal["auto", "secret", "course"]
     unequal_sums: bool
     site_statistics: bool
+    single_rows: bool
+    person: str
     min_cohort: int
     min_threshold: float
     sessions_per_hour: int

@@ -11,9 +11,11 @@ from rich.console import Console
 
 from p2pfl.app.course.build import Setup, attack_notes, data_notes, prepare, privacy_notes
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import is_course_file, load_config, with_topology
+from p2pfl.app.course.config import is_course_file, load_config, to_mapping, with_topology
 from p2pfl.app.course.options import add_code
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
+from p2pfl.app.site.exposure import exposure_notes
+from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.console import table, writing
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, require
@@ -150,7 +152,8 @@ def check_command(arguments: list[str]) -> int:
             draw = check.draw_svg if options.to.suffix == ".svg" else check.draw
             options.to.write_text(draw(flow), encoding="utf-8")
         sys.stdout.write(f"drawn in {options.to}\n")
-    for note in () if config is None else (*code_notes(config), *privacy_notes(config), *attack_notes(config)):
+    rows = [] if config is None else exposure_notes(Terms(to_mapping(config)))
+    for note in () if config is None else (*code_notes(config), *privacy_notes(config), *rows, *attack_notes(config)):
         sys.stdout.write(f"note: {one_line(note)}\n")
     for problem in flow.problems:
         sys.stderr.write(f"error: {problem}\n")

@@ -44,6 +44,8 @@ from p2pfl.app.simulation.missing_lines import MissingLines
 from p2pfl.app.simulation.profile import Profile, profile_table, profiling
 from p2pfl.app.simulation.report import figures_of
 from p2pfl.app.simulation.run import Outcome, simulate
+from p2pfl.app.site.exposure import exposure_notes
+from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.console import Display, spread_table, table
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
@@ -280,7 +282,8 @@ def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoi
     display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
     tier = setup.former_tier if start.standing.former_tiers else setup.tier
     display.detail(f"training tier {tier}, computed by {compute!r}")
-    of_config = (code_notes(config), topology_notes(config), privacy_notes(config), attack_notes(config))
+    rows = exposure_notes(Terms(to_mapping(config)))
+    of_config = (code_notes(config), topology_notes(config), privacy_notes(config), rows, attack_notes(config))
     for note in chain(*of_config, compression_notes(config), data_notes(setup), training_notes(setup)):
         display.line(f"note: {note}")
     for warning in setup.noise_warnings:

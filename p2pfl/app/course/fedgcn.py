@@ -12,12 +12,15 @@ from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
+from p2pfl.privacy.floors import Floors
 from p2pfl.rounds.sums.neighbours import ADDER, NeighbourSite, serve_sites
 
 __all__ = ["with_neighbour_sums"]
 
 
-async def with_neighbour_sums(node: Node, setup: Setup, seat: int, journal: Journal) -> Setup:
+async def with_neighbour_sums(
+    node: Node, setup: Setup, seat: int, journal: Journal, floors: Floors | None = None
+) -> Setup:
     """The course of a host that has announced its seat, after the exchange. Raises ConfigError and CourseError."""
     config, shard = setup.config, setup.shards.get(seat)
     holders, site, terms = training_seats(config, setup.topology.union), None, None
@@ -27,7 +30,7 @@ async def with_neighbour_sums(node: Node, setup: Setup, seat: int, journal: Jour
         store = shard.dataset.store
         assert isinstance(store, LinkedStore), "`uses_graph` has checked it"
         terms = await asyncio.to_thread(NeighbourTerms, store, neighbours=config.partition.edges == "neighbours")
-        site = NeighbourSite(node, journal, terms, seat, holders)
+        site = NeighbourSite(node, journal, terms, seat, holders, floors)
     if seat == ADDER:
         await serve_sites(node, journal, holders, setup.dataset.input_shape[0], site)
     if site is None or terms is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +13,7 @@ import torch
 
 from p2pfl.app.course.config import Config
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.names import matches
+from p2pfl.data.names import matches, value_key
 from p2pfl.data.partition import partition
 from p2pfl.data.specs import DataSpec, SiteSpec, is_table
 from p2pfl.errors import require
@@ -74,7 +75,14 @@ def _read(spec: DataSpec, frame: Any) -> SiteTable:
     found = {name: _column(column, spec.categories.get(name, ())) for name, column in columns.items()}
     if spec.labels and (label := matches([spec.label], found).get(spec.label)):
         found[label] = replace(found[label].as_categories(), listed=spec.labels)
-    return SiteTable(found)
+    if not spec.person:
+        return SiteTable(found)
+    ids = columns[person := matches([spec.person], columns)[spec.person]]
+    keys = [int.from_bytes(hashlib.sha256(value_key(each).encode()).digest()[:8]) for each in ids.seen()]
+    persons = np.array(keys, np.uint64)[ids.codes(ids.seen(), "data.person")]
+    return SiteTable(
+        {name: each for name, each in found.items() if name != person or name == spec.group}, persons=persons
+    )
 
 
 def _column(column: Column, listed: Sequence[str]) -> SiteColumn:

@@ -97,7 +97,9 @@ class Enrolment:
         remembering = asyncio.create_task(remember(node, mark, enrolled.kept.folder))
         try:
             async with following(node, mark.run, enrolled.kept.journal, ()):
-                setup = await with_neighbour_sums(node, enrolled.setup, mark.seat, enrolled.kept.journal)
+                setup = await with_neighbour_sums(
+                    node, enrolled.setup, mark.seat, enrolled.kept.journal, self.options.floors
+                )
         finally:
             remembering.cancel()
         return replace(enrolled, setup=setup)

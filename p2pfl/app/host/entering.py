@@ -65,6 +65,8 @@ class Joiner:
             config = self.own_part(course)
             self._show(config, course)
             await self._vet(config, course, before)
+            if before is None:
+                await self.vetting.ask_user(terms_of(config), self.site.before_reading(config, self.options.seat))
             if self._is_bare(config):
                 return await self._join_bare(course, config, before)
             own = await self._seat(course, before)
@@ -237,7 +239,8 @@ class Joiner:
             raw = raw or await self.opener.prepared(config, seat, likeness_of(draft), describes=True)
             if not self.site.is_raw(raw):
                 raise CourseError("the hub asks for pooled statistics, but its course does not pool such data")
-            await JointPreparation(self.node, config, self.options, draft).contribute(raw.dataset, kept.journal)
+            floors = self.vetting.floors(terms_of(config), draft.run)
+            await JointPreparation(self.node, config, self.options, draft).contribute(raw.dataset, kept.journal, floors)
             kind = self.site.description(raw, seat)
         self.display.line(f"seat {kept.mark.seat} waits for the other sites, to prepare the data together")
         remembering = asyncio.create_task(remember(self.node, kept.mark, kept.folder))

@@ -223,7 +223,7 @@ class Founder:
         """Wait for the sites that begin the course, and prepare the data with them."""
         pooling, offers = JointPreparation(self.node, config, self.options, inquiry.course), inquiry.offers
         if raw is not None and seat in inquiry.holders:
-            await pooling.contribute(raw.dataset, journal)
+            await pooling.contribute(raw.dataset, journal, self.vetting.floors(terms_of(raw.config), journal.run))
             offers[seat] = Offer(self.node.id, inquiry.course.kind)
         present = await pooling.present(offers, len(inquiry.holders))
         return await pooling.agree(present, None if raw is None else raw.dataset)

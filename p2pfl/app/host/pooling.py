@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
@@ -21,6 +21,7 @@ from p2pfl.data.schema import DataKind
 from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
+from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
 
@@ -38,7 +39,7 @@ class JointPreparation:
     policy: Policy
     draft: CourseText
 
-    async def contribute(self, dataset: Dataset, journal: Journal) -> None:
+    async def contribute(self, dataset: Dataset, journal: Journal, floors: Floors) -> None:
         """Answer the hub's sum from these data. Raises ConfigError if this site has answered from others."""
         from p2pfl.rounds.sums.contributor import Contributor, SumRules  # noqa: PLC0415 - only courses that pool need sums
 
@@ -47,21 +48,11 @@ class JointPreparation:
         async def answer(question: bytes) -> Summand:  # the outline fixes the sum, so the hub has nothing to steer
             return Summand(reals=sums)
 
-        rules = SumRules(self.draft.registrar.__eq__, self._check)
+        floors = replace(floors, needs_masks=hides_figures(self.config))
+        rules = SumRules(self.draft.registrar.__eq__, floors=floors, rows=dataset.train.units)
         contributor = Contributor(self.draft.run, _TOPIC, self.node.transport.signer, rules, answer)
         contributor.remember_in(journal, table=_digest(sums))
         contributor.serve(self.node)
-
-    async def _check(self, sites: tuple[str, ...], masked: bool) -> None:
-        """A course that hides updates in a sum must hide these figures as well."""
-        if not hides_figures(self.config):
-            return
-        counted = [site for site in sites if not self.policy.sum_rules or site != self.draft.registrar]
-        least = self.policy.floors.min_cohort - (self.node.id == self.draft.registrar and len(counted) < len(sites))
-        if not masked or len(counted) < least:
-            raise CourseError(f"this site adds its statistics only to a masked sum of at least {least} sites")
-        if not all(site == self.node.id or self.node.transport.admits(site) for site in sites):
-            raise CourseError("the sum has a site that is not admitted here")
 
     async def present(self, offers: Mapping[int, Offer], holders: int) -> dict[int, Offer]:
         """Wait for the offers of as many linked sites as round 1 needs, and as a hidden sum needs."""

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack
 from dataclasses import asdict, replace
 from functools import partial
+from itertools import filterfalse
 from typing import Any
 
 from torch import Tensor
@@ -47,6 +48,7 @@ from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.method_results import result_figures
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.tracker_processes import tracked
+from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.status.of_setup import facts_of
 from p2pfl.app.terminal.exit_codes import at_last
@@ -68,6 +70,7 @@ from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
+from p2pfl.privacy.floors import Floors
 from p2pfl.rounds.algorithm import HoldsModel, HoldsResult
 from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.offload import HUGE, offload
@@ -150,7 +153,9 @@ class TrainerNode:
                     self._keep_models(enrolled, roles)
                     self._begin_status(enrolled, roles)
                     await self._enter(enrolled)
-                    pool = MetricsPool(node, enrolled.setup, enrolled.kept.journal, self._options.rows)
+                    pool = MetricsPool(
+                        node, enrolled.setup, enrolled.kept.journal, self._options.rows, self._floors(enrolled)
+                    )
                     played = await self._play(enrolled, roles, enrolment.site)
                     judge = self._judge(enrolled, played, roles)
                     pooled = await pool.pooled(judge) if judge else None
@@ -222,7 +227,8 @@ class TrainerNode:
         exposed: list[str] = []
         if seat in setup.shards or seat in setup.tables:
             strangers = stranger_notes(setup.config.course, self._options.policies) if seat else []
-            exposed = [*privacy_notes(setup.config), *strangers]
+            rows = exposure_notes(terms_of(setup.config))
+            exposed = [*privacy_notes(setup.config), *strangers, *filterfalse(self._vetting.has_warned, rows)]
         config = setup.config
         code, data = (
             ([], _bare_notes(setup, self._code)) if setup.is_bare else (code_notes(config), data_notes(setup.at(seat)))
@@ -241,15 +247,12 @@ class TrainerNode:
             compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))
         if secret := self._secret(enrolled):
             compute = SecretSeeds(compute, secret)
-        floors = self._options.floors
-        if terms_of(config).sums and (seat in setup.shards or seat in setup.tables):
-            floors = replace(floors, record=self._options.ledgers.sums(kept.mark.run, self.node.id))
-        return setup.roles(
-            seat,
-            compute,
-            journal=kept.journal,
-            floors=floors,
-        )
+        return setup.roles(seat, compute, journal=kept.journal, floors=self._floors(enrolled))
+
+    def _floors(self, enrolled: Enrolled) -> Floors:
+        setup, mark = enrolled.setup, enrolled.kept.mark
+        adds = mark.seat in setup.shards or mark.seat in setup.tables
+        return self._vetting.floors(terms_of(setup.config), mark.run) if adds else self._options.floors
 
     def _secret(self, enrolled: Enrolled) -> bytes:
         mark, code = enrolled.kept.mark, self._code

@@ -18,7 +18,7 @@ from p2pfl.app.host.resume import interrupted
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.runs.run_folder import RunMark, finished_trials
 from p2pfl.app.site.disclosures import barred
-from p2pfl.app.site.rules import Breach, SiteFacts, breaches, refuse
+from p2pfl.app.site.rules import Breach, SiteFacts, breaches, refuse, single_rows
 from p2pfl.app.site.search import AnnouncedTrial, trial_breaches
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.site.terms_page import terms_page
@@ -27,6 +27,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
 from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
+from p2pfl.privacy.floors import Floors
 
 __all__ = ["Vetting"]
 
@@ -57,10 +58,33 @@ class Vetting:
         refuse(found)
         self.node.dispatch.barred = barred(self.options, terms)
         for breach in found if site.seat is not None else ():
-            if breach.sentence not in self.warnings:
-                self.warnings.append(breach.sentence)
-                self.display.line(f"WARNING: {breach.sentence}")
-                self.display.row("warning", text=breach.sentence)
+            self._warn(breach.sentence)
+
+    async def ask_user(self, terms: Terms, site: SiteFacts) -> None:
+        """On a terminal, ask before this site joins a course that shows single rows. Raises PolicyError for a no."""
+        shown = [breach.sentence for breach in single_rows(self.options, terms, site)]
+        if not shown or site.own_course or self.options.search or not self.display.can_ask:
+            return
+        for sentence in shown:
+            self._warn(sentence)
+        if not await self.display.confirm("Take part all the same?"):
+            raise PolicyError("this site has not joined; --single-rows joins without the question", ("single_rows",))
+
+    def has_warned(self, note: str) -> bool:
+        """Whether a warning has said this already."""
+        return any(note in sentence for sentence in self.warnings)
+
+    def _warn(self, sentence: str) -> None:
+        if sentence not in self.warnings:
+            self.warnings.append(sentence)
+            self.display.line(f"WARNING: {sentence}")
+            self.display.row("warning", text=sentence)
+
+    def floors(self, terms: Terms, run: str) -> Floors:
+        """The gate for all sums of a run. Raises JournalError if the record of secure sums cannot be used."""
+        if not terms.sums:
+            return self.options.floors
+        return replace(self.options.floors, needs_masks=True, record=self.options.ledgers.sums(run, self.node.id))
 
     def check_change(self, terms: Terms, course: CourseText) -> None:
         """Raise PolicyError if a course would replace this node's unfinished run, and protects less.

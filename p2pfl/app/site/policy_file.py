@@ -30,6 +30,12 @@ require = "secure-sum"
 # The fewest distinct rows behind an update, a metric, a mean, or a value of a category.
 min_rows = 10
 
+# The column that names the person of each row. min_rows and epsilon then count persons, and the column never leaves.
+# person = "patient_id"
+
+# Accept a course whose totals can show single rows to whoever adds them, such as boost without noise.
+# single_rows = true
+
 # The columns that may be used. All others are left out. Without this line, all may be used.
 # columns = ["age", "pressure", "diagnosis"]
 

@@ -9,11 +9,12 @@ import msgspec
 from msgspec import Struct
 
 from p2pfl.app.course.catalogue import FLOWER, entry_of
+from p2pfl.app.site.exposure import DECLARED, method_exposure
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.policy import MIN_ROWS
 
-__all__ = ["PrivacyAnswer", "Viewpoint", "who_can_read"]
+__all__ = ["PrivacyAnswer", "Viewpoint", "as_sentence", "who_can_read"]
 
 _GUESSED = "Records can be guessed from an update."
 _SUMS = {
@@ -43,9 +44,6 @@ def _of_all(name: str) -> PrivacyAnswer:
     """The answer for an algorithm that can pass an update on to all nodes."""
     if name == "fts":
         return PrivacyAnswer("The server and all clients", "They get no model, but learn which settings suit its data.")
-    if name == "fedsage":
-        chosen = "They get a generator of its nodes, and can choose one whose gradient shows its features."
-        return PrivacyAnswer("The server and all clients", chosen)
     return PrivacyAnswer("Its neighbours, or all nodes", f"With compression or fragments, all get it. {_GUESSED}")
 
 
@@ -58,8 +56,8 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
     if ":" in name or name == FLOWER:
         code = "runs a Flower app" if name == FLOWER else "has an algorithm of its own"
         return PrivacyAnswer(detail=f"The course {code}, whose code decides what is sent.")
-    if (kind := entry_of(name).kind) in ("vertical", "tables"):
-        return _of_tables(config) if kind == "tables" else _of_columns(course)
+    if entry_of(name).kind == "tables" or name in DECLARED:
+        return _declared(Terms(config))
     if entry_of(name).receivers == "all":
         return _of_all(name)
     who = _receiver(course, view)
@@ -82,29 +80,32 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
     return PrivacyAnswer(who, f"{_GUESSED} {more}")
 
 
-def _of_columns(course: Mapping[str, Any]) -> PrivacyAnswer:
-    if course.get("name") == "vertical-statistics":
-        return PrivacyAnswer("Seat 0, in part", "It gets statistics of each column, and can read values if it cheats.")
-    if course.get("send") == "bins":
-        noise = ", with noise" if course.get("column_epsilon") else ""
-        return PrivacyAnswer("Seat 0, in part", f"It gets the range in which each value of each row lies{noise}.")
-    return PrivacyAnswer(
-        "The other parties, in part",
-        "Seat 0 learns values made of each row's columns. The others learn about the labels, and can read them if "
-        "they cheat.",
-    )
+def _declared(terms: Terms) -> PrivacyAnswer:
+    """The answer for a method that sends other numbers about rows than a trained model."""
+    if terms.family == "tables":
+        return _of_tables(terms)
+    exposure = DECLARED[terms.algorithm]
+    if terms.family != "vertical":
+        return PrivacyAnswer("The server and all clients", f"{as_sentence(exposure.sentence)} {_GUESSED}")
+    who = "Seat 0" if exposure.spares_hub or terms.sends_bins or not exposure.is_honest else "The other parties"
+    noise = " The ranges have noise." * bool(terms.sends_bins and terms.setting("column_epsilon", 0.0))
+    return PrivacyAnswer(f"{who}, in part", as_sentence(exposure.sentence) + noise)
 
 
-def _of_tables(config: Mapping[str, Any]) -> PrivacyAnswer:
-    course, who = config["course"], "Every site" if config.get("topology", {}).get("family") == "full" else "The server"
-    steers = "If it cheats, it can steer its questions towards single rows."
-    steers += " With course.sites, each site also tells its own counts and means." * (course.get("sites") is True)
-    steers += " With course.site_intercepts, totals show each site's sums." * (course.get("site_intercepts") is True)
-    if course.get("baseline") == "common" and course.get("min_rows") in (0, 1):
-        return PrivacyAnswer(who, "With exact times, it can read single rows from the totals, if all sites allow them.")
-    if course.get("privacy") != "masked":
-        return PrivacyAnswer(who, f"It sees the sums of each site, small cells included. {steers}")
-    return PrivacyAnswer("Nobody directly", f"{who} sees every total of all sites, small cells included. {steers}")
+def _of_tables(terms: Terms) -> PrivacyAnswer:
+    who = "Every site" if terms.all_add else "The server"
+    if (exposure := method_exposure(terms)) is None:
+        limit = ", unless other sites help it" * (terms.noise.mode == "ddp")
+        unit = "person" if terms.data.person else "row"
+        return PrivacyAnswer(f"{who}, with noise", f"Epsilon limits what it learns about each {unit}{limit}.")
+    sums = "every total of all sites" if terms.sums else "the sums of each site"
+    own = f" With {terms.own_sums}, it also gets each site's own counts and means." * bool(terms.own_sums)
+    return PrivacyAnswer(f"{who}, in part", f"It sees {sums}. {as_sentence(exposure.sentence)}{own}")
+
+
+def as_sentence(note: str) -> str:
+    """A note with a capital letter and a full stop."""
+    return f"{note[:1].upper()}{note[1:]}."
 
 
 def _sums_seen(course: Mapping[str, Any], who: str) -> str:

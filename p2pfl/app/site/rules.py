@@ -8,14 +8,16 @@ from dataclasses import dataclass, field
 
 import orjson
 
+from p2pfl.app.site.exposure import exposures
 from p2pfl.app.site.terms import WEAK_EPSILON, Terms
+from p2pfl.data.names import name_key
 from p2pfl.errors import PolicyError
 from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.secure_settings import HOOD
 
-__all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "protection_of", "refuse"]
+__all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "protection_of", "refuse", "single_rows"]
 
 _NOISE = 'require = "noise"'
 _NO_TORCH = "a client without torch cannot keep this rule, so install torch and join a course that does"
@@ -56,6 +58,8 @@ class SiteFacts:
     unlisted: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """By column: values that its description would need, but that must not leave. Even their number tells too much."""
     label: str = ""
+    person: str | None = None
+    """The site's own name for the course's data.person; None if it has no other."""
     doubtful_names: bool = False
     """Whether its description would have names of columns that may be the cells of a row."""
 
@@ -73,7 +77,7 @@ class Breach:
 def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
     sums = _table_sums if terms.family == "tables" else _sums
-    checks = (_abilities, _first_weights, sums, _noise, _rows, _columns, _values, _neighbour_sums)
+    checks = (_abilities, _first_weights, sums, _noise, _rows, single_rows, _person, _columns, _values, _neighbour_sums)
     return [breach for check in checks for breach in check(policy, terms, site)]
 
 
@@ -140,10 +144,8 @@ def _neighbour_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[B
     shown = f"{given}, so other sites get sums of the features of as few as two nodes of this site"
     for rule in policy.sum_rules:
         yield Breach(rule, f"the policy has {rule}, but {shown}; {fix}, or remove the rule")
-    if policy.rows > 2:
-        binding = policy.min_rows is not None or bool(terms.sums)
-        own = "allow it with --min-rows 2" if binding else "refuse it with --min-rows 10"
-        yield Breach("min_rows", f"min_rows is {policy.rows}, but {shown}; {fix}, or {own}", binding)
+    if terms.sums and policy.min_rows is None and not (policy.row_rule or policy.single_rows):
+        yield Breach("min_rows", f"the course has a secure sum, but {shown}; {fix}, or allow it with --single-rows")
 
 
 def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
@@ -160,12 +162,12 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
                 f"{_NO_TORCH if site.without_torch else fix}, or remove the rule",
             )
         return
-    rounds = terms.setting("rounds", 0)
-    if 0 < policy.sessions_per_hour < rounds:
+    sums = terms.setting("rounds", 0) + terms.pools + bool(terms.pooling)
+    if 0 < policy.sessions_per_hour < sums:
         yield Breach(
             "sessions_per_hour",
-            f"sessions_per_hour is {policy.sessions_per_hour}, but the course has {rounds} rounds, so this site sits "
-            "out the rounds above that limit, and these fail if too few sites remain; raise --sessions-per-hour",
+            f"sessions_per_hour is {policy.sessions_per_hour}, but the course has {sums} sums, so this site sits out "
+            "those above that limit, and these fail if too few sites remain; raise --sessions-per-hour",
             binding=False,
         )
     yield from _cohort(policy, terms, site)
@@ -280,6 +282,38 @@ def _rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
             own = f"allow it with --min-rows {max(1, int(count))}" if binding else "refuse it with --min-rows 10"
             rows = "1 row" if count == 1 else f"{count:g} rows"
             yield Breach("min_rows", f"min_rows is {policy.rows}, but {what} {rows}; {fix}, or {own}", binding)
+
+
+def single_rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """A refusal or a warning for each way in which nodes that keep to the protocol would see single rows."""
+    if not site.trains or policy.single_rows:
+        return
+    rule = policy.row_rule
+    in_the_clear = terms.family != "tables" and not terms.sums  # then its update shows more than a guarded total
+    for each in exposures(terms, strict=bool(rule)):
+        allowed = policy.rows <= each.fewest_rows and not policy.require
+        if allowed or not each.is_honest or (each.spares_hub and site.seat == 0) or (each.guarded and in_the_clear):
+            continue
+        ask = f"ask the hub {each.cure}, or " if each.cure else ""
+        if rule:
+            yield Breach(rule, f"the policy has {rule}, but {each.sentence}; {ask}allow it with --single-rows")
+        else:
+            own = "forbid it" if each.guarded else "refuse it"
+            yield Breach("single_rows", f"{each.sentence}; {ask}{own} with --min-rows {policy.rows}", binding=False)
+
+
+def _person(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    if not (policy.person and site.trains):
+        return
+    named = terms.data_of(site.seat).person
+    if site.own_code or site.without_torch:
+        yield Breach("person", "the policy has person, but your own code reads the data; use p2pfl join with --data")
+    elif name_key(site.person or named) != name_key(policy.person):
+        fix = "ask the hub to set data.person"
+        if named:
+            fix = f"if it means the same, give --column {shlex.quote(f'{named}={policy.person}')}"
+        counted = f"has data.person = {named!r}" if named else "counts rows, and not persons"
+        yield Breach("person", f"person is {policy.person!r}, but the course {counted}; {fix}")
 
 
 def _counts(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str, str]]:

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from p2pfl.app.course.identity import agreed_hash
 from p2pfl.app.site.disclosures import leaving
-from p2pfl.app.site.readers import who_can_read
+from p2pfl.app.site.exposure import exposures
+from p2pfl.app.site.readers import as_sentence, who_can_read
 from p2pfl.app.site.rules import Breach, SiteFacts
 from p2pfl.app.site.terms import Terms
 from p2pfl.privacy.policy import Policy
@@ -40,7 +41,7 @@ def terms_page(
     sections = {
         "The course": _course(terms, site),
         "What would leave this site": _leaving(terms, site),
-        "Who could read this site's update": _readers(terms, site, notes),
+        "Who could read this site's update": _readers(terms, site, policy, notes),
         f"The policy of this site{origin}": _rules(policy, site, found),
     }
     lines = []
@@ -120,7 +121,7 @@ def _is_server(terms: Terms, site: SiteFacts) -> bool:
     return terms.server_trains and site.seat == 0
 
 
-def _readers(terms: Terms, site: SiteFacts, notes: Sequence[str]) -> Iterator[str]:
+def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]) -> Iterator[str]:
     if not site.trains:
         yield "Nobody: it has none."
         return
@@ -132,6 +133,9 @@ def _readers(terms: Terms, site: SiteFacts, notes: Sequence[str]) -> Iterator[st
         )
     else:
         yield f"{answer.answer}. {answer.detail}"
+    for each in exposures(terms, strict=bool(policy.row_rule)):
+        if (sentence := as_sentence(each.sentence)) not in answer.detail:
+            yield sentence
     if terms.noise.plain:
         result = "result" if terms.family == "tables" else "trained model"
         yield f"No noise is added, so nothing limits what the {result} can tell about a single person."

@@ -26,6 +26,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.evaluation.totals import Quality, quality_from, totals_of, totals_size
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -52,9 +53,10 @@ class TakePooled(Request[PooledTaken], reveals=Reveals.POOLED):
 class MetricsPool:
     """The role of a host in a course with `metrics.pooled`. Make it before the run, and call `pooled` after it."""
 
-    def __init__(self, node: Node, setup: Setup, journal: Journal, min_rows: int) -> None:
-        self._node, self._setup, self._journal, self._min_rows = node, setup, journal, min_rows
+    def __init__(self, node: Node, setup: Setup, journal: Journal, min_rows: int, floors: Floors | None = None) -> None:
+        self._node, self._setup, self._journal = node, setup, journal
         self._terms = Terms(to_mapping(setup.config))
+        self._floors = floors or Floors(min_rows=min_rows, needs_masks=bool(self._terms.sums))
         self._masked = self._terms.pooling == "masked"
         self._seats = training_seats(setup.config, setup.topology.union)
         self._count = 0  # of the sites in the sum
@@ -101,14 +103,13 @@ class MetricsPool:
         refusal, totals = "", np.zeros(0)
         if isinstance(found, str):
             refusal = found
-        elif judge.distinct_rows < self._min_rows:
-            refusal = f"this site holds out fewer rows than its min_rows, {self._min_rows}; raise data.test_share"
+        elif judge.distinct_rows < (least := self._floors.min_rows):
+            refusal = f"this site holds out fewer rows than its min_rows, {least}; raise data.test_share"
         else:
             totals = await asyncio.to_thread(totals_of, found)
 
         async def check(sites: tuple[str, ...], masked: bool) -> None:
-            admitted = not self._terms.sums or all(map(node.transport.admits, set(sites) - {node.id}))
-            if refusal or masked != self._masked or not self._is_whole(sites) or not admitted:
+            if refusal or masked != self._masked or not self._is_whole(sites):
                 raise CourseError("this site does not take part in this sum")
             self._count = len(sites)
 
@@ -116,7 +117,9 @@ class MetricsPool:
             return Summand(reals={_TOPIC: totals})
 
         node = self._node
-        rules = SumRules(lambda peer_id: node.members.seat_of(peer_id) == _ADDER, check)
+        rules = SumRules(
+            lambda peer_id: node.members.seat_of(peer_id) == _ADDER, check, self._floors, judge.distinct_rows
+        )
         contributor = Contributor(self._journal.run, _TOPIC, node.transport.signer, rules, answer)
         try:
             contributor.remember_in(self._journal, hashlib.sha256(totals.tobytes()).hexdigest())

@@ -63,9 +63,18 @@ class SiteTable:
     """While the site answers: its place among the sites, by seat, from 0."""
     min_rows: int = 0
     """While the site answers: the limit of its policy."""
+    strict: bool = False
+    """While the site answers: whether its policy forbids totals with fewer rows than that, even for whoever adds."""
+    persons: NDArray[np.uint64] | None = None
+    """With data.person: a key for the person of each row, which follows from the id alone. No method reads the ids."""
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())).cells)
+
+    @property
+    def units(self) -> int:
+        """The number of persons, or of rows if the table names no persons."""
+        return len(self) if self.persons is None else len(np.unique(self.persons))
 
     def numbers(self, name: str) -> Numbers:
         """The numbers of a column in any spelling of its name; NaN if missing. Raises CourseError if it has none."""
@@ -76,9 +85,8 @@ class SiteTable:
 
     def take(self, rows: Counts | NDArray[np.bool_]) -> SiteTable:
         """The table with only these rows."""
-        return replace(
-            self, columns={name: replace(each, cells=each.cells[rows]) for name, each in self.columns.items()}
-        )
+        columns = {name: replace(each, cells=each.cells[rows]) for name, each in self.columns.items()}
+        return replace(self, columns=columns, persons=None if self.persons is None else self.persons[rows])
 
     def digest(self) -> str:
         """A hash of all cells."""
@@ -86,4 +94,6 @@ class SiteTable:
         for name, column in self.columns.items():
             hashed.update(msgspec.msgpack.encode((name, column.values, len(column.cells))))
             hashed.update(np.nan_to_num(column.cells, nan=np.inf).astype("<f8").tobytes())
+        if self.persons is not None:
+            hashed.update(self.persons.astype("<u8").tobytes())
         return hashed.hexdigest()

@@ -3,16 +3,14 @@
     async def answer(question: bytes) -> Summand:
         return Summand(counts={"age": [len(age)]}, reals={"age": [exact_sum(age, "age")]})
 
-    async def check(sites: tuple[str, ...], masked: bool) -> None:
-        if not masked or len(sites) < 5:
-            raise CourseError("this site gives only masked answers, among at least 5 sites")
-
-    rules = SumRules(lambda peer_id: peer_id == hub, check)
+    rules = SumRules(lambda peer_id: peer_id == hub, floors=Floors(min_cohort=5, needs_masks=True), rows=len(age))
     contributor = Contributor(run, "preparation", node.transport.signer, rules, answer)
     contributor.remember_in(journal, table=digest_of_the_rows)
     contributor.serve(node)
 
 A node may serve several topics at once. `withdraw` ends one. See adder.py for the other side.
+
+Every answer passes the site's `Floors` here, whatever its topic.
 
 Two totals that differ by one site, or by a few rows, would show the difference. So a contributor answers for one set of
 sites only, which its first answer fixes, and gives one answer to each question. With `remember_in`, the set of sites
@@ -24,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -33,6 +31,7 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.protocols.exact import PairMasks, Summand, SumWords
 from p2pfl.rounds.sums.history import QuestionHistory
 from p2pfl.rounds.sums.messages import (
@@ -67,9 +66,13 @@ class SumRules:
 
     may_ask: Callable[[str], bool]
     """Whether the peer with this id may ask. The site's own node always may."""
-    check: Callable[[tuple[str, ...], bool], Awaitable[None]]
-    """Gets the sorted ids of all sites of a sum and whether it is masked, before the first answer. It refuses by
-    raising CourseError, whose text the adder gets. A site that it does not know could be the adder in disguise."""
+    check: Callable[[tuple[str, ...], bool], Awaitable[None]] | None = None
+    """Gets the sorted ids of all sites of a sum and whether it is masked, before the first answer. It raises
+    CourseError, whose text the adder gets, if the course has no such sum."""
+    floors: Floors = field(default_factory=Floors)
+    """The requirements of the site's policy."""
+    rows: int | None = None
+    """The rows or persons behind each answer; None if noise protects them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +102,7 @@ class Contributor:
         self.run, self.topic = run, topic
         self._rules, self._answer, self._tell = rules, answer, tell
         self._masks = None if signer is None else PairMasks(scope_of(run, topic), signer)
+        self._node: Node | None = None
         self._journal: Journal | None = None
         self._table = ""
         self._promise: _Promise | None = None
@@ -128,6 +132,7 @@ class Contributor:
 
     def serve(self, node: Node) -> None:
         """Answer on this node from now on, in place of an earlier contributor of the topic."""
+        self._node = node
         SumDesk.of(node).contributors[self.topic] = self
         node.notify_change()
 
@@ -184,6 +189,8 @@ class Contributor:
         count, recent = posed.known + len(posed.entries), self._recent
         asked = hashlib.sha256(self._entries.digest(count) + hashlib.sha256(posed.content).digest()).digest()
         if asked not in recent:
+            if (record := self._rules.floors.record) is not None:
+                record.begin(self._rules.floors.sessions_per_hour)
             self.history = tuple(self._entries.entries[:count])
             words = SumWords.of(await self._answer(posed.content), len(sites))
             digest = hashlib.sha256(words.layout + words.content(wide=True)).digest()
@@ -201,11 +208,24 @@ class Contributor:
                 "would show their difference, so start a new run with --fresh"
             )
         if not self._checked:
-            await self._rules.check(promise.sites, promise.masked)
+            if self._rules.check is not None:
+                await self._rules.check(promise.sites, promise.masked)
+            self._floors(promise.sites).admit(promise.sites, masked=promise.masked, rows=self._rules.rows)
             self._promise = promise
             if self._journal is not None:
                 await self._journal.keep(self._kept_name, {"promise": msgspec.json.encode(promise).decode()})
             self._checked = True
+
+    def _floors(self, sites: tuple[str, ...]) -> Floors:
+        """The site's requirements for this list. A site that it does not know could be the adder in disguise."""
+        node, floors = self._node, self._rules.floors
+        assert node is not None, "only a contributor that serves is asked"
+        adders = [site for site in sites if site != node.id and self.admits(site)]
+        return replace(
+            floors,
+            admits=lambda site: not floors.needs_masks or site in (node.id, *adders) or node.transport.admits(site),
+            server=next(iter(adders), ""),
+        )
 
 
 class SumDesk:

@@ -109,15 +109,15 @@ class TableNode(SumDesk):
     # -- answering -------------------------------------------------------------------------------------------------
 
     def _serve(self, node: Node, may_ask: Callable[[str], bool]) -> None:
-        table, method, floors = self._table, self.method, self._floors
+        table, method = self._table, self.method
+        floors = replace(self._floors, needs_masks=self._floors.needs_masks or self._settings.privacy == "masked")
         assert table is not None, "only a site with a table answers"
-        table = replace(table, place=self._holders.index(self._seat), min_rows=floors.min_rows)
+        place = self._holders.index(self._seat)
+        table = replace(table, place=place, min_rows=floors.min_rows, strict=floors.forbids_single_rows)
         size = _WORK * len(table) * len(table.columns)
         recalling = method if isinstance(method, RecallingMethod) else None
 
         async def answer(question: bytes) -> Summand:
-            if floors.record is not None:
-                floors.record.begin(floors.sessions_per_hour)
             with self._answering(node, question) as content:
                 if recalling is not None:
                     return await offload(size, recalling.answer_from, contributor.history, content, table)
@@ -127,7 +127,7 @@ class TableNode(SumDesk):
             with self._answering(node, question) as content:
                 return await offload(size, method.tell, content, table, floors.min_rows)
 
-        rules = SumRules(may_ask, partial(self._check, node))
+        rules = SumRules(may_ask, partial(self._check, node), floors, table.units)
         contributor = Contributor(self._store.run, _TOPIC, node.transport.signer, rules, answer, tell)
         if self._store.journal is not None:
             contributor.remember_in(self._store.journal, table.digest())
@@ -149,11 +149,6 @@ class TableNode(SumDesk):
             raise AggregationAborted(f"course.privacy is {self._settings.privacy!r}, but this sum is not")
         if len(sites) != len(self._holders) or node.id not in sites:
             raise AggregationAborted(f"this sum is not over all {len(self._holders)} sites of the course")
-        known = {node.id, *(member.id for seat in self._adders if (member := node.members.at(seat)) is not None)}
-        if masked and (
-            strangers := tuple(site for site in sites if not (site in known or node.transport.admits(site)))
-        ):
-            raise AggregationAborted("is on the list of sites, but is not admitted here", culprits=strangers)
 
     # -- adding ----------------------------------------------------------------------------------------------------
 
@@ -279,8 +274,9 @@ def table_algorithm(
         )
         if context.table is not None:
             require(
-                len(context.table) >= max(1, given.min_rows),
-                f"course.min_rows is {given.min_rows}, but a site's table has only {len(context.table)} rows; "
+                context.table.units >= max(1, given.min_rows),
+                f"course.min_rows is {given.min_rows}, but a site's table has only {context.table.units} "
+                f"{'rows' if context.table.persons is None else 'persons'}; "
                 "give it more rows, or run the course without this site",
             )
             method(context).check(context.table)

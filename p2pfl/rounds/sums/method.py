@@ -41,9 +41,9 @@ class TableSettings:
 
     @property
     def exposed(self) -> str:
-        """A note for the user on what others can learn."""
+        """A note for the user on what others can learn, besides single rows; see app/site/exposure.py."""
         seen = "every total" if self.privacy == "masked" else "the sums of each single site"
-        return f"whoever adds the sums sees {seen}, small cells included; min_rows hides them only in the result"
+        return f"whoever adds the sums sees {seen}, small counts included"
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ import hashlib
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import product
 from typing import Any
 
@@ -26,6 +27,7 @@ from p2pfl.errors import CourseError, LinkError, RemoteProtocolError, RemoteUnre
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.protocols.exact import Summand
 from p2pfl.rounds.sums.adder import SumAdder
 from p2pfl.rounds.sums.contributor import Contributor, SumRules
@@ -78,7 +80,15 @@ class TakeNodeSums(Request[NodeSumsTaken], reveals=Reveals.POOLED):
 class NeighbourSite:
     """The role of a site with nodes. It gives its terms for as long as it runs, and receives its sums once."""
 
-    def __init__(self, node: Node, journal: Journal, terms: NeighbourTerms, seat: int, holders: Sequence[int]) -> None:
+    def __init__(
+        self,
+        node: Node,
+        journal: Journal,
+        terms: NeighbourTerms,
+        seat: int,
+        holders: Sequence[int],
+        floors: Floors | None = None,
+    ) -> None:
         """Raises ConfigError if the site's graph has changed since it gave terms in this run."""
         self._node, self._journal, self._terms, self._seat, self._holders = node, journal, terms, seat, holders
         self._secret = secrets.token_bytes(32)
@@ -87,7 +97,8 @@ class NeighbourSite:
         self._found = ForeignSums(
             torch.zeros_like(terms.wanted), torch.zeros(len(terms.wanted), terms.width, dtype=torch.int64)
         )
-        rules = SumRules(lambda peer_id: node.members.seat_of(peer_id) == ADDER, self._check)
+        floors = replace(floors or Floors(), needs_masks=True)
+        rules = SumRules(lambda peer_id: node.members.seat_of(peer_id) == ADDER, self._check, floors)
         contributor = Contributor(journal.run, _TOPIC, node.transport.signer, rules, self._answer)
         contributor.remember_in(journal, terms.digest())
         if (kept := journal.intact(_RECEIVED)) is not None:
@@ -105,11 +116,8 @@ class NeighbourSite:
     # -- giving terms ------------------------------------------------------------------------------------------------
 
     async def _check(self, sites: tuple[str, ...], masked: bool) -> None:
-        node = self._node
-        if not masked or len(sites) != len(self._holders):
+        if len(sites) != len(self._holders):
             raise CourseError("this site adds the features of its nodes only to a masked sum of all sites")
-        if not all(site == node.id or node.transport.admits(site) for site in sites):
-            raise CourseError("the sum has a site that is not admitted here")
 
     async def _answer(self, question: bytes) -> Summand:
         asked, ids = self._read(question)

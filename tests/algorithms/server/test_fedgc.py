@@ -11,8 +11,10 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pfl.algorithms.server.fedgc import FedGcSettings, ProjectionRelay
-from p2pfl.app.course.build import Setup, privacy_notes
+from p2pfl.app.course.build import Setup
+from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.simulation.run import simulate
+from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.errors import ConfigError
 from p2pfl.learn.tasks.contrastive import PROJECTED
 from p2pfl.rounds.seeds import seed_of
@@ -65,7 +67,7 @@ def test_hosts_end_with_the_model_of_the_simulation(tmp_path: Path) -> None:
     setup = course("fedgc", data={"subsample": 0.1})
     models = run_virtual(played(Sites(tmp_path, setup.config), dict.fromkeys(setup.shards, "")))
     assert torch.equal(models[0], simulate(setup).params)
-    assert any("embeddings" in note for note in privacy_notes(setup.config))
+    assert any("embeddings" in note for note in exposure_notes(terms_of(setup.config)))
 
 
 @pytest.mark.parametrize(

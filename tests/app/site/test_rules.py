@@ -44,7 +44,7 @@ def broken(policy: dict[str, Any], *parts: dict[str, Any], **site: Any) -> list[
     return [breach.rule.partition(" ")[0] + "?" * (not breach.binding) for breach in found]
 
 
-@pytest.mark.parametrize("tables", [{}, SUM, HOOD, VERTICAL, noisy("ldp"), noisy("cdp"), noisy("ddp"), UNEQUAL])
+@pytest.mark.parametrize("tables", [{}, SUM, HOOD, noisy("ldp"), noisy("cdp"), noisy("ddp"), UNEQUAL])
 def test_usual_courses_pass_without_a_policy(tables: dict[str, Any]) -> None:
     assert not broken({}, tables, seat=1, rows=100)
 
@@ -54,7 +54,7 @@ def test_usual_courses_pass_without_a_policy(tables: dict[str, Any]) -> None:
 )
 def test_a_limit_for_sums_needs_sums(rule: dict[str, Any]) -> None:
     for tables in ({}, noisy("ldp"), VERTICAL, {"course": {"name": "dpsgd"}}):
-        assert broken(rule, tables) == [*rule]
+        assert broken(rule | {"single_rows": True}, tables) == [*rule]
     for tables in (SUM, HOOD, noisy("ddp"), {"course": {"privacy": "additive"}}):
         assert not broken(rule, tables)
     assert not broken(rule, trains=False)
@@ -142,6 +142,7 @@ def test_too_few_rows_behind_other_things() -> None:
     assert broken(ten, {"course": {"evaluate": "clients"}}, measured_rows=9) == ["min_rows"]
     assert broken(ten, {"course": {"name": "fedex", "over": {"batch_size": [1, 32], "steps": [1]}}}) == ["min_rows"]
     assert broken(ten, trains=False, scaling_rows=9) == ["min_rows"]
+    ten["single_rows"] = True
     assert broken(ten, VERTICAL, {"course": {"min_rows": 0}}) == ["min_rows"]
     assert broken(ten, VERTICAL, {"course": {"min_rows": 10}}) == []
     assert broken(ten, VERTICAL, {"course": {"min_rows": 10, "send": "bins"}}) == ["min_rows"]
@@ -168,7 +169,7 @@ def test_columns() -> None:
     "tables", [SUM, noisy("ldp"), noisy("cdp"), VERTICAL, *({"course": {"name": n}} for n in ("dpsgd", "fedper"))]
 )
 def test_a_client_with_its_own_code_plays_only_what_it_can_protect(tables: dict[str, Any]) -> None:
-    assert broken({}, tables, own_code=True, without_torch=True) == ["own"]
+    assert broken({"single_rows": True}, tables, own_code=True, without_torch=True) == ["own"]
     assert "own" not in broken({}, tables, own_code=True), "the ordinary roles mask its update, and add the noise"
 
 

@@ -109,7 +109,7 @@ def test_the_policy_decides_about_the_sums(policy, facts, binding):
 
 
 def test_a_secure_sum_of_updates_does_not_cover_them():
-    policy = Policy(require="secure-sum", min_rows=2)
+    policy = Policy(require="secure-sum", single_rows=True)
     found = [breaches(policy, terms_of(course(edges=each, privacy="secagg")), SiteFacts()) for each in ("own", "sums")]
     assert [[each.rule for each in some] for some in found] == [[], ['require = "secure-sum"']]
 

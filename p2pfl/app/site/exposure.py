@@ -1,0 +1,152 @@
+"""Declares how each method can show single rows. Terms, notes, the live page and the policy all read it here.
+
+A number shows a row if it, or its difference from another number, has fewer than `min_rows` rows behind it and tells a
+value of theirs. Masks do not help against that: they hide the site of a row, and not the row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from p2pfl.app.site.terms import Terms
+
+__all__ = ["DECLARED", "Exposure", "exposure_notes", "exposures", "method_exposure"]
+
+
+@dataclass(frozen=True, slots=True)
+class Exposure:
+    """One way in which a course can show single rows."""
+
+    by: Literal["totals", "differences", "cheating"]
+    """The least that it takes: numbers that honest nodes get, differences of such numbers, or false questions."""
+    sentence: str
+    cure: str = ""
+    """The change of the course that avoids it, as the end of "ask the hub ..."."""
+    guarded: bool = False
+    """Whether the course keeps to `min_rows` at a site that forbids single rows, so that the site need not refuse."""
+    spares_hub: bool = False
+    """Whether only seat 0 gets to see the rows, so that its own are safe."""
+    fewest_rows: int = 1
+    """The fewest rows behind one number. A site whose `min_rows` is no higher has allowed it."""
+
+    @property
+    def is_honest(self) -> bool:
+        """Whether nodes that keep to the protocol see the rows."""
+        return self.by != "cheating"
+
+
+_NOISE = "for a course with noise, which p2pfl init --epsilon writes"
+_STEERING = Exposure("cheating", "whoever adds the sums sees small counts, and can get single rows if it cheats")
+_TREES = Exposure(
+    "totals",
+    "whoever adds the sums sees single rows, in spite of masks: their label, and the range of each of their values",
+    "for boost with noise, which p2pfl init --epsilon writes",
+)
+_RARE_PAIRS = Exposure(
+    "differences",
+    "whoever adds the sums can work out single rows in which two rare values meet, unless a site's policy forbids it",
+    guarded=True,
+)
+_COMMON_BASELINE = Exposure(
+    "totals",
+    "whoever adds the sums sees the times of single rows and whether they had the event, in spite of masks; with exact "
+    "times, it can work out whole rows",
+    'for course.baseline = "site"',
+)
+_UNKNOWN = Exposure("totals", "the method is code of the course's authors, and its totals may show single rows")
+_SPLITS = Exposure(
+    "totals",
+    "seat 0 learns the range in which each value of single rows lies; the other parties learn which rows mostly have "
+    "the same label",
+)
+DECLARED: Mapping[str, Exposure] = {
+    "boost": _TREES,
+    "forest": _TREES,
+    "statistics": Exposure(
+        "totals",
+        "whoever adds the sums sees values of single rows, such as the extremes, in spite of masks; it can work out "
+        "the numbers of a row that is the only one to have or to lack a value",
+        _NOISE,
+    ),
+    "kaplan-meier": Exposure(
+        "totals",
+        "whoever adds the sums sees single rows, in spite of masks: their time, their group, and whether they had the "
+        "event",
+        _NOISE,
+    ),
+    "kmeans": Exposure(
+        "totals",
+        "whoever adds the sums sees single rows, in spite of masks: those that are alone in a cluster, or alone in "
+        "changing it",
+        _NOISE,
+    ),
+    "glm": _RARE_PAIRS,
+    "cox": _RARE_PAIRS,
+    "vertical-logistic": Exposure(
+        "totals", "seat 0 gets scores of single rows, each made of the row's values at another party", spares_hub=True
+    ),
+    "vertical-boost": _SPLITS,
+    "vertical-forest": _SPLITS,
+    "vertical-statistics": Exposure(
+        "cheating", "seat 0 gets counts by bin and label, and can read values of single rows if it cheats"
+    ),
+    "fedgc": Exposure(
+        "totals",
+        "the server and all other clients get embeddings of single rows, and can test which rows they are of",
+        "for fedavg",
+    ),
+    "fedsage": Exposure(
+        "totals",
+        "the server and all clients get embeddings of single rows, and can send a generator whose gradient shows their "
+        "features",
+        "for fedavg",
+    ),
+}
+"""The methods that send other numbers about rows than a trained model, by name."""
+
+_PREPARATION = Exposure(
+    "cheating", "a hub that prepares the data twice, with columns read in other ways, can work out single rows"
+)
+_VERDICT = Exposure(
+    "totals",
+    "seat 0 sees the class and the score of single rows among those held out, unless a site's policy forbids it",
+    guarded=True,
+    spares_hub=True,
+)
+_NEIGHBOUR_SUMS = Exposure(
+    "differences",
+    "other sites get sums of the features of as few as two nodes, whose differences can show single rows",
+    "to remove partition.edges",
+    fewest_rows=2,
+)
+
+
+def method_exposure(terms: Terms) -> Exposure | None:
+    """The declaration of the course's method. None: it sends only trained models, or noise protects each row."""
+    if terms.family != "tables":
+        return DECLARED.get(terms.algorithm)
+    if terms.is_noisy:
+        return None
+    common = terms.algorithm == "cox" and terms.setting("baseline", "") == "common"
+    return replace(
+        _COMMON_BASELINE if common else DECLARED.get(terms.algorithm, _UNKNOWN), spares_hub=not terms.all_add
+    )
+
+
+def exposures(terms: Terms, *, strict: bool = False) -> list[Exposure]:
+    """All ways in which a course can show single rows. `strict`: at a site whose policy forbids that."""
+    method = method_exposure(terms)
+    parts = {
+        _PREPARATION: terms.pools,
+        _VERDICT: bool(terms.pooling) and terms.data.task != "regression",
+        _NEIGHBOUR_SUMS: terms.partition.exchanges_sums,
+    }
+    found = [*filter(None, [method]), *(part for part, is_used in parts.items() if is_used)]
+    return list(dict.fromkeys(_STEERING if strict and each.guarded else each for each in found))
+
+
+def exposure_notes(terms: Terms) -> list[str]:
+    """A sentence for each way in which nodes that keep to the protocol see single rows."""
+    return [each.sentence for each in exposures(terms) if each.is_honest]

@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_map
 
 from p2pfl.data.described import ColumnRead
 from p2pfl.data.on_disk import changed
+from p2pfl.data.persons import held_persons
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import FieldKind
 from p2pfl.data.shift import Shift
@@ -108,7 +109,7 @@ class Dataset:
     store: Store | None = None  # makes the inputs of a batch, if they are not rows of x
     task: str = ""  # the name of a built-in task, if it does not follow from classes, vocabulary and sizes
     changes: Mapping[str, ColumnChange] = field(default_factory=dict)  # by feature: applied by data.transform
-    persons: Tensor | None = None  # (rows,) with data.person: the number of each row's person
+    persons: Tensor | None = None  # (rows,) with data.person: the key of each row's person
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:
         """Raise ConfigError if the examples are in a store. `needs`: the setting or command that needs rows of x."""
@@ -204,7 +205,7 @@ class Shard:
 
     @property
     def units(self) -> int:
-        """The number of persons, or of examples if the data name none: DP-SGD protects each of them."""
+        """The number of persons, or of examples if the data name none. DP-SGD protects each, and `min_rows` counts."""
         persons = self.persons
         return len(self) if persons is None else len(set(persons))
 
@@ -240,8 +241,12 @@ class Shard:
     def split(self, share: float, seed: int, *, by_class: bool = False) -> tuple[Shard, Shard]:
         """Two shards, the second with `share` of the examples, drawn by seed: for a client's own validation part.
 
-        `by_class`: with `share` of each class, up to one example.
+        `by_class`: with `share` of each class, up to one example. If the data name persons, it is a share of them.
         """
+        if (persons := self.dataset.persons) is not None:
+            classes = self.dataset.y[self.indices].numpy() if by_class and self.dataset.row_classes else None
+            held = torch.from_numpy(held_persons(persons[self.indices].numpy(), share, seed, classes))
+            return replace(self, indices=self.indices[~held]), replace(self, indices=self.indices[held])
         order = torch.randperm(len(self), generator=torch.Generator().manual_seed(seed))
         cut = len(self) - round(share * len(self))
         if by_class and self.dataset.row_classes:

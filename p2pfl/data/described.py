@@ -11,7 +11,10 @@ from p2pfl.data.scaling import LARGE
 
 __all__ = ["ColumnRead", "alike_notes", "reading_notes", "summary"]
 
-_KINDS = {"number": "numbers", "date": "dates", "categories": "categories", "group": "group", "dropped": "dropped"}
+_KINDS = {
+    "number": "numbers", "date": "dates", "categories": "categories", "group": "group", "person": "of persons",
+    "dropped": "dropped",
+}  # fmt: skip
 _ONE = {"numbers": "number", "dates": "date", "categories": "category"}
 _NAMED = 3  # pairs of similar names that are reported
 
@@ -22,7 +25,7 @@ class ColumnRead:
 
     name: str
     kind: str
-    """`number`, `categories`, `label`, `group`, `text`, `user`, `item`, `rating` or `dropped`."""
+    """`number`, `categories`, `label`, `group`, `person`, `text`, `user`, `item`, `rating` or `dropped`."""
     values: tuple[str, ...] = ()
     """The categories or classes, in order; for numbers, the minimum and the maximum."""
     missing: int = 0
@@ -30,7 +33,7 @@ class ColumnRead:
     size: float = 0.0
     """For numbers: their root mean square."""
     rows: tuple[int, ...] = field(default=(), compare=False)
-    """For categories: the number of rows with each."""
+    """For categories: the number of rows with each, or of persons if the table names them."""
     date: bool = False
     """For numbers: whether the cells are dates, which are read as days since 1970."""
 

@@ -15,6 +15,7 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.data.dataset import Dataset, Shard, largest_remainder
+from p2pfl.data.persons import first_rows, whole_persons
 from p2pfl.data.shift import Examples, Shift, shift_of_seat
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError, require
@@ -72,8 +73,8 @@ def partition(
 
     `places`: the places among the training rows that each client gets, if a function of the user has chosen them.
     With `natural`, `clients` may be 0: then there is one client for every natural id with training examples. If there
-    are fewer clients than ids, each id goes to one client as a whole. Raises ConfigError if the scheme is not possible
-    with these data.
+    are fewer clients than ids, each id goes to one client as a whole. The other schemes deal whole persons, if the
+    data name them. Raises ConfigError if the scheme is not possible with these data.
     """
     rows = dataset.train_indices.numpy()
     if spec.shift != "none" or spec.concepts > 1:
@@ -96,16 +97,32 @@ def partition(
             labels = _skewed_ids(dataset, spec)[rows]
         else:
             labels = _labels(dataset, spec)[rows]
-        places = deal(labels, spec, clients, seed)
+        if dataset.persons is None or spec.scheme == "natural":
+            places = deal(labels, spec, clients, seed)
+        else:
+            places = _deal_persons(dataset.persons.numpy()[rows], labels, spec, clients, seed)
+    elif dataset.persons is not None:
+        whole = sum(Shard(dataset, torch.from_numpy(rows[place])).units for place in places)
+        apart = f"partition.scheme {spec.scheme!r} gives rows of one person to several clients"
+        together = whole == Shard(dataset, torch.from_numpy(rows[np.concatenate(places)])).units
+        require(together, f"{apart}; set data.group to the column of data.person, and divide by groups")
     shift = partial(shift_of_seat, spec, seats=clients, seed=seed, examples=examples)
     return Shards(dataset, clients, _sliced(rows[np.concatenate(places)], [len(place) for place in places]), shift)
+
+
+def _deal_persons(persons: Integers, labels: Integers, spec: PartitionSpec, clients: int, seed: int) -> Parts:
+    """The same as `deal`, with each person as one example that has the label of their first row."""
+    firsts = first_rows(persons)
+    few = f"data.person names {len(firsts)} persons for training, too few for {clients} clients"
+    require(len(firsts) >= clients * spec.min_examples, f"{few}; lower topology.n or partition.min_examples")
+    return whole_persons(persons, deal(labels[firsts], spec, clients, seed))
 
 
 def partition_test(dataset: Dataset, spec: PartitionSpec, shards: Shards, seed: int) -> Shards:
     """The test part as shards for the clients that have `shards` of the training part, with their shifts.
 
-    A client gets the same share of each class (with `natural`, of each natural id) in both parts, up to one example.
-    Rows of classes that nobody trains on go to no client.
+    A client gets the same share of each class (with `natural`, of each natural id) in both parts, up to one example
+    or person. Rows of classes that nobody trains on go to no client.
     """
     by_id = (spec.scheme == "natural" or spec.by == "group") and dataset.groups is not None
     labels = dataset.groups.numpy() if by_id and dataset.groups is not None else _labels(dataset, spec)
@@ -113,14 +130,17 @@ def partition_test(dataset: Dataset, spec: PartitionSpec, shards: Shards, seed: 
     trained = [labels[shard.indices.numpy()] for shard in shards]
     names = np.unique(np.concatenate(trained))
     counts = np.stack([np.bincount(np.searchsorted(names, own), minlength=len(names)) for own in trained])
+    persons = None if dataset.persons is None or spec.scheme == "natural" else dataset.persons.numpy()[test]
+    of_units = labels[test if persons is None else test[first_rows(persons)]]
     parts: list[Parts] = [[test[:0]] for _ in trained]
     for name, column in zip(names, counts.T, strict=True):
-        members = rng.permutation(test[labels[test] == name])
+        members = rng.permutation(np.flatnonzero(of_units == name))
         holders = np.flatnonzero(column)  # a natural id has only one, among thousands of clients
         sizes = largest_remainder(column[holders] / column.sum() * len(members), len(members))
         for holder, piece in zip(holders, np.split(members, np.cumsum(sizes)[:-1]), strict=True):
             parts[holder].append(piece)
-    rows = [np.sort(np.concatenate(part)) for part in parts]
+    places = [np.concatenate(part) for part in parts]
+    rows = [np.sort(test[place]) for place in (places if persons is None else whole_persons(persons, places))]
     return Shards(dataset, len(shards), _sliced(np.concatenate(rows), [len(part) for part in rows]), shards.shift)
 
 

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.dataset import Dataset
+from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.names import columns_of, in_order, places_of
 from p2pfl.data.scaling import LARGE, Scaling
 from p2pfl.data.schema import DataKind, is_withheld
@@ -77,19 +77,20 @@ def summand(dataset: Dataset, outline: DataKind, min_rows: int) -> Sums:
     """A site's part of the sum, from its training rows. `outline`: the features, as the first site has them.
 
     Categories add nothing. Nor does a column with fewer than `min_rows` cells, unless the whole table is that short.
+    If the data name persons, the cells of each count once.
     """
     rows, names = dataset.train_indices.numpy(), _names(outline)
     found = _sums(_blocks(dataset, rows), len(dataset.features) or len(names))
+    least = min_rows if dataset.train.units >= min_rows else 1
+    for place, missing in dataset.gaps.items():
+        if Shard(dataset, dataset.train_indices[~missing[rows]]).units < least:
+            found[place] = _NOTHING
     own = dict(zip(dataset.features if outline.features and dataset.features else names, found, strict=True))
     categories = {
         f"{each.name}={value}" for each in dataset.columns if each.kind == "categories" for value in each.values
     }
     columns = {name: _NOTHING if name in categories else own.get(name, _NOTHING) for name in names}
-    columns[_LABEL] = _label_sums(dataset)
-    least = min_rows if len(rows) >= min_rows else 1
-    return {_ROWS: [Fraction(len(rows))]} | {
-        name: sums if sums[0] >= least else _NOTHING for name, sums in columns.items()
-    }
+    return {_ROWS: [Fraction(len(rows))], **columns, _LABEL: _label_sums(dataset)}
 
 
 def _names(kind: DataKind) -> Sequence[str]:

@@ -37,6 +37,7 @@ from p2pfl.data.graphs.links import as_links, is_triples, read_triples, with_neg
 from p2pfl.data.in_memory import read_given, unused_notes
 from p2pfl.data.likeness import with_labels
 from p2pfl.data.limits import within_memory
+from p2pfl.data.persons import held_persons
 from p2pfl.data.published.cifar import is_cifar, read_cifar
 from p2pfl.data.published.leaf import is_leaf, read_leaf
 from p2pfl.data.published.planetoid import is_planetoid, read_planetoid
@@ -88,13 +89,14 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
         dataset = as_links(dataset)
     parsed = not spec.smiles or dataset.scaffolds is not None
     require(parsed, f"data.smiles is {spec.smiles!r}, but {dataset.name} is no table, such as a CSV file; leave it out")
+    unnamed = f"data.person is {spec.person!r}, but {dataset.name} is no table of features, texts or molecules"
+    require(not spec.person or dataset.persons is not None, f"{unnamed}; leave it out")
     if spec.labels:
         dataset = with_labels(dataset, spec.labels)
     dataset = _with_parts(dataset, spec, seed)
     if len(dataset.train_indices) < 2 or len(dataset.test_indices) < 1:
-        raise ConfigError(
-            f"data.source {spec.source!r} leaves {dataset!r}; give more examples, or change data.test_share"
-        )
+        mend = "give rows of more persons" if spec.person else "give more examples"
+        raise ConfigError(f"data.source {spec.source!r} leaves {dataset!r}; {mend}, or change data.test_share")
     if spec.task == "links":
         dataset = with_negatives(dataset, spec.negatives, seed)
     return standardised(dataset) if spec.standardise is True else dataset
@@ -332,8 +334,12 @@ _READERS: Sequence[tuple[Callable[[Path], bool], Callable[[Path, DataSpec], Data
 
 
 def _split(dataset: Dataset, share: float, seed: int) -> Dataset:
-    """Hold out `share` of the examples. If natural ids have several examples, hold out this share of each id."""
+    """Hold out `share` of the examples, or of the persons. If natural ids have several, hold out this share of each."""
     rows = dataset.train_indices.numpy()
+    if dataset.persons is not None:
+        strata = None if dataset.groups is None else dataset.groups.numpy()[rows]
+        held = held_persons(dataset.persons.numpy()[rows], share, seed, strata)
+        return replace(dataset, train_indices=torch.from_numpy(rows[~held]), test_indices=torch.from_numpy(rows[held]))
     order = np.random.default_rng([seed, _SPLIT]).permutation(rows)
     place, of_group = np.arange(len(order)), np.full(1, len(order))
     if dataset.groups is not None and len(dataset.group_names) < len(dataset.x):
@@ -347,7 +353,7 @@ def _split(dataset: Dataset, share: float, seed: int) -> Dataset:
 
 
 def _per_class(dataset: Dataset, count: int, seed: int) -> Dataset:
-    """Draw up to `count` examples of each class for training. All others are for testing."""
+    """Draw up to `count` examples of each class for training. Those of all other persons are for testing."""
     sentence = f"data.train_per_class is {count}, but {dataset.name} does not have one class for each example"
     require(bool(dataset.classes) and dataset.y.dim() == 1, f"{sentence}; leave it out")
     rows = torch.cat([dataset.train_indices, dataset.test_indices]).numpy()
@@ -356,8 +362,10 @@ def _per_class(dataset: Dataset, count: int, seed: int) -> Dataset:
     order = np.random.default_rng([seed, _SPLIT]).permutation(rows)
     labels = dataset.y.numpy()[order]
     train = np.sort(np.concatenate([order[labels == label][:count] for label in np.unique(labels)]))
-    require(len(train) < len(rows), f"data.train_per_class is {count}, which leaves nothing for testing; lower it")
     test = np.setdiff1d(rows, train)
+    if dataset.persons is not None:
+        test = test[~np.isin(dataset.persons[test], dataset.persons[train])]
+    require(len(test) > 0, f"data.train_per_class is {count}, which leaves nothing for testing; lower it")
     return replace(dataset, train_indices=torch.from_numpy(train), test_indices=torch.from_numpy(test))
 
 

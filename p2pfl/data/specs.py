@@ -184,8 +184,8 @@ class DataSpec:
     time: str = ""
     """For `cox` and `kaplan-meier`: the column of times. The label then says whether the event has happened."""
     person: str = field(default="", repr=False)
-    """Tables, with privacy.unit = "example": the column that names the person of each row. The rows of one person are
-    drawn and clipped together, so that epsilon protects the person. It is no feature."""
+    """Tables: the column that names the person of each row. It is no feature, and never leaves. A person's rows are
+    held out and dealt together, `min_rows` counts persons, and with privacy.unit = "example" epsilon protects them."""
     transform: dict[str, str] = field(default_factory=dict)
     """Vertical courses: changes of columns of numbers, by name or pattern, as in {income = "log"}. They are `log`,
     `min-max`, `bins` or `row-norm`. Each party makes them itself, before data.standardise, and to new rows too."""

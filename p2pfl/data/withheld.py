@@ -11,6 +11,7 @@ from itertools import groupby
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.names import in_order
+from p2pfl.data.persons import persons_by_code
 from p2pfl.data.schema import DataKind, is_withheld, placeholder
 from p2pfl.data.specs import DataSpec
 
@@ -30,11 +31,12 @@ def unlisted_values(dataset: Dataset, spec: DataSpec, may_leave: Callable[[str, 
 
 
 def _counted(dataset: Dataset, spec: DataSpec) -> Iterator[tuple[str | None, str, int]]:
-    """Each value that was found in the data, with its column and the number of its rows."""
+    """Each value that was found in the data, with its column and the number of its rows or persons."""
     numbered = dataset.classes == tuple(map(str, range(len(dataset.classes))))  # tells no more than the model's shape
     if not (spec.labels or numbered):
-        counts = dataset.y.flatten().long().clamp(min=-1).add(1).bincount(minlength=len(dataset.classes) + 1)[1:]
-        yield from ((None, name, rows) for name, rows in zip(dataset.classes, counts.tolist(), strict=True))
+        persons = None if dataset.persons is None else dataset.persons.numpy()
+        counts = persons_by_code(dataset.y.flatten().long().numpy(), len(dataset.classes), persons)
+        yield from ((None, name, rows) for name, rows in zip(dataset.classes, counts, strict=True))
     for column in dataset.columns:
         if column.kind == "categories" and not spec.categories.get(column.name):
             yield from ((column.name, *each) for each in zip(column.values, column.rows, strict=True))

@@ -389,11 +389,8 @@ TABLE = (
     Requirement(
         _EXAMPLE, {"attack.radius": UNSET}, "the attacker would move its weights in the middle of a private step"
     ),
-    Requirement({"data.person": SET}, _EXAMPLE, "only DP-SGD keeps the rows of a person together"),
     Requirement(
-        {"data.person": SET},
-        {"partition.scheme": only("own", "natural")},
-        "the rows of a person would be dealt to several nodes, whose epsilons add up",
+        {"partition.scheme": only("bootstrap", "columns")}, {"data.person": UNSET}, "it deals and counts single rows"
     ),
     # Compression
     Requirement({"compress": SET}, {"algorithm.compresses": SET}, "it does not compress what it sends"),

@@ -145,7 +145,7 @@ def test_persons_are_the_units_and_no_feature(tmp_path: Path) -> None:
     assert setup.dataset.features == ("age", "pressure")
     simulate(setup)
     assert setup.budgets is not None
-    assert setup.budgets.accounts[1].spent.steps == ((4 / 12, 1.0, 2 * 3),)
+    assert setup.budgets.accounts[1].spent.steps == ((4 / 10, 1.0, 2 * 3),)  # two patients are held out
 
 
 def test_persons_need_a_table() -> None:

@@ -547,11 +547,6 @@ def with_budgets(setup: Setup) -> Setup:
 
     seats = setup.algorithm.holders(setup.topology.union, setup.config.course)
     learners = [setup.learner(seat, Inline()) for seat in setup.shards if setup.config.privacy.per_example]
-    person = setup.config.data.person
-    require(
-        not person or all(shard.dataset.persons is not None for shard in setup.shards.values()),
-        f"data.person is {person!r}, but only tables of numbers and categories can name persons; leave it out",
-    )
     samplings = {each.seat: sampling_of(each.shard, each.train) for each in learners if each.shard}
     minority = minority_of(setup.dataset) if samplings else 1.0
     budgets = budgets_of(setup.config, setup.topology, seats, setup.model.layout.numel, samplings, minority)

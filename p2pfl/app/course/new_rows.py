@@ -177,6 +177,7 @@ def _read(
         label=first,
         labels=spec.labels if label else categories.pop(first, ()),
         group="",
+        person="",
         text="",
         tokenizer="",
         task="classification",

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from p2pfl.app.course.catalogue import ALGORITHMS
@@ -18,7 +19,7 @@ from p2pfl.app.course.public_data import set_aside
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.graphs.linked import propagated, settle
 from p2pfl.data.likeness import Likeness, kind_of
-from p2pfl.data.partition import Shards, partition, partition_test
+from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.schema import DataKind
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import DataSpec, SiteSpec
@@ -199,20 +200,13 @@ def _divided(config: Config[Any], holders: Sequence[int]) -> SeatData:
         return _of_parts(config, *dealt_graphs(replace(config, partition=spec), dataset, holders, None))
     dataset = propagated(dataset, config.data.hops)
     shards = partition(dataset, spec, len(holders), config.seed)
-    if dataset.persons is not None:
-        shards = _by_person(dataset, dataset.persons, shards)
     tests: Sequence[Shard] = partition_test(dataset, spec, shards, config.seed) if spec.consistent else []
     if config.metrics.pooled and not tests:  # all rows, also those of classes that nobody trains on
-        tests = [Shard(dataset, dataset.test_indices[at :: len(holders)]) for at in range(len(holders))]
+        rows, count = dataset.test_indices, len(holders)
+        units = torch.arange(len(rows)) if dataset.persons is None else dataset.persons[rows]
+        turns = torch.unique(units, return_inverse=True)[1] % count
+        tests = [Shard(dataset, rows[turns == at]) for at in range(count)]
     return SeatData(dataset, _BySeat(holders, shards), _BySeat(holders[: len(tests)], tests))
-
-
-def _by_person(dataset: Dataset, persons: Tensor, dealt: Shards) -> Shards:
-    """Deal again by persons, each with all their rows. At two seats, a person's epsilons would add up."""
-    rows, count = dataset.train_indices, len(dealt)
-    found, places = persons[rows].unique(return_inverse=True)  # type: ignore[no-untyped-call]  # torch's
-    require(len(found) >= count, f"data.person names {len(found)} persons, but {count} seats train; lower topology.n")
-    return Shards(dataset, count, lambda at: rows[places % count == at].numpy(), dealt.shift)
 
 
 def _of_server(read: Callable[[int], Dataset | None], seat: int) -> Dataset | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +12,7 @@ import torch
 
 from p2pfl.app.course.config import Config
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.names import matches, value_key
+from p2pfl.data.names import matches
 from p2pfl.data.partition import partition
 from p2pfl.data.specs import DataSpec, SiteSpec, is_table
 from p2pfl.errors import require
@@ -49,7 +48,8 @@ def site_tables(
     else:
         dealt = dict(zip(holders, _dealt(config, _read(spec, data), len(holders)), strict=True))
         tables = {each: dealt[each] for each in wanted}
-    ids = () if spec.group == getattr(config.course, "by", "") else (spec.group,)
+    is_person = spec.person and spec.person == spec.group
+    ids = () if spec.group == getattr(config.course, "by", "") and not is_person else (spec.group,)
     return {each: _without(table, ids) for each, table in tables.items()}
 
 
@@ -59,7 +59,7 @@ def _is_apart(spec: DataSpec) -> bool:
 
 
 def _read(spec: DataSpec, frame: Any) -> SiteTable:
-    from p2pfl.data.tables.features import read_columns  # noqa: PLC0415 - loads polars, for tables only
+    from p2pfl.data.tables.features import persons_of, read_columns  # noqa: PLC0415 - loads polars, for tables only
     from p2pfl.data.tables.frames import frame_grid  # noqa: PLC0415 - as above
 
     path = Path(spec.source).expanduser()
@@ -68,21 +68,17 @@ def _read(spec: DataSpec, frame: Any) -> SiteTable:
             is_table(path), f"data.source is {spec.source!r}, but this course reads a table; name a file, as a .csv"
         )
         require(path.is_file(), f"data.source: there is no file {path}; the path is relative to {Path.cwd()}")
-    whole = replace(spec, label="", labels=(), text="", tokenizer="", task="regression", missing="fill")
+    missing = "refuse" if spec.missing == "refuse" else "fill"  # either keeps all rows that have a person
+    whole = replace(spec, label="", labels=(), text="", tokenizer="", task="regression", missing=missing)
     if isinstance(whole, SiteSpec):
         whole = replace(whole, own=replace(whole.own, missing=""))
     columns = read_columns(path, whole, grid=None if frame is None else frame_grid(path, frame))
+    if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
+        del columns[spec.person]
     found = {name: _column(column, spec.categories.get(name, ())) for name, column in columns.items()}
     if spec.labels and (label := matches([spec.label], found).get(spec.label)):
         found[label] = replace(found[label].as_categories(), listed=spec.labels)
-    if not spec.person:
-        return SiteTable(found)
-    ids = columns[person := matches([spec.person], columns)[spec.person]]
-    keys = [int.from_bytes(hashlib.sha256(value_key(each).encode()).digest()[:8]) for each in ids.seen()]
-    persons = np.array(keys, np.uint64)[ids.codes(ids.seen(), "data.person")]
-    return SiteTable(
-        {name: each for name, each in found.items() if name != person or name == spec.group}, persons=persons
-    )
+    return SiteTable(found, persons=None if persons is None else persons.view(np.uint64))
 
 
 def _column(column: Column, listed: Sequence[str]) -> SiteColumn:
@@ -105,9 +101,11 @@ def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]
         y, classes = _codes(table, "data.label", spec.label)
     groups, names = _codes(table, "data.group", spec.group) if spec.group else (None, ())
     dataset = Dataset(Path(spec.source).name, torch.empty(len(table), 0), y, classes, rows, rows[:0], groups, names)
-    found = []
+    if table.persons is not None:
+        dataset = replace(dataset, persons=torch.from_numpy(table.persons.view(np.int64)))
+    found, named = [], scheme == "natural" and spec.group != spec.person
     for shard in partition(dataset, dealing, sites, config.seed):
-        own = [] if groups is None or scheme != "natural" else np.unique(groups[shard.indices].numpy()).tolist()
+        own = np.unique(groups[shard.indices].numpy()).tolist() if groups is not None and named else []
         name = f"{spec.group} {', '.join(names[each] for each in own)}" if 0 < len(own) <= _NAMED else ""
         found.append(replace(table.take(shard.indices.numpy()), name=name))
     return found

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
-import numpy as np
+import torch
 
 from p2pfl.app.course.build import Setup, build_topology, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS, has_label
@@ -26,7 +27,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import counted
 from p2pfl.compute.inline import Inline
 from p2pfl.data.likeness import Likeness
-from p2pfl.data.names import matches
+from p2pfl.data.names import matches, name_key
 from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, is_table
@@ -123,13 +124,13 @@ class SiteData:
             return SiteFacts(seat=seat, trains=trains, own_course=self.own_course, own_code=True, columns=named)
         tables = seat_tables(config)
         if tables.with_data and seat is None:  # the seat decides which columns are read, and is checked later
-            return SiteFacts(seat=seat, trains=trains, own_course=self.own_course)
+            return self._known(config.data, seat, trains=trains, columns=())
         spec, features = self._own(config_of(config, seat)), () if tables.has_data(seat or 0) else features
         columns: tuple[str, ...] = ()
         if not self.options.without_data and spec.source not in SOURCES and (features or is_table(Path(spec.source))):
             labelled = config.partition.scheme != "columns" or seat == 0
             columns = self._used(spec, features, labelled=labelled and not _is_of_tables(config))
-        return SiteFacts(seat=seat, trains=trains, own_course=self.own_course, columns=columns)
+        return self._known(spec, seat, trains=trains, columns=columns)
 
     def facts(self, setup: Setup, seat: int, *, describes: bool = False) -> SiteFacts:
         """All facts of a host with data. `describes`: whether it sends the description of its own data."""
@@ -139,14 +140,18 @@ class SiteData:
         dataset, spec = setup.dataset, self._own(setup.config)
         named = self._used(spec, dataset.features, labelled=not setup.parts or seat == 0)
         columns = () if spec.source in SOURCES else named if dataset.columns or spec.text else None
-        facts = SiteFacts(seat=seat, trains=seat in setup.shards, own_course=self.own_course, columns=columns)
+        facts = self._known(spec, seat, trains=seat in setup.shards, columns=columns)
         if describes and not setup.parts:
             facts = self._describing(setup, seat, facts)
         if (learner := setup.learner(seat, Inline())).shard is None:
             return facts
-        rows, measured = learner.shard.indices.numpy(), learner.measured.indices.numpy()
-        repeats = len(rows) - len(np.unique(rows))
-        return replace(facts, rows=len(rows), repeats=repeats, measured_rows=len(np.unique(measured)))
+        shard, measured = learner.shard, replace(learner.measured, indices=torch.unique(learner.measured.indices))
+        repeats, visits = len(shard) - len(torch.unique(shard.indices)), sorted(Counter(shard.persons or ()).values())
+        return replace(facts, rows=shard.units, visits=visits[::-1], repeats=repeats, measured_rows=measured.units)
+
+    def _known(self, spec: DataSpec, seat: int | None, *, trains: bool, columns: tuple[str, ...] | None) -> SiteFacts:
+        person = self._mine(spec.person) or None
+        return SiteFacts(seat=seat, trains=trains, own_course=self.own_course, columns=columns, person=person)
 
     def _of_table(self, setup: Setup, seat: int) -> SiteFacts:
         """The facts in a course that works on tables. Each site names its columns there."""
@@ -154,10 +159,8 @@ class SiteData:
             return SiteFacts(seat=seat, trains=False, own_course=self.own_course)
         names = self.export(setup.config, None).names
         columns = [names.get(name, name) for name in table.columns]
-        doubtful = self._has_doubtful_names(setup.config, seat, columns)
-        return SiteFacts(
-            seat=seat, own_course=self.own_course, columns=tuple(columns), rows=len(table), doubtful_names=doubtful
-        )
+        facts = self._known(setup.config.data, seat, trains=True, columns=(*columns, *self._person(setup.config.data)))
+        return replace(facts, rows=table.units, doubtful_names=self._has_doubtful_names(setup.config, seat, columns))
 
     def _has_doubtful_names(self, config: Config[Any], seat: int, read: Sequence[str]) -> bool:
         """Whether a peer's course has made this host take another row for the header than its table suggests."""
@@ -203,7 +206,7 @@ class SiteData:
         facts = replace(facts, describes=True, values=named, withheld=hidden)
         adds = self.is_raw(setup) and (seat in setup.shards or not hides_figures(config))
         if adds or ((kind.scaling or kind.label_scale) and not config.data.ranges):
-            facts = replace(facts, scaling_rows=len(dataset.train_indices))
+            facts = replace(facts, scaling_rows=dataset.train.units)
         if self._hides_values(setup, seat) and config.partition.scheme == "own":
             unlisted = {column or label: rest for column, rest in withheld.items()}
             facts = replace(facts, unlisted=unlisted, label=label)
@@ -217,8 +220,13 @@ class SiteData:
         )
 
     def _used(self, spec: DataSpec, features: Sequence[str], *, labelled: bool) -> tuple[str, ...]:
-        named = (*(spec.label_columns if labelled else ()), spec.group, spec.person, spec.text_column)
-        return tuple(map(self._mine, (*columns_of(features, self.options), *filter(None, named))))
+        named = (*(spec.label_columns if labelled else ()), spec.group, spec.text_column)
+        return (*map(self._mine, (*columns_of(features, self.options), *filter(None, named))), *self._person(spec))
+
+    def _person(self, spec: DataSpec) -> list[str]:
+        """The column of persons, if the policy's `columns` must allow it. Its own `person` needs no second mention."""
+        mine = self._mine(spec.person)
+        return [mine] if mine and name_key(mine) != name_key(self.options.person) else []
 
     def _mine(self, column: str) -> str:
         """This host's own name for a column of the course. The policy knows only that."""
@@ -229,11 +237,11 @@ class SiteData:
         spec = self._own(config)
         if not self.options.columns or (path := _table_of(spec, seat)) is None:
             return ()
-        used = (*(spec.targets or (spec.label,)), spec.group, spec.person, spec.text_column)  # see `before_reading`
+        used = (*(spec.targets or (spec.label,)), spec.group, spec.text_column)  # see `before_reading`
         if _is_of_tables(config):
             named_by_course = (getattr(config.course, role, "") for role in ("by", "weight", "offset"))
             used = (*[spec.label, spec.time] * has_label(config.course.name), spec.group, *named_by_course)
-        named = [self._mine(name) for name in used if name]
+        named = [self._mine(name) for name in (*used, spec.person) if name]
         there = spec.names or _column_names(path, named)
         return tuple(name for name in there if not (name in named or self.options.allows_column(name)))
 

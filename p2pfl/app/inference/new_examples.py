@@ -29,7 +29,7 @@ from p2pfl.data.likeness import Likeness
 from p2pfl.data.limits import SizeLimit, within_memory
 from p2pfl.data.names import places_of
 from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import SiteSpec, is_table
+from p2pfl.data.specs import DataSpec, SiteSpec, is_table
 from p2pfl.data.stores.linked import level_of
 from p2pfl.data.tables.cells import read_grid
 from p2pfl.data.tables.features import Column, read_columns
@@ -96,7 +96,7 @@ def _table(path: Path, trained: TrainedModel) -> NewExamples:
 
 def _texts(path: Path, trained: TrainedModel) -> NewExamples:
     spec = trained.config.data
-    columns = read_columns(path, replace(spec, label=spec.text, labels=(), group="", missing="refuse"))
+    columns = read_columns(path, replace(_anonymous(spec), label=spec.text, labels=(), group="", missing="refuse"))
     texts = columns[spec.text].cells
     if spec.missing != "fill":
         columns[spec.text].require()
@@ -201,7 +201,7 @@ def _as_graph(dataset: Dataset, trained: TrainedModel) -> Dataset:
 def _loaded(source: str, trained: TrainedModel) -> Dataset:
     """A data set with the classes of the model, not scaled."""
     own = replace(trained.config.data, source=source, subsample=1.0, min_group=1, standardise=False, labels=())
-    own = own if own.task == "links" else replace(own, train_per_class=0)
+    own = own if own.task == "links" else replace(_anonymous(own), train_per_class=0)
     if not (trained.kind.fields and names_function(source)):
         own = replace(own, live=False, collate="")
     own = SiteSpec.of(own, trained.inputs.own) if own.smiles else own
@@ -213,6 +213,15 @@ def _loaded(source: str, trained: TrainedModel) -> Dataset:
     unscaled = Likeness(replace(kind, scaling=None, label_scale=None), str(trained.folder))
     dataset = unscaled.fit(dataset, source)
     return dataset if level_of(kind.fields) else propagated(dataset, own.hops)
+
+
+def _anonymous(spec: DataSpec) -> DataSpec:
+    """The settings for new data, which may have the column of persons or not."""
+    if not spec.person:
+        return spec
+    categories = {name: values for name, values in spec.categories.items() if name != spec.person}
+    group = "" if spec.group == spec.person else spec.group
+    return SiteSpec.of(replace(spec, person="", group=group, drop=(*spec.drop, spec.person), categories=categories))
 
 
 def _tested(trained: TrainedModel, x: Tensor, y: Tensor) -> Dataset:

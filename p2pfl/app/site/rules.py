@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shlex
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 
 import orjson
 
@@ -46,7 +48,9 @@ class SiteFacts:
     gives_model: bool = False
     """Whether the course would begin with the weights of that code's model."""
     rows: int | None = None
-    """The rows that it trains on."""
+    """The rows that it trains on. With data.person, this and the other counts are of persons."""
+    visits: Sequence[int] = ()
+    """With data.person: the rows that it trains on for each person, the most first."""
     repeats: int = 0
     """The rows among them that are copies of others."""
     measured_rows: int | None = None
@@ -62,6 +66,12 @@ class SiteFacts:
     """The site's own name for the course's data.person; None if it has no other."""
     doubtful_names: bool = False
     """Whether its description would have names of columns that may be the cells of a row."""
+
+    def behind_update(self, terms: Terms) -> float:
+        """The fewest distinct rows or persons behind one of its updates. Only DP-SGD draws persons, and not rows."""
+        if not self.visits or terms.noise.per_example:
+            return max(1, terms.rows_behind(self.seat, self.rows) - self.repeats)
+        return 1 + bisect_left([*accumulate(self.visits)], terms.rows_behind(self.seat, sum(self.visits)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,7 +290,7 @@ def _rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     for count, what, fix in _counts(terms, site):
         if count < policy.rows:
             own = f"allow it with --min-rows {max(1, int(count))}" if binding else "refuse it with --min-rows 10"
-            rows = "1 row" if count == 1 else f"{count:g} rows"
+            rows = f"{count:g} {'person' if terms.data_of(site.seat).person else 'row'}{'s' * (count != 1)}"
             yield Breach("min_rows", f"min_rows is {policy.rows}, but {what} {rows}; {fix}, or {own}", binding)
 
 
@@ -308,6 +318,8 @@ def _person(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     named = terms.data_of(site.seat).person
     if site.own_code or site.without_torch:
         yield Breach("person", "the policy has person, but your own code reads the data; use p2pfl join with --data")
+    elif terms.data_of(site.seat).names and not site.own_course:
+        yield Breach("person", "the policy has person, but data.names renames the columns; ask the hub to remove it")
     elif name_key(site.person or named) != name_key(policy.person):
         fix = "ask the hub to set data.person"
         if named:
@@ -328,11 +340,11 @@ def _counts(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str, str]]:
         yield from () if site.rows is None else [(site.rows, "the sums of this site are those of", more)]
         return
     if site.trains:
-        rows = terms.rows_behind(site.seat, site.rows)
+        rows = site.behind_update(terms) + site.repeats
         fix = "ask the hub for a larger train.batch_size or more train.steps" if rows != site.rows else more
         if terms.hosts_may_set and rows != site.rows:
             fix = f"train on more with the --train options that the course allows, or {fix}"
-        yield max(1, rows - site.repeats), "an update of this site can be made of", fix
+        yield rows - site.repeats, "an update of this site can be made of", fix
     if site.trains and terms.sends_metrics and site.measured_rows is not None:
         yield site.measured_rows, "this site's metrics are measured on", "ask the hub for a larger partition.holdout"
     if site.scaling_rows is not None:

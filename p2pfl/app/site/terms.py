@@ -246,7 +246,7 @@ class Terms:
         changed = {
             "course.name": self.algorithm != other.algorithm and not self._is_like(other),
             "course.private": any(self._kept(name) != other._kept(name) for name in ("private", "layers")),
-            "data.person": other.data.person not in ("", self.data.person) and self.noise.per_example,
+            "data.person": other.data.person not in ("", self.data.person),
             "data.drop": not set(self.data.drop) >= set(other.data.drop),
             **{f"data.{name}": getattr(self.data, name) != getattr(other.data, name) for name in _NAMED_COLUMNS},
         }

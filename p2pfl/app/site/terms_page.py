@@ -74,9 +74,9 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
     elif site.rows is None:
         yield "This site's rows were not checked: that needs --data, and columns that fit the course and the policy."
     elif terms.family != "vertical":
-        behind = max(1, terms.rows_behind(site.seat, site.rows) - site.repeats)
-        yield f"This site would train on {site.rows:,} rows, and keep any others for tests."
-        yield f"At least {behind:,.0f} rows are behind each update."
+        unit = "persons" if site.person else "rows"
+        yield f"This site would train on {site.rows:,} {unit}, and keep any others for tests."
+        yield f"At least {site.behind_update(terms):,.0f} {unit} are behind each update."
     if site.columns:
         yield f"These columns would be used: {_listed(tuple(dict.fromkeys(site.columns)))}."
     if site.columns and (label := terms.data_of(site.seat).label):
@@ -92,7 +92,8 @@ def _of_tables(terms: Terms, site: SiteFacts) -> Iterator[str]:
     elif site.rows is None:
         yield "This site's rows were not checked: that needs --data."
     else:
-        yield f"All {site.rows:,} rows of this site would be used, with these columns: {_listed(site.columns or ())}."
+        unit = "persons" if site.person else "rows"
+        yield f"All {site.rows:,} {unit} of this site would be used, with these columns: {_listed(site.columns or ())}."
 
 
 def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:

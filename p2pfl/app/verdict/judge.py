@@ -85,8 +85,8 @@ class Judge:
 
     @property
     def distinct_rows(self) -> int:
-        """The number of different held-out rows on this host."""
-        return sum(len(torch.unique(rows.indices)) for _, rows in self._measured)
+        """The number of different held-out rows on this host, or of their persons if the data name them."""
+        return sum(replace(rows, indices=torch.unique(rows.indices)).units for _, rows in self._measured)
 
     async def verdict(self, pooled: Pooled | None = None) -> dict[str, Any]:
         """The entry `verdict` of report.json. `pooled`: what a host has learned from the others."""

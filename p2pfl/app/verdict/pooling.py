@@ -104,7 +104,8 @@ class MetricsPool:
         if isinstance(found, str):
             refusal = found
         elif judge.distinct_rows < (least := self._floors.min_rows):
-            refusal = f"this site holds out fewer rows than its min_rows, {least}; raise data.test_share"
+            unit = "persons" if self._setup.config.data.person else "rows"
+            refusal = f"this site holds out fewer {unit} than its min_rows, {least}; raise data.test_share"
         else:
             totals = await asyncio.to_thread(totals_of, found)
 

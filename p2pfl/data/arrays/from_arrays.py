@@ -113,7 +113,7 @@ def joined_labels(path: Path, labels: Sequence[npt.NDArray[Any]]) -> npt.NDArray
 
 
 def passages(name: str, members: Mapping[str, npt.NDArray[Any]], spec: DataSpec, test_share: float = 0.0) -> Dataset:
-    """Texts for a language model, from `x`, and if they exist `x_test` and `groups` of `x`.
+    """Texts for a language model, from `x`, and if they exist `x_test` and `groups` and `persons` of `x`.
 
     `test_share`: the last part of each text that is for testing.
     """
@@ -123,7 +123,8 @@ def passages(name: str, members: Mapping[str, npt.NDArray[Any]], spec: DataSpec,
     rows = torch.arange(len(found.tokens))
     seen, named = found.tokens[:, :-1], found.tokens[:, 1:]
     dataset = Dataset(name, seen, named, (), rows[~for_test], rows[for_test], vocabulary=found.vocabulary)
-    return grouped(dataset, members, found.text)
+    persons = torch.from_numpy(members["persons"])[found.text] if "persons" in members else None
+    return grouped(replace(dataset, persons=persons), members, found.text)
 
 
 def grouped(dataset: Dataset, members: Mapping[str, npt.NDArray[Any]], origin: Tensor) -> Dataset:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -17,7 +18,8 @@ from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.saved import Arrays
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.limits import require_features
-from p2pfl.data.names import in_order, listed, places_of
+from p2pfl.data.names import in_order, listed, places_of, value_key
+from p2pfl.data.persons import persons_by_code
 from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
 from p2pfl.data.tables.cells import Grid, read_grid, read_names
 from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
@@ -27,8 +29,8 @@ from p2pfl.data.tables.warnings import category_notes, number_notes
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "MISSING", "Column", "Table", "column_names", "is_of_names", "labels_of", "read_columns", "read_csv", "read_texts",
-    "repeated",
+    "MISSING", "Column", "Table", "column_names", "is_of_names", "labels_of", "persons_of", "read_columns", "read_csv",
+    "read_texts", "repeated",
 ]  # fmt: skip
 
 MISSING = ("?", "na", "n/a", "nan", "null", "none")
@@ -165,10 +167,11 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     if grid.separator == ";" and not spec.decimal:
         notes += _point_note(columns)
     if gone := len(grid.lines) - len(next(iter(columns.values())).lines):
-        what = "a cell" if spec.missing == "drop" else "the label"
+        what = "a cell" if spec.missing == "drop" else "the label or the person" if spec.person else "the label"
         notes += (f"{what} is missing in {gone} rows; they are left out",)
     del grid  # frees the memory of each column once it is encoded
-    persons = _persons(columns, spec)
+    if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
+        told[spec.person] = ColumnRead(columns.pop(spec.person).name, "person")
     label = columns.pop(spec.label) if spec.label else None
     group = columns.pop(spec.group) if spec.group else None
     groups: npt.NDArray[np.int64] | None = None
@@ -185,7 +188,7 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
         column = columns.pop(name)
         if spec.missing != "fill":
             column.require()
-        encoded.append(_encode(column, spec))
+        encoded.append(_encode(column, spec, persons))
         told[name] = encoded[-1].told
         notes += encoded[-1].notes
     require_features(path, len(lines), sum(len(each.features) for each in encoded))
@@ -202,13 +205,15 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     return Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons)
 
 
-def _persons(columns: dict[str, Column], spec: DataSpec) -> npt.NDArray[np.int64] | None:
-    """The number of each row's person. Their column is removed from `columns`, unless it has another role too."""
+def persons_of(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.int64] | None:
+    """The key of each row's person, from the text of the id alone; None without `spec.person`. Raises ConfigError."""
     if not spec.person:
         return None
-    column = columns[spec.person] if spec.person in (spec.label, spec.group) else columns.pop(spec.person)
-    column.require()
-    return column.codes(column.seen(), "data.person")
+    (column := columns[spec.person]).require()
+    ids = column.cells.unique().to_list()
+    digests = b"".join(hashlib.sha256(value_key(class_name(each)).encode()).digest()[:8] for each in ids)
+    keys = pl.Series(np.frombuffer(digests, ">i8").astype(np.int64))
+    return column.cells.replace_strict(ids, keys).to_numpy(writable=True)
 
 
 def _point_note(columns: Mapping[str, Column]) -> tuple[str, ...]:
@@ -235,7 +240,7 @@ def repeated(path: Path, column: str) -> str | None:
 
 
 def read_texts(path: Path, spec: DataSpec, grid: Grid | None = None) -> Arrays:
-    """Read a table's texts as x, their labels unless `spec.task` is language, and their groups if there are some.
+    """Read a table's texts as x, their labels unless `spec.task` is language, and any groups and persons.
 
     `grid` is that of `read_csv`. Raises the same errors as `read_csv`.
     """
@@ -250,6 +255,8 @@ def read_texts(path: Path, spec: DataSpec, grid: Grid | None = None) -> Arrays:
     if spec.group:
         columns[spec.group].require()
         members["groups"] = np.array(_names(columns[spec.group].cells).to_list())
+    if (persons := persons_of(columns, spec)) is not None:
+        members["persons"] = persons
     return Arrays(members, classes)
 
 
@@ -305,12 +312,16 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> dict[str, Column]:
             there = ", ".join(list(grid.columns)[:_NAMED])
             more = f" and {len(grid.columns) - _NAMED} more" if len(grid.columns) > _NAMED else ""
             raise ConfigError(f"{setting} is {name!r}, but {path} has no such column; it has {there}{more}; name one")
-    used = {spec.text_column, spec.group, *spec.label_columns}  # the only ones with texts
-    left_out = set(spec.drop) - {spec.person or None}  # a column may have no name
+    person = spec.person or None  # a column may have no name
+    if person in (*spec.label_columns, spec.text_column, spec.time) or (person and spec.categories.get(person)):
+        role = "data.categories lists its values" if spec.categories.get(spec.person) else "the model would use it too"
+        raise ConfigError(f"data.person is {person!r}, whose ids must not leave, but {role}; change one of them")
+    used = {spec.text_column, spec.group, person, *spec.label_columns}  # the only ones with texts
+    left_out = set(spec.drop) - {person}
     kept = [name for name in grid.columns if (name in used if spec.text_column else name not in left_out)]
     columns = {name: _column(path, name, grid, spec) for name in kept}
-    needed = [column for name, column in columns.items() if spec.missing == "drop" or name == spec.label]
-    if spec.missing != "refuse" and needed:  # a label cannot be filled
+    needed = [column for name, column in columns.items() if spec.missing == "drop" or name in (spec.label, person)]
+    if spec.missing != "refuse" and needed:  # neither a label nor a person can be filled
         whole = pl.Series([True]).new_from_index(0, len(grid.lines))
         for column in needed:
             whole &= column.cells.is_not_null()
@@ -332,7 +343,7 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
             "data.drop"
         )
     known = spec.labels if name and name == spec.label else spec.categories.get(name, ())
-    is_text = bool(name) and name == spec.text_column
+    is_text = bool(name) and name in (spec.text_column, spec.person)
     stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
     named = name in spec.categories or _is_categorical(name, spec) is True
     free = not is_text and not known and not named
@@ -450,7 +461,7 @@ def _side_by_side(encoded: Sequence[_Encoded], rows: int) -> npt.NDArray[np.floa
     return x
 
 
-def _one_hot(column: Column, spec: DataSpec) -> _Encoded:
+def _one_hot(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | None) -> _Encoded:
     name, gaps, agreed = column.name, column.cells.null_count(), _is_categorical(column.name, spec)
     names, known = spec.categories.get(name) or column.seen(), len(column.cells) - gaps
     if agreed is False:  # the course has numbers here, which is reported with all other differences
@@ -467,12 +478,11 @@ def _one_hot(column: Column, spec: DataSpec) -> _Encoded:
         raise column.error(len(column.cells) - 1, f"is {column.cells[-1]!r}, which looks like a total", mend)
     codes = column.codes(names)
     notes = tuple(category_notes(name, names)) if free else column.other_notes(codes)
-    rows = tuple(np.bincount(codes + 1, minlength=len(names) + 1)[1:].tolist())
-    told = ColumnRead(name, "categories", names, gaps, rows=rows)
+    told = ColumnRead(name, "categories", names, gaps, rows=tuple(persons_by_code(codes, len(names), persons)))
     return _Encoded(tuple(f"{name}={each}" for each in names), codes, told, notes)
 
 
-def _encode(column: Column, spec: DataSpec) -> _Encoded:
+def _encode(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | None) -> _Encoded:
     name, gaps = column.name, column.cells.null_count()
     if gaps == len(column.cells) and _is_categorical(name, spec) is False:  # other sites have the values for it
         empty = np.zeros(gaps, np.float32)
@@ -481,7 +491,7 @@ def _encode(column: Column, spec: DataSpec) -> _Encoded:
         )
     values = column.numbers()
     if values is None:
-        return _one_hot(column, spec)
+        return _one_hot(column, spec, persons)
     missing = np.isnan(values) if gaps else np.zeros(0, np.bool_)
     if gaps and missing.all():
         raise ConfigError(f"{column.path}: column {name!r} is completely empty; list it in data.drop")

@@ -32,7 +32,9 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
         return read_molecules(path, spec, grid, train)
     if spec.text:
         texts = read_texts(path, spec, grid)
-        return of_arrays(path, texts.members, spec, texts.classes)
+        dataset = of_arrays(path, texts.members, spec, texts.classes)
+        by_row = spec.person and dataset.persons is None  # a text for a language model may have become several rows
+        return replace(dataset, persons=torch.from_numpy(texts.members["persons"])) if by_row else dataset
     table = read_csv(path, spec, grid)
     groups = None if table.groups is None else torch.from_numpy(table.groups)
     dataset = undivided(path.stem, torch.from_numpy(table.x), torch.from_numpy(table.y), table.classes)
@@ -57,7 +59,11 @@ def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:
         not odd, f"{path}: only one of the frames for training and testing has the column {odd[:1]}; give it to both"
     )
     both = pl.concat([tables[0], tables[1].select(tables[0].columns)], how="vertical_relaxed")
-    return table_of(path, spec, grid_of(both), len(tables[0]))
+    dataset = table_of(path, spec, grid_of(both), len(tables[0]))
+    if twice := len({*(dataset.train.persons or ())} & {*(dataset.test.persons or ())}):
+        note = f"{twice} persons are in both frames, so the test is too easy; return one frame, and p2pfl divides it"
+        dataset = replace(dataset, notes=(*dataset.notes, note))
+    return dataset
 
 
 def frame_grid(path: Path, frame: Any) -> Grid:

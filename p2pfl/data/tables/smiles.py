@@ -17,7 +17,7 @@ from p2pfl.data.described import ColumnRead
 from p2pfl.data.graphs.molecules import Molecules, parse_smiles
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid
-from p2pfl.data.tables.features import Column, labels_of, read_columns
+from p2pfl.data.tables.features import Column, labels_of, persons_of, read_columns
 from p2pfl.errors import require
 
 __all__ = ["read_molecules", "read_unlabelled"]
@@ -34,7 +34,8 @@ def read_molecules(path: Path, spec: DataSpec, grid: Grid | None = None, train: 
     columns = read_columns(path, _keeping_all(spec), grid=grid)
     molecules, notes = _parsed(columns[spec.smiles], spec.missing, "are left out")
     known = _known(columns, spec)
-    notes += () if known.all() else (f"the label or the group is missing in {(~known).sum()} rows; they are left out",)
+    what = "the label, the group or the person" if spec.person else "the label or the group"
+    notes += () if known.all() else (f"{what} is missing in {(~known).sum()} rows; they are left out",)
     kept = molecules.readable & known
     require(bool(kept.any()), f"{path} has no row with a molecule and a label; check data.smiles and data.label")
     columns = {name: column.filter(pl.Series(kept)) for name, column in columns.items()}
@@ -48,6 +49,8 @@ def read_molecules(path: Path, spec: DataSpec, grid: Grid | None = None, train: 
         names = group.seen()
         dataset = replace(dataset, groups=torch.from_numpy(group.codes(names, "data.group")), group_names=names)
         told.append(ColumnRead(spec.group, "group", names))
+    if (persons := persons_of(columns, spec)) is not None:
+        dataset = replace(dataset, persons=torch.from_numpy(persons))
     if train:
         rows, size = dataset.train_indices, int((columns[spec.smiles].lines <= train).sum())
         dataset = replace(dataset, train_indices=rows[:size], test_indices=rows[size:])
@@ -58,7 +61,7 @@ def read_molecules(path: Path, spec: DataSpec, grid: Grid | None = None, train: 
 
 def read_unlabelled(path: Path, spec: DataSpec, grid: Grid) -> tuple[Molecules, tuple[str, ...]]:
     """The molecules of a table that needs no label, and notes for the user."""
-    alone = replace(_keeping_all(spec), label=spec.smiles, labels=(), targets=(), group="")
+    alone = replace(_keeping_all(spec), label=spec.smiles, labels=(), targets=(), group="", person="")
     return _parsed(read_columns(path, alone, grid=grid)[spec.smiles], spec.missing, "get no prediction")
 
 
@@ -90,6 +93,8 @@ def _known(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.bool
     filled = {name: column.cells.is_not_null().to_numpy() for name, column in columns.items()}
     labels = np.stack([filled[name] for name in spec.label_columns])
     known = np.asarray(labels.any(0) if _has_flags(spec) else labels.all(0) | (spec.missing == "refuse"))
+    if spec.person and spec.missing != "refuse":
+        known = known & filled[spec.person]
     return known & filled[spec.group] if spec.group and spec.missing == "drop" else known
 
 

@@ -28,7 +28,8 @@ __all__ = ["ModuleState", "Writes", "computed", "memory_of"]
 class ModuleState:
     """The state of a module's layers at the time when this object is made."""
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, *others: object) -> None:
+        """`others`: further objects whose attributes belong to the state, such as a loss."""
         self._restore: list[Callable[[], None]] = []
         self._generators: list[_Generator] = []
         self._seen: dict[int, object] = {}  # by identity; keeps the objects alive, so that their ids stay unique
@@ -36,6 +37,8 @@ class ModuleState:
         for tensor in (*module.parameters(), *module.buffers()):
             self._seen[id(tensor)] = tensor  # the model restores these itself
         self._note(module)
+        for other in others:
+            self._note(getattr(other, "__dict__", None))
         for value in [value for file in self._files for value in vars(sys.modules.get(file, object)).values()]:
             if isinstance(value, tuple(_GENERATORS)):
                 self._note(value)
@@ -61,8 +64,12 @@ class ModuleState:
         finally:
             for generator, state in before:
                 generator.resume(state)
-            for put_back in self._restore:
-                put_back()
+            self.restore()
+
+    def restore(self) -> None:
+        """Restore all state but that of random generators."""
+        for put_back in self._restore:
+            put_back()
 
     def _note(self, value: object) -> None:
         if isinstance(value, (int, float, str, bytes, type(None))) or id(value) in self._seen:

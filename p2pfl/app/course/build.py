@@ -50,6 +50,7 @@ from p2pfl.learn.tasks.table import task_name
 from p2pfl.learn.training.backends import Tier, former_tier, gains_together, tier_of
 from p2pfl.learn.training.flops import sketched_flops
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
+from p2pfl.learn.training.private import gradient_notes
 from p2pfl.learn.training.train import fit
 from p2pfl.privacy.floors import Floors
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
@@ -433,6 +434,7 @@ def data_notes(setup: Setup) -> list[str]:
     if config.partition.exchanges_sums:
         read.append("before round 1, sites get sums of the features of each other's nodes, and learn their degrees")
     read += packing_notes(setup.model.module, dataset)
+    read += gradient_notes(setup.model, dataset.train) if config.privacy.per_example else []
     return [*summary(dataset.columns), *read, *crossing_notes(dataset, config.partition), *_output_notes(setup)]
 
 

@@ -6,24 +6,35 @@ Models Can Be Strong Differentially Private Learners", ICLR 2022, https://arxiv.
 this needs no second backward pass: the rows of G are scaled, and multiplied with A once. A convolution is a linear
 layer on patches. Gradients that are smaller than their two Gram matrices are formed for each example.
 
-A unit is what is clipped as a whole: an example, or the rows of one person.
+A unit is what is clipped as a whole: an example, or the rows of one person. Units must not influence each other. That
+is certain for a module of known layers. Any other forward runs under `torch.vmap`, and so sees one unit only.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch._C import _functorch
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.nn import functional
+from torch.nn.modules import module as global_hooks
 
 from p2pfl.learn.gradients import uses_of
+from p2pfl.learn.models.resnet import ResidualBlock, ResNet
 
-__all__ = ["Formed", "Shares", "known_layers", "shares_of"]
+__all__ = ["Formed", "Shares", "is_row_by_row", "known_layers", "only", "shares_of", "unit_by_unit"]
+
+_ROW_BY_ROW = frozenset({
+    nn.Sequential, nn.Linear, nn.Conv1d, nn.Conv2d, nn.Embedding, nn.GroupNorm, nn.LayerNorm, nn.Identity, nn.Dropout,
+    nn.ReLU, nn.Tanh, nn.Sigmoid, nn.GELU, nn.SiLU, nn.ELU, nn.LeakyReLU, nn.MaxPool2d, nn.AvgPool2d, ResNet,
+    ResidualBlock,
+})  # fmt: skip
+_CANCELS, _ROUNDING = 1e-3, 1e-5  # of a squared norm, relative to the one that it would have if nothing cancelled
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +71,7 @@ class _Product:
             return _squares(self.formed)
         if self.inputs.shape[1] == 1:
             return _squares(self.inputs) * _squares(self.slopes)
-        return ((self.inputs @ self.inputs.mT) * (self.slopes @ self.slopes.mT)).sum((1, 2)).clamp(min=0)
+        return _summed((self.inputs @ self.inputs.mT) * (self.slopes @ self.slopes.mT))
 
     def add_to(self, total: Tensor, factors: Tensor) -> None:
         if self.formed is None:
@@ -84,7 +95,7 @@ class _Lookup:
 
     def squares(self) -> Tensor:
         same = self.codes[:, :, None] == self.codes[:, None, :]
-        return ((self.slopes @ self.slopes.mT) * same).sum((1, 2)).clamp(min=0)
+        return _summed((self.slopes @ self.slopes.mT) * same)
 
     def add_to(self, total: Tensor, factors: Tensor) -> None:
         total.index_add_(0, self.codes.flatten(), (self.slopes * factors[:, None, None]).flatten(0, 1))
@@ -93,6 +104,24 @@ class _Lookup:
 Shares = dict[int, Formed | _Product | _Lookup]
 """The gradients of all units, by the place of their weight in the model. Weights without a gradient are missing."""
 _Found = Iterator[tuple[Tensor | None, Formed | _Product | _Lookup]]
+
+
+def only(shares: Shares, units: Tensor) -> Shares:
+    """The gradients of those units that a mask selects."""
+    kept: Shares = {}
+    for at, share in shares.items():
+        parts = {name: getattr(share, name) for name in share.__match_args__}
+        kept[at] = replace(share, **{name: part[units] for name, part in parts.items() if part is not None})
+    return kept
+
+
+def _summed(products: Tensor) -> Tensor:
+    """The squared norm of each unit's sum, from the inner products of its terms.
+
+    Where large terms cancel, rounding could hide most of the norm, so the result is raised by a bound on that error.
+    """
+    squares, most = products.sum((1, 2)).clamp(min=0), products.diagonal(0, 1, 2).sqrt().sum(1).square()
+    return torch.where(squares < _CANCELS * most, squares + _ROUNDING * most, squares)
 
 
 def _squares(each: Tensor) -> Tensor:
@@ -145,8 +174,21 @@ _RULES: Mapping[type, Callable[[Any, Tensor, Tensor, int], _Found]] = {
 }
 
 
+def _is_altered(layer: nn.Module) -> bool:
+    everywhere = global_hooks._global_forward_hooks or global_hooks._global_forward_pre_hooks
+    return bool(everywhere or layer._forward_hooks or layer._forward_pre_hooks or "forward" in vars(layer))
+
+
+def is_row_by_row(module: nn.Module) -> bool:
+    """Whether a module consists of layers that are known to treat each row by itself, and to keep nothing."""
+    return all(
+        (type(layer) in _ROW_BY_ROW or (type(layer) is nn.Flatten and layer.start_dim > 0)) and not _is_altered(layer)
+        for layer in module.modules()
+    )
+
+
 def _is_known(layer: nn.Module) -> bool:
-    if type(layer) not in _RULES or "forward" in vars(layer):
+    if type(layer) not in _RULES or _is_altered(layer):
         return False
     if isinstance(layer, nn.Conv1d | nn.Conv2d):
         return layer.groups == 1 and layer.padding_mode == "zeros" and not isinstance(layer.padding, str)
@@ -160,6 +202,27 @@ def known_layers(module: nn.Module) -> list[nn.Module]:
     return layers if all(map(_is_known, layers)) else []
 
 
+def unit_by_unit(module: nn.Module, layers: Sequence[nn.Module], x: Tensor) -> Any:
+    """The outputs for `x` (units, rows, ...), from a forward that sees one unit. Only `layers` get all rows at once."""
+
+    def forward(own: Tensor) -> Any:
+        level = _functorch.current_level()
+
+        def join(layer: nn.Module, given: tuple[Tensor, ...]) -> Tensor:
+            return _functorch._remove_batch_dim(given[0], level, len(x), 0).flatten(0, 1)
+
+        def part(layer: nn.Module, given: tuple[Tensor, ...], output: Tensor) -> Tensor:
+            return _functorch._add_batch_dim(torch.unflatten(output, 0, (len(x), -1)), 0, level)
+
+        with ExitStack() as hooks:
+            for layer in layers:
+                hooks.enter_context(layer.register_forward_pre_hook(join))
+                hooks.enter_context(layer.register_forward_hook(part))
+            return module(own)
+
+    return torch.vmap(forward, randomness="different")(x)
+
+
 class _Call(NamedTuple):
     """One call of a layer."""
 
@@ -170,19 +233,19 @@ class _Call(NamedTuple):
 
 
 def shares_of(
-    layers: Sequence[nn.Module], weights: Sequence[Tensor], loss_of: Callable[[], Tensor], rows: int, units: int
+    layers: Sequence[nn.Module], weights: Sequence[Tensor], loss_of: Callable[[], Tensor], units: int
 ) -> Shares | None:
-    """The gradients of each unit of a batch. `loss_of` computes the sum of their losses, from so many rows.
+    """The gradients of each unit of a batch. `loss_of` computes the sum of their losses, and keeps the units apart.
 
-    None if this pass does not allow it: a weight is used twice or outside its layer, a layer does not get one entry for
-    each row, or its inputs are overwritten. The caller must know that rows do not influence each other.
+    None if this pass does not allow it: a weight is used twice or outside its layer, a layer gets no batch, or its
+    inputs are overwritten.
     """
     calls: list[_Call] = []
 
     def note(layer: Any, given: tuple[Any, ...], output: Tensor) -> Tensor:
         least = 1 if isinstance(layer, nn.Embedding) else layer.weight.dim()
         least += isinstance(layer, nn.LayerNorm)
-        if given and output.requires_grad and given[0].dim() >= least and len(given[0]) == rows:
+        if given and output.requires_grad and given[0].dim() >= least:
             output = output.clone() if output._is_view() else output  # writing to a view would bypass its edge
             calls.append(_Call(layer, given[0].detach(), given[0]._version, get_gradient_edge(output)))
         return output

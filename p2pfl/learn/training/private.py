@@ -5,7 +5,8 @@ paper, the rows of one person can be drawn together; the gradient of their mean 
 not finite counts as zero.
 
 There are three ways to the clipped sum, and a batch takes the first that is exact for it: one backward pass for all
-(ghost.py), `torch.func`, or one pass for each unit. In the last two, the model never sees two units together.
+(ghost.py), `torch.func`, or one pass for each unit. In none does code of the user see two units together, and what a
+model, a loss or a task keeps in its attributes is reset after each pass.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ import logging
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -25,22 +27,20 @@ from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.gradients import gradients_of, hooked
 from p2pfl.learn.model import Model
+from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import own_buffers
-from p2pfl.learn.tasks.task import LOSSES, Task
+from p2pfl.learn.tasks.task import LOSSES, Task, WrappedTask
 from p2pfl.learn.training.accelerator import Cause
-from p2pfl.learn.training.ghost import Formed, Shares, known_layers, shares_of
+from p2pfl.learn.training.class_weights import weighted_loss
+from p2pfl.learn.training.ghost import Formed, Shares, is_row_by_row, known_layers, only, shares_of, unit_by_unit
 from p2pfl.privacy.noise import Keyed, Secret, Source, add_noise, uniform
 
-__all__ = ["Clipper", "PrivateSteps", "check_private", "clipped_sum", "secret_number"]
+__all__ = ["Clipper", "PrivateSteps", "check_private", "clipped_sum", "gradient_notes", "secret_number"]
 
 _ROWS = 384  # in one pass: more would leave the processor's cache
 _NUMBERS = 1 << 23  # of the gradients that torch.func forms at once
-_TOLERANCE = 1e-4  # of an example's norm in a batch, relative to its norm alone
 _FOR_EXAMPLES = "privacy.unit is 'example'"
-_ROW_BY_ROW = frozenset({
-    nn.Sequential, nn.Linear, nn.Conv1d, nn.Conv2d, nn.Embedding, nn.GroupNorm, nn.LayerNorm, nn.Identity, nn.Dropout,
-    nn.ReLU, nn.Tanh, nn.Sigmoid, nn.GELU, nn.SiLU, nn.ELU, nn.LeakyReLU, nn.MaxPool2d, nn.AvgPool2d,
-})  # fmt: skip
+_Found = tuple[Shares, Tensor]  # the gradients of some units, and each unit's share of the clipping bound
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +107,16 @@ def clipped_sum(params: Tensor, model: Model, shard: Shard, steps: PrivateSteps,
         return clipper.sum(torch.arange(clipper.units), source)
 
 
+def gradient_notes(model: Model, shard: Shard) -> list[str]:
+    """A note if DP-SGD cannot take its fastest way, with the reason. It tries the model on two examples."""
+    steps, flat = PrivateSteps(1.0, 0.0), model.initial.clone()
+    with model.using(flat, training=True, seed=0) as weights:
+        clipper = Clipper(model, weights, flat, model.task, replace(shard, indices=shard.indices[:2]), steps)
+        clipper.sum(torch.arange(clipper.units), steps.source())
+    slower = "forms the gradient of each example" if clipper.way == "func" else "takes one pass for each example"
+    return [f"DP-SGD {slower}, which is slower, because {clipper.why}"] if clipper.why else []
+
+
 class Clipper:
     """Computes the gradients of DP-SGD for one shard, while the model is in use with `flat`."""
 
@@ -127,11 +137,17 @@ class Clipper:
         self.units = len(self._counts)
         self.at_once = _ROWS
         """The rows in one pass."""
-        self._mapped = task.plain and shard.dataset.store is None and not hooked(model.module)
-        self._layers = known_layers(model.module) if self._mapped else []
-        with self._unchanged():
-            if self._layers and not (_is_row_by_row(model.module) or self._is_independent()):
-                self._layers = []
+        module = model.module
+        self.why = _why_alone(model, task, shard)
+        """The reason why the fastest way is not taken; empty if it is."""
+        self._mapped = not self.why
+        self._layers = known_layers(module) if self._mapped else []
+        if not self._layers:
+            self.why = self.why or "the model has weights outside plain linear, convolution, embedding and norm layers"
+        self._known = is_row_by_row(module)
+        self._state: ModuleState | None = None  # None: only known code runs, which changes nothing
+        if not (self._known and self._layers and task.criterion in LOSSES.values()):
+            self._state = ModuleState(module, task.criterion, *_own_tasks(task))
 
     @property
     def way(self) -> str:
@@ -149,23 +165,43 @@ class Clipper:
         """The sum of the clipped gradients of these units, as a vector."""
         total = torch.zeros_like(self._guarded[0])
         views = self._model.layout.views(total)
-        with self._unchanged():
-            for rows in self._blocks(drawn):
-                for shares, norms in self._shares(rows, source):
-                    factors = (self._steps.clip / (norms + 1e-6 * self._steps.clip)).clamp(max=1.0)
-                    for at, share in shares.items():
-                        share.add_to(views[at], factors)
+        for rows in self._blocks(drawn):
+            for shares, bounds in self._shares(rows, source):
+                self._add(views, shares, bounds)
         return total
 
+    def _add(self, views: Sequence[Tensor], shares: Shares, bounds: Tensor) -> None:
+        """Add the clipped gradients of those units whose norm is finite."""
+        clip, norms = self._steps.clip, torch.stack([share.squares() for share in shares.values()]).sum(0).sqrt()
+        factors, sound = (clip / (norms + 1e-6 * clip) * bounds).clamp(max=1.0), norms.isfinite()
+        if not sound.all():
+            shares, factors = only(shares, sound) if sound.any() else {}, factors[sound]
+        for at, share in shares.items():
+            share.add_to(views[at], factors)
+
     @contextmanager
-    def _unchanged(self) -> Iterator[None]:
-        """Raise ConfigError if the block changes weights or buffers."""
-        before = [tensor.clone() for tensor in self._guarded]
-        yield
+    def _forgotten(self) -> Iterator[None]:
+        """Let no later pass see what this one has left. Raises ConfigError if it changes weights or buffers."""
+        if self._state is None:
+            yield
+            return
+        module = self._model.module
+        before, modes = (
+            [tensor.clone() for tensor in self._guarded],
+            [(each, each.training) for each in module.modules()],
+        )
+        free = [weight.requires_grad for weight in self._weights]
+        with warnings.catch_warnings(action="ignore"):  # vmap warns of operations that it runs one by one
+            yield
         self._model.gather()
-        now = self._guarded[:1] + (own_buffers(self._model.module) if len(before) > 1 else [])
+        now = self._guarded[:1] + (own_buffers(module) if len(before) > 1 else [])
         if len(now) != len(before) or not all(map(_is_same, now, before)):
             raise _writes()
+        self._state.restore()
+        for weight, was in zip(self._weights, free, strict=True):
+            weight.requires_grad = was
+        for layer, training in modes:
+            vars(layer)["training"] = training
 
     def _blocks(self, drawn: Tensor) -> Iterator[Tensor]:
         """The rows of the units, as matrices with one line for each. All units of a matrix have equally many."""
@@ -177,49 +213,53 @@ class Clipper:
             places = self._firsts[drawn[counts == count], None] + torch.arange(count)
             yield from self._rows[places].tensor_split(-(-len(places) // max(1, self.at_once // count)))
 
-    def _shares(self, rows: Tensor, source: Source) -> Iterator[tuple[Shares, Tensor]]:
-        """The gradients of some units, with their norms, in parts."""
-        if self._layers and (shares := self._ghost(rows)) is not None and (norms := _norms(shares)).isfinite().all():
-            yield shares, norms
+    def _shares(self, rows: Tensor, source: Source) -> Iterator[_Found]:
+        """The gradients of some units, in parts."""
+        if self._layers and (found := self._ghost(rows)):
+            yield found
             return
         for some in torch.split(rows, max(1, _NUMBERS // len(self._guarded[0]))):
             mapped = self._by_func(some) if self._mapped else None
-            for found in [mapped] if mapped else (self._alone(unit, secret_number(source)) for unit in some):
-                if found:
-                    yield _finite(found)
+            parts = [mapped] if mapped else (self._alone(unit, secret_number(source)) for unit in some)
+            yield from (part for part in parts if part[0])
 
-    def _ghost(self, rows: Tensor) -> Shares | None:
-        units, count = rows.shape
+    def _ghost(self, rows: Tensor) -> _Found | None:
         x, y = self._shard.dataset.batch(rows.flatten())
-        criterion = self._task.compared
+        module, units, criterion = self._model.module, len(rows), self._task.compared
+        bounds = x.new_ones((), dtype=torch.float32)
+
+        def apart(joined: Tensor) -> Tensor:
+            return torch.unflatten(joined, 0, rows.shape)
 
         def loss_of() -> Tensor:
-            outputs = self._model.module(x)
-            if self._task.criterion in LOSSES.values() and (y.is_floating_point() or bool((y >= 0).all())):
-                return criterion(outputs, y) * units
-            losses: Tensor = torch.vmap(criterion)(*(torch.unflatten(each, 0, (units, count)) for each in (outputs, y)))
+            nonlocal bounds
+            outputs = apart(module(x)) if self._known else unit_by_unit(module, self._layers, apart(x))
+            usual = self._task.criterion in LOSSES.values() and outputs.shape[:2] == rows.shape
+            if usual and (y.is_floating_point() or bool((y >= 0).all())):
+                return criterion(outputs.flatten(0, 1), y) * units
+            losses, bounds = torch.vmap(partial(weighted_loss, criterion), randomness="different")(outputs, apart(y))
             return losses.sum()
 
         shares = None
-        with self._unless_unable("from the inputs of layers"):
-            shares = shares_of(self._layers, self._weights, loss_of, rows.numel(), units)
+        with self._forgotten(), self._unless_unable("from the inputs of layers"):
+            shares = shares_of(self._layers, self._weights, loss_of, units)
+            self.why = "" if shares else "a weight is used twice or outside its layer, or its inputs are overwritten"
         if not shares:
             self._layers = []
-        return shares or None
+        return (shares, bounds) if shares else None
 
-    def _by_func(self, rows: Tensor) -> dict[int, Tensor] | None:
+    def _by_func(self, rows: Tensor) -> _Found | None:
         from torch.func import functional_call, grad  # noqa: PLC0415 - its first use takes a second
 
-        def loss_of(weights: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
-            return self._task.compared(functional_call(self._model.module, weights, (x,)), y)
+        def loss_of(weights: dict[str, Tensor], x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+            return weighted_loss(self._task.compared, functional_call(self._model.module, weights, (x,)), y)
 
         names = [entry.name for entry in self._model.layout.entries]
         weights = {name: weight.detach() for name, weight in zip(names, self._weights, strict=True)}
         x, y = (torch.unflatten(each, 0, rows.shape) for each in self._shard.dataset.batch(rows.flatten()))
-        # torch warns of operations that it runs one by one
-        with self._unless_unable("by torch.func"), warnings.catch_warnings(action="ignore"):
-            found = torch.vmap(grad(loss_of), (None, 0, 0), randomness="different")(weights, x, y)
-            return {at: found[name] for at, name in enumerate(names)}
+        with self._forgotten(), self._unless_unable("by torch.func"):
+            found, bounds = torch.vmap(grad(loss_of, has_aux=True), (None, 0, 0), randomness="different")(weights, x, y)
+            return {at: Formed(found[name]) for at, name in enumerate(names)}, bounds
         self._mapped = False
         return None
 
@@ -235,66 +275,37 @@ class Clipper:
             cause, device = Cause.of(error), self._weights[0].device
             if cause.is_memory:
                 raise
+            self.why = (
+                f"the model or its loss cannot run on separate examples at once ({cause.text.partition('. ')[0]})"
+            )
             failed = f"DP-SGD cannot compute the examples' gradients {method} on {device}"
             level = logging.DEBUG if device.type == "cpu" else logging.WARNING
             cause.report(self._model.module, failed, "it uses a slower method", level)
 
-    def _alone(self, rows: Tensor, seed: int) -> dict[int, Tensor]:
-        batch = self._task.batch(self._shard, rows, seed)
-        loss = self._task.loss(self._task.outputs(self._model.module, batch), batch)
-        found = gradients_of(loss, self._weights) if loss.requires_grad else ()
-        return {at: gradient.to_dense()[None] for at, gradient in enumerate(found) if gradient is not None}
+    def _alone(self, rows: Tensor, seed: int) -> _Found:
+        with self._forgotten():
+            batch = self._task.batch(replace(self._shard, indices=rows), rows, seed)
+            loss, bound = weighted_loss(self._task.loss, self._task.outputs(self._model.module, batch), batch)
+            found = gradients_of(loss, self._weights) if loss.requires_grad else ()
+        return {at: Formed(each.to_dense()[None]) for at, each in enumerate(found) if each is not None}, bound
 
-    def _is_independent(self) -> bool:
-        """Whether three examples have the same gradients in a batch as alone, for each weight."""
-        if len(self._rows) < 3:
-            return False
-        rows = self._rows[[0, len(self._rows) // 2, -1], None]
-        with _without_dropout(self._model.module):
-            shares, singles = self._ghost(rows), [self._alone(row, 0) for row in rows]
-        if shares is None or any(single.keys() != shares.keys() for single in singles):
-            return False
-        together = torch.stack([share.squares() for share in shares.values()]).sqrt()
-        alone = torch.stack([torch.cat([Formed(each[at]).squares() for each in singles]) for at in shares]).sqrt()
-        whole = alone.norm(dim=0)
-        distinct = len(torch.unique(whole)) == len(whole)
-        return distinct and bool(((together - alone).abs() < _TOLERANCE * (alone + 0.01 * whole)).all())
+
+def _why_alone(model: Model, task: Task, shard: Shard) -> str:
+    """The reason why each unit needs a pass of its own; empty if none is known before a pass."""
+    if not task.plain or shard.dataset.store is not None:
+        return "the task, data.augment or the data's own code could mix the examples of a batch"
+    forwards = (getattr(layer.forward, "__code__", None) for layer in model.module.modules())
+    if model.graph.function or any("register_hook" in code.co_names for code in forwards if code):
+        return "the model computes gradients in its own way"  # vmap would skip a hook behind `if x.requires_grad`
+    return hooked(model.module)
+
+
+def _own_tasks(task: Task) -> Iterator[object]:
+    """The objects of the user in a task."""
+    while isinstance(task, WrappedTask):
+        yield getattr(task, "own", None)
+        task = task.inner
 
 
 def _is_same(now: Tensor, before: Tensor) -> bool:
     return torch.equal(now, before) or (now.shape == before.shape and now.allclose(before, 0, 0, equal_nan=True))
-
-
-def _is_row_by_row(module: nn.Module) -> bool:
-    """Whether a module consists of torch's layers that treat each row by itself."""
-    return all(
-        (type(layer) in _ROW_BY_ROW or (type(layer) is nn.Flatten and layer.start_dim > 0))
-        and not (layer._forward_hooks or layer._forward_pre_hooks or "forward" in vars(layer))
-        for layer in module.modules()
-    )
-
-
-def _norms(shares: Shares) -> Tensor:
-    return torch.stack([share.squares() for share in shares.values()]).sum(0).sqrt()
-
-
-def _finite(gradients: dict[int, Tensor]) -> tuple[Shares, Tensor]:
-    """The gradients and norms of those units whose norm is finite."""
-    shares: Shares = {at: Formed(each) for at, each in gradients.items()}
-    norms = _norms(shares)
-    sound = norms.isfinite()
-    if sound.all():
-        return shares, norms
-    return {at: Formed(each[sound]) for at, each in gradients.items() if sound.any()}, norms[sound]
-
-
-@contextmanager
-def _without_dropout(module: nn.Module) -> Iterator[None]:
-    layers = [each for each in module.modules() if isinstance(each, nn.modules.dropout._DropoutNd) and each.training]
-    for layer in layers:
-        layer.eval()
-    try:
-        yield
-    finally:
-        for layer in layers:
-            layer.train()

@@ -29,7 +29,7 @@ from p2pfl.learn.models.resnet import resnet8
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.backends import fit_one
-from p2pfl.learn.training.private import Clipper, PrivateSteps, clipped_sum
+from p2pfl.learn.training.private import Clipper, PrivateSteps, clipped_sum, gradient_notes
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import NOT_PRIVATE, Fit, FitResult, fit_plainly
 from p2pfl.privacy import pld
@@ -58,6 +58,24 @@ def with_hook() -> nn.Module:
     layer = nn.Linear(4, 3)
     layer.weight.register_hook(lambda gradient: 3 * gradient)  # type: ignore[no-untyped-call]  # torch's
     return layer
+
+
+def with_mixing_hook() -> nn.Module:
+    layer = nn.Linear(4, 3)
+    layer.register_forward_hook(lambda layer, given, output: output + given[0].mean())
+    return nn.Sequential(layer)
+
+
+class Reversing(nn.Sequential):
+    """Reverses the gradient between two layers."""
+
+    def __init__(self) -> None:
+        super().__init__(nn.Linear(4, 4), nn.Linear(4, 3))
+
+    def forward(self, x: Tensor) -> Tensor:
+        if (hidden := self[0](x)).requires_grad:
+            hidden.register_hook(torch.neg)
+        return self[1](hidden)
 
 
 def attention() -> nn.Module:
@@ -90,24 +108,28 @@ ODD: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...], str]] = {
     "twice": (lambda: Wired(lambda m, x: m.b(m.a(m.a(x)))), (4,), "func"),
     "outside": (lambda: Wired(lambda m, x: m.b(m.a(x) @ m.a.weight)), (4,), "func"),
     "only outside": (lambda: Wired(lambda m, x: (m.a(x), m.b(x @ m.a.weight))[1]), (4,), "func"),
-    "time first": (lambda: Wired(lambda m, x: m.b(m.a(x.transpose(0, 1)).sum(0))), (3, 4), "func"),
-    "mixed": (lambda: Wired(lambda m, x: m.b(m.a(x - 0.1 * x.mean(0)))), (4,), "func"),
-    "by batch size": (lambda: Wired(lambda m, x: m.b(m.a(x / len(x)))), (4,), "func"),
+    "time first": (lambda: Wired(lambda m, x: m.b(m.a(x.transpose(0, 1)).sum(0))), (3, 4), "ghost"),
+    "mixed": (lambda: Wired(lambda m, x: m.b(m.a(x - 0.1 * x.mean(0)))), (4,), "ghost"),
+    "by batch size": (lambda: Wired(lambda m, x: m.b(m.a(x / len(x)))), (4,), "ghost"),
     "grouped": (lambda: nn.Sequential(nn.Conv1d(2, 2, 3, groups=2), *head(6)), (2, 5), "func"),
     "branching": (lambda: Wired(lambda m, x: m.b(m.a(m.a(x)) if x.sum() > 0 else x)), (4,), "single"),
     "hook": (with_hook, (4,), "single"),
+    "hook in forward": (Reversing, (4,), "single"),
+    "mixing hook": (with_mixing_hook, (4,), "func"),
     "attention": (attention, (2, 4), ""),
     "residual": (lambda: resnet8((1, 8, 8), 3), (1, 8, 8), "ghost"),
     "recurrent": (lambda: CharLSTM(3, 2, (4,)), TOKENS, ""),
 }
 
 
-def made(make: Callable[[], nn.Module], shape: tuple[int, ...], rows: int = ROWS) -> tuple[Model, Shard]:
+def made(
+    make: Callable[[], nn.Module], shape: tuple[int, ...], rows: int = ROWS, loss: Any = functional.cross_entropy
+) -> tuple[Model, Shard]:
     with seeded(1):
         x = torch.randint(3, (rows, *shape)) if shape is TOKENS else torch.randn(rows, *shape)
         y, module = torch.arange(rows) % 3, make()
     dataset = Dataset("made", x, y, ("a", "b", "c"), torch.arange(rows), torch.arange(0))
-    return Model.of(module, functional.cross_entropy, x[:3], y[:3]), dataset.train
+    return Model.of(module, loss, x[:3], y[:3]), dataset.train
 
 
 def one_by_one(model: Model, shard: Shard, persons: list[int]) -> Tensor:
@@ -163,13 +185,108 @@ def test_padded_targets_do_not_change_the_weight_of_other_examples() -> None:
     torch.testing.assert_close(clipped_sum(model.initial, model, shard, steps), without)
 
 
+@pytest.mark.parametrize("name", ["mlp", "images", "own forward", "tied", "hook"])
 @pytest.mark.parametrize("value", [math.nan, math.inf])
-def test_an_example_without_a_finite_gradient_counts_as_zero(value: float) -> None:
-    model, shard = made(*USUAL["mlp"])
+def test_an_example_without_a_finite_gradient_counts_as_zero(value: float, name: str) -> None:
+    model, shard = made(*{**USUAL, **ODD}[name][:2])
     steps = PrivateSteps(0.5, 1.0)
     without = clipped_sum(model.initial, model, replace(shard, indices=shard.indices[1:]), steps)
     shard.dataset.x[0] = value
     torch.testing.assert_close(clipped_sum(model.initial, model, shard, steps), without)
+    assert not clipped_sum(model.initial, model, replace(shard, indices=shard.indices[:1]), steps).any()
+
+
+def carrying(m: Any, x: Tensor) -> Tensor:
+    before, m.last = getattr(m, "last", 0.0), x.detach().mean()
+    return m.b(m.a(x + before))
+
+
+def noting(m: Any, x: Tensor) -> Tensor:
+    m.alarmed = getattr(m, "alarmed", False) or bool(x.max() > 20)
+    return m.b(m.a(-x if m.alarmed else x))
+
+
+def freezing(m: Any, x: Tensor) -> Tensor:
+    if x.max() > 20:
+        m.b.requires_grad_(False)
+    return m.b(m.a(x))
+
+
+def switching(m: Any, x: Tensor) -> Tensor:
+    if x.max() > 20:
+        m.eval()
+    return m.b(m.a(x if m.training else -x))
+
+
+class Adapting(nn.Module):
+    """A loss that is scaled by the largest output so far."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("most", torch.ones(()))
+
+    def forward(self, outputs: Tensor, y: Tensor) -> Tensor:
+        self.most = torch.maximum(self.most, outputs.detach().abs().max())
+        return functional.cross_entropy(outputs / self.most, y)
+
+
+def in_a_row(m: Any, x: Tensor) -> Tensor:
+    return m.b(m.a(x))
+
+
+COUPLING: dict[str, tuple[Callable[[Any, Tensor], Tensor], Callable[[], Any]]] = {
+    "branch": (lambda m, x: m.b(m.a(x / 255 if x.max() > 20 else x)), nn.CrossEntropyLoss),
+    "where": (lambda m, x: m.b(m.a(torch.where(x.max() > 20, -x, x))), nn.CrossEntropyLoss),
+    "full batch": (lambda m, x: m.b(m.a(x if len(x) < 40 else -x)), nn.CrossEntropyLoss),
+    "attribute": (carrying, nn.CrossEntropyLoss),
+    "flag": (noting, nn.CrossEntropyLoss),
+    "frozen": (freezing, nn.CrossEntropyLoss),
+    "mode": (switching, nn.CrossEntropyLoss),
+    "loss of the batch": (in_a_row, lambda: lambda out, y: functional.cross_entropy(out / out.abs().max(), y)),
+    "loss with a state": (in_a_row, Adapting),
+    "class weights": (in_a_row, lambda: nn.CrossEntropyLoss(torch.tensor([50.0, 1.0, 0.0]))),
+}
+
+
+@pytest.mark.parametrize("at_once", [40, 5])
+@pytest.mark.parametrize("name", COUPLING)
+def test_one_example_changes_the_sum_by_its_own_clipped_gradient(name: str, at_once: int) -> None:
+    wiring, loss = COUPLING[name]
+    model, shard = made(lambda: Wired(wiring), (4,), 40, loss())
+    shard.dataset.x[4] = 100.0
+    steps, flat, rows = PrivateSteps(0.1, 1.0), model.initial.clone(), torch.arange(40)
+    with model.using(flat, training=True) as weights:
+        clipper = Clipper(model, weights, flat, model.task, shard, steps)
+        clipper.at_once = at_once
+        others, alone, together = (clipper.sum(some, steps.source()) for some in (rows[rows != 4], rows[4:5], rows))
+    assert others.norm() > 0.100001 > alone.norm()
+    torch.testing.assert_close(together, others + alone, atol=1e-5, rtol=0)
+
+
+def test_an_augmentation_mixes_no_examples() -> None:
+    model, shard = made(*USUAL["mlp"])
+    steps, mixup = PrivateSteps(0.1, 1.0), model.task.augmented(lambda x, seed: (x + x.flip(0)) / 2)
+    mixed, plain = (clipped_sum(model.initial, model, shard, steps, task) for task in (mixup, None))
+    torch.testing.assert_close(mixed, plain)
+
+
+def test_rounding_hides_no_norm_where_the_rows_of_a_person_cancel() -> None:
+    for seed in range(20):
+        with seeded(seed):
+            x, module = 1e4 * torch.randn(1, 50) + 0.1 * torch.randn(2, 50), nn.Linear(50, 8, bias=False)
+        y = torch.tensor([[1.0], [-1.0]]).expand(2, 8)
+        model = Model.of(module, lambda outputs, signs: (outputs * signs).mean(), x, y)
+        shard = Dataset("twins", x, y, (), torch.arange(2), torch.arange(0)).train
+        assert clipped_sum(model.initial, model, shard, PrivateSteps(0.01, 1.0, persons=(0, 0))).norm() <= 0.01
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [("mlp", ""), ("own forward", ""), ("tied", "twice"), ("branching", "control flow"), ("hook", "hook")],
+)
+def test_a_slower_way_is_noted_with_its_cause(name: str, cause: str) -> None:
+    notes = gradient_notes(*made(*{**USUAL, **ODD}[name][:2]))
+    assert [cause in note for note in notes] == [True] * bool(cause)
 
 
 class Remembering(nn.Linear):

@@ -28,6 +28,8 @@ class Account:
     plan: Plan
     run: str = ""
     owner: bool = True
+    person: str = ""
+    """The column of data.person, if the noise protects persons. Each charge records it."""
 
     @property
     def releases(self) -> bool:
@@ -36,7 +38,7 @@ class Account:
 
     @property
     def spent(self) -> Spent:
-        """The privacy that this node has spent over all runs."""
+        """The privacy that this node has spent over all runs, whatever their units. Limits apply to it."""
         return self.ledger.spent_in(self.run)
 
     def charge(self, round: int) -> None:
@@ -69,4 +71,5 @@ class Account:
             )
         if tree and math.fsum(charge.mu_squared for charge in paid) < plan.total.mu_squared * _ROUNDING:
             before = 0  # an earlier run with this name paid for less noise; others may have chosen the name
-        self.ledger.charge(self.run, round, cost or plan.cost(round, before), plan.spec.epsilon_max, plan.delta)
+        cost = cost or plan.cost(round, before)
+        self.ledger.charge(self.run, round, cost, plan.spec.epsilon_max, plan.delta, self.person)

@@ -17,7 +17,7 @@ import math
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -59,6 +59,7 @@ class Charge(msgspec.Struct, frozen=True, omit_defaults=True):
     seat: int | None = None  # of the node that was charged; older ledgers do not have it
     copied: str = ""  # the hash of the line that was copied from an older ledger
     steps: tuple[Steps, ...] = ()  # of DP-SGD: the sampling rate, the noise multiplier, and their number
+    person: str = ""  # the column whose persons the noise protects; empty: single rows, or the node in its own ledger
 
     @property
     def spent(self) -> Spent:
@@ -98,17 +99,15 @@ class PrivacyLedger:
                 self._file.close()
                 raise
 
-    def charge(self, run: str, round: int, cost: Spent, most: float, delta: float) -> None:
+    def charge(self, run: str, round: int, cost: Spent, most: float, delta: float, person: str = "") -> None:
         """Record a cost on disk, before the noise is drawn. Waits for the disk, which takes milliseconds.
 
         Raises PrivacySpent if the total would exceed epsilon = `most` at this delta (0: the course sets no limit), or
         the host's own limit, and JournalError if the charge cannot be written. In either case, nothing may be released.
+        Limits apply to the sum of the charges of all units, so that another `person` gives no new budget.
         """
-        if self._file is None:
-            self._add(run, round, cost, most, delta)
-            return
-        with self._turn(self._file):
-            self._add(run, round, cost, most, delta)
+        with nullcontext() if self._file is None else self._turn(self._file):
+            self._add(run, round, cost, most, delta, person)
 
     def of(self, run: str) -> list[Charge]:
         """The charges of this node in one run."""
@@ -127,6 +126,14 @@ class PrivacyLedger:
         if all(self._is_own(run, *node) for node in self._nodes):
             return self.spent
         return sum((spent for node, spent in self._nodes.items() if self._is_own(run, *node)), Spent())
+
+    def by_unit(self, run: str) -> dict[str, Spent]:
+        """The parts of `spent_in`, by `Charge.person`. Each is a guarantee for its own unit only."""
+        parts: dict[str, Spent] = {}
+        for each in self.charges:
+            if self._is_own(run, each.run, each.seat):
+                parts[each.person] = parts.get(each.person, Spent()) + each.spent
+        return parts
 
     def adopt(self, older: Path) -> int:
         """Copy all charges from an older ledger, each line once. Returns the number of new ones.
@@ -154,7 +161,7 @@ class PrivacyLedger:
     def _is_own(self, run: str, other: str, seat: int | None) -> bool:
         return other != run or seat in (None, self._own_seat)
 
-    def _add(self, run: str, round: int, cost: Spent, most: float, delta: float) -> None:
+    def _add(self, run: str, round: int, cost: Spent, most: float, delta: float, person: str) -> None:
         if not all(map(math.isfinite, (cost.mu_squared, *cost.curve))):
             raise PrivacySpent(
                 f"round {round + 1} has almost no noise, so its epsilon is infinite; the course needs more noise"
@@ -167,7 +174,7 @@ class PrivacyLedger:
             self._check(
                 round, self.spent + cost, self.limit, f"{self.limit.option} of this host", hint if shared else ""
             )
-        charge = Charge(run, round, cost.mu_squared, cost.curve, self._head, self._own_seat, steps=cost.steps)
+        charge = Charge(run, round, cost.mu_squared, cost.curve, self._head, self._own_seat, "", cost.steps, person)
         line = msgspec.json.encode(charge)
         if self._file is None:
             self._take(charge, line)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.spent import Spent
@@ -43,9 +43,11 @@ class PrivacyReport:
     run_rounds: int
     """Number of rounds of this run that were charged."""
     run_epsilon: float
-    """The epsilon of this run alone. `epsilon` is that of all runs with the same data."""
+    """The epsilon of this run alone. `epsilon` is that of all runs with the same data and the same unit."""
     public: tuple[str, ...]
     """The settings of the course that describe the data, which epsilon does not cover."""
+    other_units: dict[str, float] = field(default_factory=dict)
+    """The epsilon of runs on the same data with other units, by their data.person, which is empty for single rows."""
 
     def __str__(self) -> str:
         warning = "" if self.valid else "NOT VALID, the noise follows from the seed: "
@@ -56,7 +58,11 @@ class PrivacyReport:
         if self.public:
             rest += f" The values in {', '.join(self.public)} are public, and not covered."
         total, own = f"{self.epsilon:.3g}", f"{self.run_epsilon:.3g}"
-        runs = "" if own == total else f" That is the total of all runs on these data; this run alone has {own}."
+        every = "all runs with this unit" if self.other_units else "all runs"
+        runs = "" if own == total else f" That is the total of {every} on these data; this run alone has {own}."
+        for person, epsilon in self.other_units.items():
+            unit = f"the persons of column {person!r}" if person else "single rows"
+            runs += f" It does not cover the runs that protected {unit}, with epsilon {epsilon:.3g}."
         return (
             f"privacy {self.mode}: {warning}epsilon {total} protects {who} from {view}.{runs}{rest} "
             f"Delta is {self.delta:.3g}; the run's report has the details."
@@ -65,7 +71,9 @@ class PrivacyReport:
 
 def report_of(accounts: Collection[Account], person: str = "", public: tuple[str, ...] = ()) -> PrivacyReport:
     """The report for these accounts, at least one, all of one course. `person`: the column of data.person."""
-    epsilons = {index: each.spent.epsilon(each.plan.delta) for index, each in enumerate(accounts)}
+    parts = [each.ledger.by_unit(each.run) for each in accounts]
+    totals = [found.pop(each.person, Spent()) for each, found in zip(accounts, parts, strict=True)]
+    epsilons = {index: totals[index].epsilon(each.plan.delta) for index, each in enumerate(accounts)}
     worst = max(epsilons, key=lambda index: epsilons[index])
     account = list(accounts)[worst]
     spec, plan = account.plan.spec, account.plan
@@ -75,7 +83,7 @@ def report_of(accounts: Collection[Account], person: str = "", public: tuple[str
         adjacency = "zero-out: its gradients, or zeros; the number of examples counts as public"
         if plan.sampling is not None and plan.sampling.rate < 1:
             sampling = f"{plan.sampling.steps} steps in a round, on Poisson samples at rate {plan.sampling.rate:.4g}"
-    charges = account.ledger.of(account.run)
+    charges = [each for each in account.ledger.of(account.run) if each.person == account.person]
     return PrivacyReport(
         mode=spec.mode,
         unit=unit,
@@ -83,7 +91,7 @@ def report_of(accounts: Collection[Account], person: str = "", public: tuple[str
         delta=plan.delta,
         sampling=sampling,
         view=_VIEWS[spec.mode].format(colluders=spec.coalition),
-        accountant=account.spent.accountant,
+        accountant=totals[worst].accountant,
         clip=spec.clip,
         noise_multiplier=plan.multiplier,
         rounds=account.ledger.counted(account.run),
@@ -92,4 +100,5 @@ def report_of(accounts: Collection[Account], person: str = "", public: tuple[str
         run_rounds=len({charge.round for charge in charges}),
         run_epsilon=sum((charge.spent for charge in charges), Spent()).epsilon(plan.delta),
         public=public,
+        other_units={other: spent.epsilon(plan.delta) for other, spent in parts[worst].items()},
     )

@@ -63,6 +63,7 @@ class Budgets:
         """The account of a node with the examples `shard`, or of a server without examples. Raises JournalError."""
         if seat not in self.accounts:
             account = Account(PrivacyLedger(f"seat {seat}"), self.plan(seat), run, owner=shard is not None)
+            account = replace(account, person=self.person if account.plan.spec.per_example else "")
             if self.ledgers is not None and account.releases:
                 unit = account.plan.spec.unit
                 ledger = self.ledgers.of_data(seat, unit=unit) if account.owner else self.ledgers.of_run(run)

@@ -118,7 +118,9 @@ def budget_answer(facts: CourseFacts, budget: BudgetStatus | None) -> PrivacyAns
         enough = budget.limit is not None and account.owner
         answer += f", enough for all {facts.rounds} rounds" if enough else f", and {budget.steps[-1]:.2f} in the end"
     whose = "" if account.owner else " This run only: what clients have spent before is not known here."
-    unit = ", for each example" if account.plan.spec.per_example else ""
+    unit = f", for each {'person' if account.person else 'example'}" if account.plan.spec.per_example else ""
+    if any(charge.person != account.person for charge in account.ledger.charges):
+        unit = ". It is the sum of runs with different units, and a guarantee for none of them"
     return PrivacyAnswer(answer, f"At delta {_limits(account)[0][2]:.2g}{unit}.{whose}")
 
 

@@ -299,10 +299,10 @@ class WatchedLedger(PrivacyLedger):
         self._seat = seat
         self._history = history
 
-    def charge(self, run: str, round: int, cost: Spent, most: float, delta: float) -> None:
+    def charge(self, run: str, round: int, cost: Spent, most: float, delta: float, person: str = "") -> None:
         """See PrivacyLedger."""
         before = self.spent.epsilon(delta)
-        super().charge(run, round, cost, most, delta)
+        super().charge(run, round, cost, most, delta, person)
         self._history.charged(self._seat, Charged(round, before, self.spent.epsilon(delta), most))
 
 

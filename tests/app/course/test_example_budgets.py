@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.privacy_budgets import Budgets
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.status.budget import budget_status, budget_warning
@@ -100,3 +102,26 @@ def test_a_host_keeps_each_limit_for_its_own_unit(tmp_path: Path) -> None:
         account.charge(0)
     budgets.close()
     assert [path.name for path in tmp_path.iterdir()] == ["examples-default.ledger"]
+
+
+def test_totals_are_kept_apart_by_unit_and_limited_together(tmp_path: Path) -> None:
+    ledgers = HostLedgers(tmp_path, example_limit=Limit((PLAN.each * 6).epsilon(1e-5), option="--example-epsilon-max"))
+    shard, one = hospitals({"epsilon": 2.0}).shards[1], PLAN.each.epsilon(1e-5)
+
+    def run(name: str, person: str, rounds: int) -> Any:
+        with closing(Budgets({1: PLAN}, person=person).kept(ledgers)) as budgets:
+            for round in range(rounds):
+                budgets.account(1, shard, name).charge(round)
+            return budgets.report()
+
+    assert not run("rows", "", 1).other_units
+    assert "person" not in json.loads((tmp_path / "examples-default.ledger").read_text())  # like a released line
+    first = run("first", "patient", 1)
+    assert (first.epsilon, first.other_units) == (one, {"": one})
+    assert "single rows" in str(first) and "total" not in str(first)
+    run("families", "family", 1)
+    second = run("second", "patient", 2)
+    assert (second.epsilon, second.other_units) == ((PLAN.each * 3).epsilon(1e-5), {"": one, "family": one})
+    assert run("rows again", "", 1).epsilon == second.run_epsilon
+    with pytest.raises(PrivacySpent, match="--example-epsilon-max"):
+        run("new unit", "town", 1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -21,7 +21,7 @@ from p2pfl.data.shift import Shift
 from p2pfl.data.transforms import ColumnChange
 from p2pfl.errors import ConfigError
 
-__all__ = ["Batch", "Border", "Dataset", "Shard", "Store", "largest_remainder", "widened"]
+__all__ = ["Batch", "Border", "Dataset", "Origin", "Shard", "Store", "largest_remainder", "widened"]
 
 
 @dataclass(slots=True, eq=False)
@@ -51,6 +51,14 @@ class Border:
     ids: Tensor  # (nodes,) the id of each own node
     rows: Tensor  # (crossing,) the own end of each edge that leaves the site
     others: Tensor  # (crossing,) the id of its other end
+
+
+class Origin(NamedTuple):
+    """The records of a source, from which a reader has left out some, or cut some into several rows."""
+
+    places: Tensor  # (rows,) the number of each row's record
+    records: int
+    train: int  # so many of the first are for training, the others for testing
 
 
 class Store(Protocol):
@@ -110,6 +118,8 @@ class Dataset:
     task: str = ""  # the name of a built-in task, if it does not follow from classes, vocabulary and sizes
     changes: Mapping[str, ColumnChange] = field(default_factory=dict)  # by feature: applied by data.transform
     persons: Tensor | None = None  # (rows,) with data.person: the key of each row's person
+    origin: Origin | None = None  # set by a reader, until the parts are chosen
+    stated: int = 0  # the training records before any was left out for its content; 0: not counted
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:
         """Raise ConfigError if the examples are in a store. `needs`: the setting or command that needs rows of x."""
@@ -208,6 +218,12 @@ class Shard:
         """The number of persons, or of examples if the data name none. DP-SGD protects each, and `min_rows` counts."""
         persons = self.persons
         return len(self) if persons is None else len(set(persons))
+
+    @property
+    def stated(self) -> int:
+        """The number of examples that DP-SGD plans with and that others learn. It includes rows that were left out."""
+        whole = self.dataset
+        return max(1, len(self) * whole.stated // len(whole.train_indices)) if whole.stated else len(self)
 
     def __len__(self) -> int:
         return self.indices.numel()  # ten times as fast as len() of a tensor, and needed nine times for each job

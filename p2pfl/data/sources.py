@@ -43,7 +43,7 @@ from p2pfl.data.published.leaf import is_leaf, read_leaf
 from p2pfl.data.published.planetoid import is_planetoid, read_planetoid
 from p2pfl.data.published.tu import is_tu, read_tu
 from p2pfl.data.scaling import Scaling
-from p2pfl.data.specs import TABLES, DataSpec, is_table
+from p2pfl.data.specs import TABLES, DataSpec, SiteSpec, is_table
 from p2pfl.data.text.plain_text import read_plain_text
 from p2pfl.data.text.speeches import Windows, read_plays
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require, unknown
@@ -57,6 +57,7 @@ _FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 _FORMATS = (is_planetoid, is_idx, is_cifar, is_leaf, is_tu)
 _ROWS = 256  # of data on disk that are in memory at a time
 _SPLIT, _SUBSAMPLE = 1, 2  # random streams, one for each purpose
+_APART = "privacy.unit is 'example', but"
 
 
 def load_dataset(spec: DataSpec, seed: int = 0, given: Given | None = None) -> Dataset:
@@ -93,7 +94,9 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
     require(not spec.person or dataset.persons is not None, f"{unnamed}; leave it out")
     if spec.labels:
         dataset = with_labels(dataset, spec.labels)
-    dataset = _with_parts(dataset, spec, seed)
+    dataset = _with_units(dataset, spec) if spec.is_apart else dataset
+    choose = _by_place if isinstance(spec, SiteSpec) and spec.by_place else _with_parts
+    dataset = replace(choose(dataset, spec, seed), origin=None)
     if len(dataset.train_indices) < 2 or len(dataset.test_indices) < 1:
         mend = "give rows of more persons" if spec.person else "give more examples"
         raise ConfigError(f"data.source {spec.source!r} leaves {dataset!r}; {mend}, or change data.test_share")
@@ -116,6 +119,41 @@ def _with_parts(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
     if dataset.groups is not None and spec.min_group > 1:
         dataset = _without_small_groups(dataset, spec.min_group)
     return dataset
+
+
+def _with_units(dataset: Dataset, spec: DataSpec) -> Dataset:
+    """The data set for DP-SGD, in which the rows of one text count as one person.
+
+    Raises ConfigError if one example is part of others.
+    """
+    windows = spec.is_plain_text or (spec.source == "shakespeare" and not spec.tokenizer)
+    require(not windows, f"{_APART} the windows of {dataset.name} overlap; use a table of texts, with data.text")
+    averaged = dataset.edges is not None and spec.hops > 0
+    require(not averaged, f"{_APART} each node is averaged into its neighbours; set privacy.unit to 'node'")
+    cut = spec.task == "language" and spec.text and dataset.persons is None
+    return replace(dataset, persons=dataset.origin.places) if cut and dataset.origin else dataset
+
+
+def _by_place(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
+    """Choose the parts among all records of the source, also those that the course leaves out.
+
+    So neither the number of training records nor the part of one depends on the content of others. A person goes with
+    their first row. Raises ConfigError if the reader may have left out records without saying which.
+    """
+    unplaced = spec.missing != "refuse" and (spec.text_column or dataset.sizes)
+    require(not unplaced, f"{_APART} others could count the rows that data.missing leaves out; set it to 'refuse'")
+    numbered = len(spec.categories) >= len(dataset.sizes)
+    require(numbered, f"{_APART} one rating can renumber all users and items; list both in data.categories")
+    places, source = torch.arange(len(dataset.y)), replace(dataset, groups=None, persons=None)
+    if dataset.origin is not None:
+        places, records, train = dataset.origin
+        source = replace(source, train_indices=torch.arange(train), test_indices=torch.arange(train, records))
+    if dataset.persons is not None:
+        _, firsts, persons = np.unique(dataset.persons.numpy(), return_index=True, return_inverse=True)
+        places = places[firsts[persons]].where(torch.isin(places, source.train_indices), places)
+    source = _with_parts(source, spec, seed)
+    rows = [torch.isin(places, part).nonzero()[:, 0] for part in (source.train_indices, source.test_indices)]
+    return replace(dataset, train_indices=rows[0], test_indices=rows[1], stated=len(source.train_indices))
 
 
 def _digits(spec: DataSpec) -> Dataset:

@@ -247,6 +247,11 @@ class DataSpec:
         return self.live or bool(self.collate)
 
     @property
+    def is_apart(self) -> bool:
+        """Whether the examples are read for DP-SGD, so that none may be repeated or mixed with others."""
+        return isinstance(self, SiteSpec) and self.apart
+
+    @property
     def has_classes(self) -> bool:
         """Whether each label is read as the name of a class."""
         return self.task in ("classification", "contrastive")
@@ -292,6 +297,10 @@ class SiteSpec(DataSpec):
     """Whether this table decides the columns of the course. Then it must have all that `drop` lists."""
     categorical: Mapping[str, bool] = field(default_factory=dict)
     """For each column behind these features, whether it has categories. The reader fills this in."""
+    apart: bool = False
+    """See `is_apart`."""
+    by_place: bool = False
+    """Whether the place of a record in the source alone decides if it is for training, as DP-SGD needs at a site."""
 
     @classmethod
     def of(cls, spec: DataSpec, own: OwnExport | None = None, features: Sequence[str] = ()) -> SiteSpec:

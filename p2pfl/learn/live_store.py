@@ -26,6 +26,7 @@ from p2pfl.data.arrays.field_rows import padded_labels
 from p2pfl.data.arrays.from_arrays import features_of, labelled
 from p2pfl.data.arrays.items import as_array, split_item
 from p2pfl.data.arrays.redraws import draws_anew, indexed, parts_of
+from p2pfl.data.arrays.repeats import refuse_repeats
 from p2pfl.data.arrays.streams import Given, class_names
 from p2pfl.data.dataset import Batch, Dataset, Shard, widened
 from p2pfl.data.names import places_of
@@ -174,6 +175,7 @@ def read_live(given: Given, spec: DataSpec, source: Callable[[], Any] | None = N
     store, path = LiveStore(given.name, spec, source, given.value), Path(given.name)
     sizes = [len(each.examples) for each in store.sources]
     require(sizes[0] > 0, f"{given.name} gives no examples; check what it reads")
+    refuse_repeats(given.name, store.sources[0].examples, range(sizes[0]) if spec.is_apart else ())
     singles = []
     with seeded(0):
         for number in range(sum(sizes)):

@@ -25,9 +25,11 @@ class Sampling:
     """The DP-SGD of one node in one round: `steps` steps, each with `batch` of its `examples` on average."""
 
     examples: int
-    """The number of examples, or of persons. It counts as public."""
+    """The number of examples that the node states. It counts as public."""
     batch: int
     steps: int
+    present: float = 1.0
+    """The examples or persons that really train, as a share of `examples`. It stays at the node."""
 
     @property
     def rate(self) -> float:

@@ -369,6 +369,19 @@ TABLE = (
         "cells would be filled by means, which one example changes for all others",
     ),
     Requirement(
+        _EXAMPLE,
+        {
+            "partition.scheme": Values(lambda way: way != "bootstrap", "another than 'bootstrap'"),
+            "data.negatives": UNSET,
+        },
+        "one example would be in several rows, whose epsilons add up",
+    ),
+    Requirement(
+        {**_EXAMPLE, "partition.scheme": only("own")},
+        {"data.min_group": only(1), "data.train_per_class": UNSET},
+        "the number of rows that a site tells would depend on what they hold",
+    ),
+    Requirement(
         _SHARED_STEP,
         {"algorithm.server": SET},
         "among peers, an update is in the sum of each neighbour, which needs noise of its own; use 'ldp' there",

@@ -28,10 +28,9 @@ class PrivateTraining:
 
         `seed` is that of the training; only `privacy.deterministic_noise` uses it.
         """
-        units = shard.units
-        work, multiplier = Work.of(units, train), self.account.plan.multiplier
+        work, multiplier = Work.of(shard.stated, train), self.account.plan.multiplier
         if work.steps:
-            multiplier = self.account.charge_steps(round, work.size / units, work.steps)
+            multiplier = self.account.charge_steps(round, work.size / shard.stated, work.steps)
         return self._steps(shard, multiplier, seed)
 
     def charged_sum(self, shard: Shard, round: int, seed: int) -> PrivateSteps:
@@ -42,4 +41,4 @@ class PrivateTraining:
     def _steps(self, shard: Shard, multiplier: float, seed: int) -> PrivateSteps:
         spec = self.account.plan.spec
         key = source_of(True, seed, "private steps").draw(32) if spec.deterministic_noise else None
-        return PrivateSteps(spec.clip, multiplier, key, shard.persons)
+        return PrivateSteps(spec.clip, multiplier, key, shard.persons, shard.stated)

@@ -50,7 +50,7 @@ from p2pfl.learn.tasks.table import task_name
 from p2pfl.learn.training.backends import Tier, former_tier, gains_together, tier_of
 from p2pfl.learn.training.flops import sketched_flops
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
-from p2pfl.learn.training.private import gradient_notes
+from p2pfl.learn.training.private import private_notes
 from p2pfl.learn.training.train import fit
 from p2pfl.privacy.floors import Floors
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
@@ -434,7 +434,7 @@ def data_notes(setup: Setup) -> list[str]:
     if config.partition.exchanges_sums:
         read.append("before round 1, sites get sums of the features of each other's nodes, and learn their degrees")
     read += packing_notes(setup.model.module, dataset)
-    read += gradient_notes(setup.model, dataset.train) if config.privacy.per_example else []
+    read += private_notes(setup.model, dataset.train) if config.privacy.per_example else []
     return [*summary(dataset.columns), *read, *crossing_notes(dataset, config.partition), *_output_notes(setup)]
 
 
@@ -545,13 +545,12 @@ def with_budgets(setup: Setup) -> Setup:
     """Add the privacy budgets of a course with noise. Raises ConfigError if no noise is enough."""
     if setup.config.privacy.plain:
         return setup
-    from p2pfl.app.course.privacy_budgets import budgets_of, minority_of, sampling_of  # noqa: PLC0415 - loads what few courses need
+    from p2pfl.app.course.privacy_budgets import budgets_of, sampling_of  # noqa: PLC0415 - loads what few courses need
 
     seats = setup.algorithm.holders(setup.topology.union, setup.config.course)
     learners = [setup.learner(seat, Inline()) for seat in setup.shards if setup.config.privacy.per_example]
     samplings = {each.seat: sampling_of(each.shard, each.train) for each in learners if each.shard}
-    minority = minority_of(setup.dataset) if samplings else 1.0
-    budgets = budgets_of(setup.config, setup.topology, seats, setup.model.layout.numel, samplings, minority)
+    budgets = budgets_of(setup.config, setup.topology, seats, setup.model.layout.numel, samplings, setup.dataset)
     return replace(setup, budgets=budgets)
 
 

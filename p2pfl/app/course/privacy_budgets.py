@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pfl.app.course.config import Config
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.sources import SOURCES
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.privacy.account import Account
@@ -45,6 +46,8 @@ class Budgets:
     """Sentences for the user before the run starts."""
     public: tuple[str, ...] = ()
     """The settings that describe the data to all sites."""
+    unsafe: str = ""
+    """The reason why only a simulation may run the course; empty if hosts may."""
 
     def kept(self, ledgers: HostLedgers) -> Budgets:
         """The same budgets with ledgers on disk. Raises ConfigError for noise that protects nobody."""
@@ -53,6 +56,7 @@ class Budgets:
             "privacy.deterministic_noise is true, so anybody could subtract the noise; set it to false, or run the "
             "course with p2pfl simulate",
         )
+        require(not self.unsafe, self.unsafe)
         return replace(self, ledgers=ledgers, accounts={})
 
     def plan(self, seat: int) -> Plan:
@@ -84,8 +88,32 @@ class Budgets:
 
 def sampling_of(shard: Shard, train: TrainSpec) -> Sampling:
     """The steps of DP-SGD in one round on these examples."""
-    examples = shard.units
-    return Sampling(examples, train.batch_size, train.steps or train.epochs * math.ceil(examples / train.batch_size))
+    steps = train.steps or train.epochs * math.ceil(shard.stated / train.batch_size)
+    return Sampling(shard.stated, train.batch_size, steps, shard.units / shard.stated)
+
+
+def _unsafe_on_hosts(config: Config[Any], *, grouped: bool) -> str:
+    """A sentence if a host would divide rows for DP-SGD after their content has chosen them; otherwise empty.
+
+    The size of its part would then answer a question about the rows, and one row could move all others between parts.
+    """
+    data, spec = config.data, config.partition
+    dealt = spec.scheme != "own"
+    choosing = {
+        "partition.scheme": spec.scheme not in ("own", "iid", "lognormal", "power"),
+        "partition.consistent": spec.consistent and spec.holdout,
+        "data.missing": data.missing != "refuse",
+        "data.person": data.person,
+        "data.task": data.task == "language",
+        "data.group": dealt and grouped,
+        "data.min_group": data.min_group > 1,
+        "data.train_per_class": data.train_per_class,
+    }
+    setting = next((name for name, chooses in choosing.items() if chooses), "")
+    if not (config.privacy.per_example and setting and (dealt or spec.holdout)) or data.source in SOURCES:
+        return ""
+    mend = "set partition.scheme to 'own', with a file for each site" if dealt else "leave out partition.holdout"
+    return f"privacy.unit is 'example', but with {setting}, the size of this host's part tells of its rows; {mend}"
 
 
 def minority_of(dataset: Dataset) -> float:
@@ -104,20 +132,22 @@ def budgets_of(
     holders: Collection[int],
     numel: int = 0,
     samplings: Mapping[int, Sampling] | None = None,
-    minority: float = 1.0,
+    dataset: Dataset | None = None,
 ) -> Budgets | None:
     """Plan the privacy budgets of a course; None if it adds no noise.
 
     `holders`: the seats that have data; `numel`: the number of the model's parameters; `samplings`: for DP-SGD, those
-    of the seats whose examples are here; `minority`: see `minority_of`. Raises ConfigError if no amount of noise is
+    of the seats whose examples are here; `dataset`: their data. Raises ConfigError if no amount of noise is
     enough, or if the budget is too small.
     """
     if config.privacy.plain:
         return None
     plans = _plans(config, topology, holders, numel, samplings or {})
     public = tuple(f"data.{name}" for name in ("ranges", "categories", "labels") if getattr(config.data, name))
+    unsafe = _unsafe_on_hosts(config, grouped=dataset is not None and dataset.groups is not None)
+    minority = minority_of(dataset) if dataset is not None and samplings else 1.0
     warnings = _drowning(config, plans.values(), len(holders), numel, minority)
-    return Budgets(plans, person=config.data.person, warnings=warnings, public=public)
+    return Budgets(plans, person=config.data.person, warnings=warnings, public=public, unsafe=unsafe)
 
 
 def _plans(
@@ -130,7 +160,7 @@ def _plans(
             return distributed(config.course, spec, len(holders), numel, multiplier)
 
         plan = shared_plan(spec, len(holders), rounds, noise)
-        whole = {seat: Sampling(each.examples, each.examples, 1) for seat, each in samplings.items()}
+        whole = {seat: replace(each, batch=each.examples, steps=1) for seat, each in samplings.items()}
         return dict.fromkeys(range(topology.n), plan) | {seat: replace(plan, sampling=whole[seat]) for seat in whole}
     if spec.per_example:
         return {seat: example_plan(spec, len(holders), rounds, samplings.get(seat)) for seat in range(topology.n)}
@@ -159,7 +189,9 @@ def noise_to_signal(plans: Sequence[Plan], numel: int, cohort: int, *, weighted:
     plan, spec = plans[0], plans[0].spec
     rounds = plan.participations
     if spec.per_example:
-        sites = [(each.multiplier, each.sampling) for each in plans if each.sampling is not None]
+        sites = [
+            (each.multiplier / each.sampling.present, each.sampling) for each in plans if each.sampling is not None
+        ]
         usual = fmean(site.examples for _, site in sites)
         weighted = weighted or spec.mode == "ddp"
         variance = fmean(

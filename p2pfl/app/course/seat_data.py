@@ -168,6 +168,9 @@ def _read(
 def _reading(config: Config[Any], kind: DataKind | None) -> DataSpec:
     """The table [data] for reading examples that are not scaled yet, and must fit a kind if one is given."""
     spec = replace(config.data, standardise=False)
+    if config.privacy.per_example:
+        site = spec if isinstance(spec, SiteSpec) else replace(SiteSpec.of(spec), first=kind is None)
+        spec = replace(site, apart=True, by_place=config.partition.scheme == "own")
     return spec if kind is None else SiteSpec.of(spec, features=kind.features)
 
 

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from p2pfl.data.arrays.arrays import array_notes, channels_first, class_numbers, has_channels_last
 from p2pfl.data.arrays.labels import many_labels
-from p2pfl.data.dataset import Dataset
+from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.graphs.edges import read_border, read_edges, read_masks
 from p2pfl.data.graphs.links import of_edges
 from p2pfl.data.limits import SizeLimit
@@ -124,7 +124,8 @@ def passages(name: str, members: Mapping[str, npt.NDArray[Any]], spec: DataSpec,
     seen, named = found.tokens[:, :-1], found.tokens[:, 1:]
     dataset = Dataset(name, seen, named, (), rows[~for_test], rows[for_test], vocabulary=found.vocabulary)
     persons = torch.from_numpy(members["persons"])[found.text] if "persons" in members else None
-    return grouped(replace(dataset, persons=persons), members, found.text)
+    origin = None if test_share else Origin(found.text, len(texts), len(members["x"]))
+    return grouped(replace(dataset, persons=persons, origin=origin), members, found.text)
 
 
 def grouped(dataset: Dataset, members: Mapping[str, npt.NDArray[Any]], origin: Tensor) -> Dataset:

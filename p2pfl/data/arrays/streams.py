@@ -13,13 +13,14 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
 from torch.utils.data import Dataset as TorchDataset
 
 from p2pfl.data.arrays.arrays import array_notes, has_channels_last
 from p2pfl.data.arrays.field_rows import FieldRows, is_uneven, padded_labels
 from p2pfl.data.arrays.from_arrays import features_of, labelled
 from p2pfl.data.arrays.items import as_array, holds_codes, split_item
+from p2pfl.data.arrays.repeats import refuse_repeats, watched_loader
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.on_disk import DiskRows
 from p2pfl.data.specs import DataSpec
@@ -81,7 +82,7 @@ def read_streams(given: Given, parts: Sequence[Any], spec: DataSpec) -> Dataset:
     try:
         sizes = []
         for part in parts:
-            for x, y in _batches(given, part, spec):
+            for x, y in (_batches_apart if spec.is_apart and not sizes else _batches)(given, part, spec):
                 reader.add(x, y)
             sizes.append(sum(map(len, reader.labels)))
         require(bool(reader.labels), f"{given.name} gives no examples; check what it reads")
@@ -171,6 +172,17 @@ def _batches(given: Given, part: Any, spec: DataSpec) -> Iterator[tuple[Any, Any
         else:
             yield from waiting.add(x, y)
     yield from waiting.rest()
+
+
+def _batches_apart(given: Given, part: Any, spec: DataSpec) -> Iterator[tuple[Any, Any]]:
+    """The batches of a source for DP-SGD. Raises ConfigError if it repeats examples."""
+    if isinstance(part, DataLoader):
+        drawn: list[Any] = []
+        yield from _batches(given, watched_loader(part, drawn), spec)
+        refuse_repeats(given.name, part.dataset, drawn)
+    else:
+        refuse_repeats(given.name, part, range(len(part)) if isinstance(part, Subset | ConcatDataset | list) else ())
+        yield from _batches(given, part, spec)
 
 
 def _is_example(x: Any, y: Any, task: str) -> bool:

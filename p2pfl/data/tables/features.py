@@ -70,6 +70,7 @@ class Table:
     lines: npt.NDArray[np.int64] | None = None  # (rows,) the line of each row
     gaps: Mapping[int, npt.NDArray[np.bool]] = field(default_factory=dict)  # by feature: the rows that were filled
     persons: npt.NDArray[np.int64] | None = None  # (rows,)
+    all_lines: npt.NDArray[np.int64] | None = None  # also those of the rows that were left out
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -169,6 +170,7 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     if gone := len(grid.lines) - len(next(iter(columns.values())).lines):
         what = "a cell" if spec.missing == "drop" else "the label or the person" if spec.person else "the label"
         notes += (f"{what} is missing in {gone} rows; they are left out",)
+    every = grid.lines
     del grid  # frees the memory of each column once it is encoded
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
         told[spec.person] = ColumnRead(columns.pop(spec.person).name, "person")
@@ -202,7 +204,7 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     features = tuple(feature for each in encoded for feature in each.features)
     starts = accumulate((len(each.features) for each in encoded), initial=0)
     gaps = {start: each.gaps for start, each in zip(starts, encoded, strict=False) if each.gaps is not None}
-    return Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons)
+    return Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons, every)
 
 
 def persons_of(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.int64] | None:

@@ -12,7 +12,7 @@ import polars as pl
 import torch
 
 from p2pfl.data.arrays.from_arrays import of_arrays, undivided
-from p2pfl.data.dataset import Dataset
+from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, grid_of
 from p2pfl.data.tables.features import read_csv, read_texts
@@ -44,6 +44,9 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
     if train and table.lines is not None:  # rows with missing values may have been dropped
         size = int((table.lines <= train).sum())
         dataset = replace(dataset, train_indices=torch.arange(size), test_indices=torch.arange(size, len(dataset.x)))
+    if table.lines is not None and (every := table.all_lines) is not None:
+        places = torch.from_numpy(every.searchsorted(table.lines))
+        dataset = replace(dataset, origin=Origin(places, len(every), train or len(every)))
     dates = tuple(column.name for column in table.columns if column.date)
     return replace(dataset, columns=table.columns, notes=table.notes, gaps=table.gaps, dates=dates)
 

@@ -6,6 +6,7 @@ Several short examples share a row, with one PADDING between them: a model must 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,7 +15,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.data.arrays.streams import Given
-from p2pfl.data.dataset import Dataset
+from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.text.conversations import Columns, Conversation
@@ -30,6 +31,7 @@ class _Example(NamedTuple):
     answer: Sequence[bool]  # whether each token belongs to an answer
     group: str
     for_test: bool
+    place: int  # among the records of the source
 
 
 def read_instructions(spec: DataSpec, given: Given | None = None) -> Dataset:
@@ -59,12 +61,12 @@ def read_instructions(spec: DataSpec, given: Given | None = None) -> Dataset:
     encoder = open_tokenizer(spec.tokenizer)
     found = encoder.encode_batch([text for text, _ in texts], add_special_tokens=False)
     examples, long, lost = [], 0, 0
-    for encoded, (_, spans), (group, for_test) in zip(found, texts, labels, strict=True):
+    for encoded, (_, spans), label in zip(found, texts, labels, strict=True):
         answer = [any(begin < end <= stop for begin, stop in spans) for _, end in encoded.offsets]
         long += len(encoded.ids) > spec.window + 1
         if any(answer[1 : spec.window + 1]):
             kept = slice(spec.window + 1)
-            examples.append(_Example(encoded.ids[kept], answer[kept], group, for_test))
+            examples.append(_Example(encoded.ids[kept], answer[kept], *label))
         else:
             lost += 1
     sentence = f"{source}: all answers begin after the first {spec.window} tokens; raise data.window"
@@ -73,7 +75,9 @@ def read_instructions(spec: DataSpec, given: Given | None = None) -> Dataset:
     if long:
         cut = f"{long} of {len(found)} examples are longer than data.window ({spec.window} tokens) and are cut off"
         notes.append(f"{cut}{f'; {lost} of them lose their whole answer and are left out' * (lost > 0)}")
-    return _packed(name, examples, spec, encoder.get_vocab_size(), notes)
+    origin = Origin(torch.tensor([each.place for each in examples]), sum(map(len, parts)), len(parts[0]))
+    dataset = _packed(name, examples, spec, encoder.get_vocab_size(), notes)
+    return replace(dataset, origin=origin) if spec.is_apart else dataset
 
 
 def _records(path: Path) -> Split:
@@ -92,8 +96,8 @@ def _records(path: Path) -> Split:
     return parts
 
 
-def _conversations(source: str, parts: Split, spec: DataSpec) -> tuple[list[Conversation], list[tuple[str, bool]]]:
-    """The conversations of both parts. With each comes its natural id, and whether it is for testing."""
+def _conversations(source: str, parts: Split, spec: DataSpec) -> tuple[list[Conversation], list[tuple[str, bool, int]]]:
+    """The conversations of both parts. With each comes its natural id, whether it is for testing, and its place."""
     names = dict.fromkeys(name for part in parts for record in part for name in record)
     columns = Columns(source, [name for name in names if name not in spec.drop])
     there = spec.group in names or not spec.group
@@ -107,7 +111,7 @@ def _conversations(source: str, parts: Split, spec: DataSpec) -> tuple[list[Conv
                 require(spec.missing == "drop", f"{sentence}, or set data.missing to 'drop'")
                 continue
             chats.append(chat)
-            labels.append((_group(source, record, number, spec), bool(for_test)))
+            labels.append((_group(source, record, number, spec), bool(for_test), for_test * len(parts[0]) + number - 1))
     return chats, labels
 
 
@@ -177,7 +181,7 @@ def _shared(one: str, other: str) -> int:
 
 
 def _packed(name: str, examples: Sequence[_Example], spec: DataSpec, vocabulary: int, notes: Sequence[str]) -> Dataset:
-    """Put examples of the same natural id and part into rows, in their order."""
+    """Put examples of the same natural id and part into rows, in their order. For DP-SGD, each gets its own."""
     rows: list[tuple[list[int], list[int]]] = []
     of_row: list[tuple[str, bool]] = []
     last: dict[tuple[str, bool], int] = {}
@@ -187,7 +191,7 @@ def _packed(name: str, examples: Sequence[_Example], spec: DataSpec, vocabulary:
         targets = [
             token if answer else PADDING for token, answer in zip(example.tokens[1:], example.answer[1:], strict=True)
         ]
-        row = last.get(key)
+        row = None if spec.is_apart else last.get(key)
         if row is not None and len(rows[row][0]) + 1 + len(seen) <= spec.window:
             rows[row][0].extend((PADDING, *seen))
             rows[row][1].extend((PADDING, *targets))

@@ -35,7 +35,7 @@ from p2pfl.learn.training.class_weights import weighted_loss
 from p2pfl.learn.training.ghost import Formed, Shares, is_row_by_row, known_layers, only, shares_of, unit_by_unit
 from p2pfl.privacy.noise import Keyed, Secret, Source, add_noise, uniform
 
-__all__ = ["Clipper", "PrivateSteps", "check_private", "clipped_sum", "gradient_notes", "secret_number"]
+__all__ = ["Clipper", "PrivateSteps", "check_private", "clipped_sum", "private_notes", "secret_number"]
 
 _ROWS = 384  # in one pass: more would leave the processor's cache
 _NUMBERS = 1 << 23  # of the gradients that torch.func forms at once
@@ -53,6 +53,8 @@ class PrivateSteps:
     """For tests only: 32 bytes from which batches and noise follow. None: nobody can predict or repeat them."""
     persons: tuple[int, ...] | None = field(default=None, repr=False)
     """The person of each example, in the order of the shard. None: each example is a unit."""
+    stated: int = 0
+    """The number of examples from which the steps, the sampling rate and the divisor follow. 0: that of the units."""
 
     def source(self, *purpose: object) -> Source:
         """The random bytes for one purpose."""
@@ -107,14 +109,18 @@ def clipped_sum(params: Tensor, model: Model, shard: Shard, steps: PrivateSteps,
         return clipper.sum(torch.arange(clipper.units), source)
 
 
-def gradient_notes(model: Model, shard: Shard) -> list[str]:
-    """A note if DP-SGD cannot take its fastest way, with the reason. It tries the model on two examples."""
+def private_notes(model: Model, shard: Shard) -> list[str]:
+    """Notes if DP-SGD takes a slower way, or shorter steps, with the reason. It tries the model on two examples."""
     steps, flat = PrivateSteps(1.0, 0.0), model.initial.clone()
     with model.using(flat, training=True, seed=0) as weights:
         clipper = Clipper(model, weights, flat, model.task, replace(shard, indices=shard.indices[:2]), steps)
         clipper.sum(torch.arange(clipper.units), steps.source())
     slower = "forms the gradient of each example" if clipper.way == "func" else "takes one pass for each example"
-    return [f"DP-SGD {slower}, which is slower, because {clipper.why}"] if clipper.why else []
+    notes = [f"DP-SGD {slower}, which is slower, because {clipper.why}"] if clipper.why else []
+    if (shorter := shard.stated / shard.units) > 1.5:
+        why = "it divides by all rows of the file, so that the number of persons and of complete rows stays secret"
+        notes.append(f"the steps of DP-SGD are {shorter:.2g} times shorter than train.lr suggests: {why}")
+    return notes
 
 
 class Clipper:
@@ -135,6 +141,7 @@ class Clipper:
         self._counts = torch.unique(ordered, return_counts=True)[1]
         self._firsts = self._counts.cumsum(0) - self._counts
         self.units = len(self._counts)
+        self.stated = steps.stated or self.units
         self.at_once = _ROWS
         """The rows in one pass."""
         module = model.module
@@ -155,8 +162,8 @@ class Clipper:
         return "ghost" if self._layers else "func" if self._mapped else "single"
 
     def noisy_mean(self, batch_size: int, source: Source) -> tuple[Tensor, ...]:
-        """The gradient of one step, for each weight. Each unit is drawn with the probability batch_size / units."""
-        drawn = (uniform(source, self.units) < batch_size / self.units).nonzero().flatten()
+        """The gradient of one step, for each weight. Each unit is drawn with the probability batch_size / stated."""
+        drawn = (uniform(source, self.units) < batch_size / self.stated).nonzero().flatten()
         total, steps = self.sum(drawn, source), self._steps
         add_noise(source, total, steps.clip * steps.multiplier)
         return tuple(self._model.layout.views(total.div_(batch_size))[: len(self._weights)])

@@ -178,7 +178,7 @@ def _fit_privately(work: Fit, private: PrivateSteps) -> FitResult:
     with model.using(flat, training=True, seed=secret_number(private.source(work.seed))) as weights:
         clipper = Clipper(model, weights, flat, training_task(work.task or model.task, spec), work.shard, private)
         clipper.at_once = math.ceil(min(clipper.at_once, 2 * spec.batch_size) / work.pieces)
-        plan = Work.of(clipper.units, spec)
+        plan = Work.of(clipper.stated, spec)
         stepper = _stepper(_Run(flat, start, weights, model, work.drift, work.memory), spec, work.lr)
         tensors = {"private weights": flat, **({"start": start} if spec.follow else {}), **stepper.tensors}
         done = TrainingProgress(work, tensors, stepper.optimizer)
@@ -189,7 +189,7 @@ def _fit_privately(work: Fit, private: PrivateSteps) -> FitResult:
                 start.lerp_(flat, spec.follow)
             done.add((), ())
         memory = stepper.memory()
-    return FitResult(flat, clipper.units, math.nan, done.steps, memory)
+    return FitResult(flat, clipper.stated, math.nan, done.steps, memory)
 
 
 def _takes_sparse(work: Fit) -> bool:

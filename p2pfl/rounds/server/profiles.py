@@ -66,7 +66,7 @@ class ProfileServer:
             seed = seed_of(learner.seed, "speed", learner.seat)
             job = FitJob(learner.model.initial, learner.model, shard, learner.train, seed, 0)
             self._seconds = await estimate_seconds(learner.compute, job)
-        return ClientProfile(len(shard) if "examples" in self._asked else 0, self._seconds or 0.0)
+        return ClientProfile(shard.stated if "examples" in self._asked else 0, self._seconds or 0.0)
 
 
 class ProfileCollector:

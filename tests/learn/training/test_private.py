@@ -29,7 +29,7 @@ from p2pfl.learn.models.resnet import resnet8
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.backends import fit_one
-from p2pfl.learn.training.private import Clipper, PrivateSteps, clipped_sum, gradient_notes
+from p2pfl.learn.training.private import Clipper, PrivateSteps, clipped_sum, private_notes
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import NOT_PRIVATE, Fit, FitResult, fit_plainly
 from p2pfl.privacy import pld
@@ -285,7 +285,7 @@ def test_rounding_hides_no_norm_where_the_rows_of_a_person_cancel() -> None:
     [("mlp", ""), ("own forward", ""), ("tied", "twice"), ("branching", "control flow"), ("hook", "hook")],
 )
 def test_a_slower_way_is_noted_with_its_cause(name: str, cause: str) -> None:
-    notes = gradient_notes(*made(*{**USUAL, **ODD}[name][:2]))
+    notes = private_notes(*made(*{**USUAL, **ODD}[name][:2]))
     assert [cause in note for note in notes] == [True] * bool(cause)
 
 

@@ -201,7 +201,7 @@ class _Summing(_Rationed):
         shard = learner.shard.at(round)
         steps = self._private.charged_sum(shard, round, seed_of(learner.seed, "sum", round, learner.seat))
         self._updates += 1
-        return Trained(await learner.clipped_sum(received, shard, steps), shard.units, math.nan)
+        return Trained(await learner.clipped_sum(received, shard, steps), shard.stated, math.nan)
 
 
 @dataclass(frozen=True, slots=True)

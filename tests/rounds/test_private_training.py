@@ -145,7 +145,7 @@ def test_persons_are_the_units_and_no_feature(tmp_path: Path) -> None:
     assert setup.dataset.features == ("age", "pressure")
     simulate(setup)
     assert setup.budgets is not None
-    assert setup.budgets.accounts[1].spent.steps == ((4 / 10, 1.0, 2 * 3),)  # two patients are held out
+    assert setup.budgets.accounts[1].spent.steps == ((4 / 48, 1.0, 2 * 12),)  # by the rows, without the test share
 
 
 def test_persons_need_a_table() -> None:
@@ -162,7 +162,7 @@ async def test_hosts_train_privately_and_charge_their_ledgers(tmp_path: Path) ->
     config = of_patients(tmp_path, deterministic_noise=False, noise_multiplier=1000.0)
     models = await played(Sites(tmp_path, config), {seat: str(tmp_path / f"{seat}.csv") for seat in (1, 2, 3)})
     assert all(torch.equal(model, models[0]) for model in models.values())
-    assert float(models[0].std()) == pytest.approx(0.1 * 1000 / 4 * math.sqrt(6 / 3), rel=0.3)
+    assert float(models[0].std()) == pytest.approx(0.1 * 1000 / 4 * math.sqrt(24 / 3), rel=0.3)
     for seat in (1, 2, 3):
         path = tmp_path / f"site{seat}" / "ledgers" / f"examples-{USUAL_DATA}.ledger"
         with closing(PrivacyLedger(path.stem, path)) as ledger:

@@ -80,7 +80,7 @@ def read_streams(given: Given, parts: Sequence[Any], spec: DataSpec) -> Dataset:
     """
     reader = _Reader(given, FieldRows(given.name))
     try:
-        sizes = []
+        sizes: list[int] = []
         for part in parts:
             for x, y in (_batches_apart if spec.is_apart and not sizes else _batches)(given, part, spec):
                 reader.add(x, y)

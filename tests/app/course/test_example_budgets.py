@@ -96,7 +96,7 @@ def test_a_server_that_trains_adds_noise_and_pays_like_every_site() -> None:
 
 def test_a_host_keeps_each_limit_for_its_own_unit(tmp_path: Path) -> None:
     ledgers = NodeOptions(privacy_ledgers=tmp_path, example_epsilon_max=1.0).ledgers
-    budgets = hospitals({"epsilon": 2.0, "unit": "example"}).budgets.kept(ledgers)
+    budgets = Budgets(hospitals({"epsilon": 2.0, "unit": "example"}).budgets.plans).kept(ledgers)
     account = budgets.account(1, hospitals({"epsilon": 2.0}).shards[1], "run")
     with pytest.raises(PrivacySpent, match="--example-epsilon-max"):
         account.charge(0)

@@ -298,7 +298,7 @@ def test_i5_sees_a_limit_that_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> No
 def _watched(charge: Callable[..., None]) -> Callable[..., None]:
     """A charge that a history is told of, as it is of an honest one."""
 
-    def told(ledger: Any, run: str, round: int, cost: Spent, most: float, delta: float) -> None:
+    def told(ledger: Any, run: str, round: int, cost: Spent, most: float, delta: float, person: str) -> None:
         charge(ledger, run, round, cost, most, delta)
         after = ledger.spent.epsilon(delta)
         before = Spent(ledger.spent.mu_squared - ledger.charges[-1].mu_squared).epsilon(delta)

@@ -64,7 +64,8 @@ def test_a_person_with_many_rows_counts_once(tmp_path: Path) -> None:
     data = {"person": "patient", "group": "site", "labels": ["ill", "well"]}
     noise = {"noise_multiplier": 0.01, "clip": 0.01, "deterministic_noise": True}
     setup = prepare(shared(str(file), noise, data=data, partition={"scheme": "natural"}))
-    assert float((simulate(setup).params - setup.model.initial).norm()) == pytest.approx(0.5 * 0.01, rel=0.01)
+    step = 0.5 * 0.01 / 4  # one clip for each person, divided by the rows
+    assert float((simulate(setup).params - setup.model.initial).norm()) == pytest.approx(step, rel=0.01)
 
 
 def test_one_example_moves_the_integers_by_no_more_than_is_charged() -> None:

@@ -92,7 +92,7 @@ def sampling_of(shard: Shard, train: TrainSpec) -> Sampling:
     return Sampling(shard.stated, train.batch_size, steps, shard.units / shard.stated)
 
 
-def _unsafe_on_hosts(config: Config[Any], *, grouped: bool) -> str:
+def _unsafe_on_hosts(config: Config[Any], dataset: Dataset) -> str:
     """A sentence if a host would divide rows for DP-SGD after their content has chosen them; otherwise empty.
 
     The size of its part would then answer a question about the rows, and one row could move all others between parts.
@@ -105,12 +105,12 @@ def _unsafe_on_hosts(config: Config[Any], *, grouped: bool) -> str:
         "data.missing": data.missing != "refuse",
         "data.person": data.person,
         "data.task": data.task == "language",
-        "data.group": dealt and grouped,
+        "data.group": dealt and dataset.groups is not None,
         "data.min_group": data.min_group > 1,
         "data.train_per_class": data.train_per_class,
     }
     setting = next((name for name, chooses in choosing.items() if chooses), "")
-    if not (config.privacy.per_example and setting and (dealt or spec.holdout)) or data.source in SOURCES:
+    if not (setting and (dealt or spec.holdout)) or data.source in SOURCES:
         return ""
     mend = "set partition.scheme to 'own', with a file for each site" if dealt else "leave out partition.holdout"
     return f"privacy.unit is 'example', but with {setting}, the size of this host's part tells of its rows; {mend}"
@@ -144,8 +144,9 @@ def budgets_of(
         return None
     plans = _plans(config, topology, holders, numel, samplings or {})
     public = tuple(f"data.{name}" for name in ("ranges", "categories", "labels") if getattr(config.data, name))
-    unsafe = _unsafe_on_hosts(config, grouped=dataset is not None and dataset.groups is not None)
-    minority = minority_of(dataset) if dataset is not None and samplings else 1.0
+    unsafe, minority = "", 1.0
+    if samplings and dataset is not None:
+        unsafe, minority = _unsafe_on_hosts(config, dataset), minority_of(dataset)
     warnings = _drowning(config, plans.values(), len(holders), numel, minority)
     return Budgets(plans, person=config.data.person, warnings=warnings, public=public, unsafe=unsafe)
 

@@ -193,10 +193,8 @@ class Clipper:
             yield
             return
         module = self._model.module
-        before, modes = (
-            [tensor.clone() for tensor in self._guarded],
-            [(each, each.training) for each in module.modules()],
-        )
+        before = [tensor.clone() for tensor in self._guarded]
+        modes = [(layer, layer.training) for layer in module.modules()]
         free = [weight.requires_grad for weight in self._weights]
         with warnings.catch_warnings(action="ignore"):  # vmap warns of operations that it runs one by one
             yield
@@ -282,9 +280,7 @@ class Clipper:
             cause, device = Cause.of(error), self._weights[0].device
             if cause.is_memory:
                 raise
-            self.why = (
-                f"the model or its loss cannot run on separate examples at once ({cause.text.partition('. ')[0]})"
-            )
+            self.why = f"the model or its loss cannot take many examples apart ({cause.text.partition('. ')[0]})"
             failed = f"DP-SGD cannot compute the examples' gradients {method} on {device}"
             level = logging.DEBUG if device.type == "cpu" else logging.WARNING
             cause.report(self._model.module, failed, "it uses a slower method", level)

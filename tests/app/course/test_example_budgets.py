@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.course.privacy_budgets import Budgets
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.status.budget import budget_status, budget_warning
+from p2pfl.app.status.budget import budget_answer, budget_status, budget_warning
 from p2pfl.errors import PrivacySpent
 from p2pfl.privacy import pld
 from p2pfl.privacy.account import Account
@@ -125,3 +126,15 @@ def test_totals_are_kept_apart_by_unit_and_limited_together(tmp_path: Path) -> N
     assert run("rows again", "", 1).epsilon == second.run_epsilon
     with pytest.raises(PrivacySpent, match="--example-epsilon-max"):
         run("new unit", "town", 1)
+
+
+def test_the_status_claims_no_sum_of_units_for_persons() -> None:
+    account = Account(PrivacyLedger("data"), PLAN, "persons", person="patient")
+
+    def detail() -> str:
+        facts: Any = SimpleNamespace(account=account, view="own", rounds=5)
+        return budget_answer(facts, budget_status(account, 1, 5)).detail
+
+    assert "each person" in detail()
+    Account(account.ledger, PLAN, "rows").charge(0)
+    assert "each person" not in detail()

@@ -7,22 +7,27 @@ import math
 import os
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.build import data_notes, prepare
+from p2pfl.app.course.build import Setup, data_notes, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS, entry_of, has_label
-from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.config import Config, from_mapping, to_mapping
 from p2pfl.app.course.options import parse
 from p2pfl.app.course.own_data import names_function
+from p2pfl.app.site.exposure import method_exposure
 from p2pfl.app.site.policy_file import POLICY, TEMPLATE
+from p2pfl.app.site.terms import Terms
+from p2pfl.app.tuning.tree_sizes import TREE_SIZES, smallest_trees
 from p2pfl.data.specs import DataSpec, is_table
 from p2pfl.data.tables.decision import Decision
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.text import one_line
@@ -33,9 +38,10 @@ __all__ = ["init_command"]
 _TABLES = ("course", "topology", "data", "partition", "model", "train", "privacy", "metrics")
 _OPTIONAL = ("course.", "train.", "metrics.")  # tables whose proposals an algorithm may refuse
 _SITES = 3
+_PATIENCE_SECONDS = 5
 _ALIASES = ("--data.source", "--data.label", "--data.time")  # of the command's own options
 # Guesses that the user should see at once
-_TOLD = ("course.privacy", "data.label", "data.task", "data.drop", "data.missing_values")
+_TOLD = ("course.privacy", "data.label", "data.task", "data.person", "data.drop", "data.missing_values")
 _OF_SITES = (
     Decision("course.server_trains", True, "The hub trains on its own rows, too."),
     Decision("partition.scheme", "own", "Each site has its own file. A simulation divides a single file among them."),
@@ -48,19 +54,25 @@ _OF_TABLES = (
     Decision("train.lr", 0.05, "The learning rate. Lower it if the loss jumps."),
     Decision("train.clip", 5.0, "Limits each step, so that a few extreme cells cannot ruin the model."),
 )
+_LOCAL = Decision("privacy.mode", "ldp", "Each site adds its own noise, so it need not trust the others.")
+_SHARED = Decision("privacy.mode", "ddp", "Each site adds a share of the noise, inside the masked sum.")
+_OF_ROWS = Decision("privacy.unit", "example", "Epsilon protects each row. If a person has several, set data.person.")
+_OF_PERSONS = Decision("privacy.unit", "example", "Epsilon protects each person of data.person, with all their rows.")
 _OF_NOISE = (
-    Decision("privacy.mode", "ldp", "Each site adds its own noise, so it need not trust the others."),
-    Decision("privacy.unit", "example", "Epsilon protects each row. If a person has several, set data.person."),
-    Decision("privacy.clip", 1.0, "The largest norm of one row's gradient."),
+    Decision("privacy.clip", 1.0, "The largest norm of the gradient of one row, or of one person."),
     Decision("course.rounds", 20, "The noise of a step grows with the number of all steps, so there are few."),
     Decision("train.steps", 10, "Batches in each round, however many rows a site has."),
     Decision("train.batch_size", 256, "Large batches have less noise for each row. A smaller site takes all its rows."),
     Decision("train.lr", 0.5, "The learning rate. Lower it if the loss jumps."),
 )
-_OF_PERSONS = (
-    Decision("privacy.unit", "example", "Epsilon protects each person of data.person, with all their rows here."),
-    Decision("privacy.clip", 1.0, "The largest norm of one person's gradient."),
+_WITH_NOISE = ("boost", "statistics", "kaplan-meier", "kmeans", "glm")  # of the methods on tables
+_OF_NOISY_TREES = (
+    Decision("course.rounds", 200, "With noise, splits are drawn at random, so it takes more trees."),
+    Decision("course.depth", 4, "Each leaf gets the same noise, so it needs many rows."),
+    Decision("course.bins", 32, "The places within data.ranges at which a split may lie."),
+    Decision("course.lr", 0.4, "The share of each tree that is added."),
 )
+_PEERS = Decision("topology.family", "full", "There is no server: each site adds the sums itself.")
 _LINEAR = Decision("model.name", "logistic", "A linear model. Each weight gets noise, so few of them learn best.")
 _FILLED = Decision("data.missing", "fill", 'Empty cells get the middle of their range; "drop" would leave rows out.')
 _POOLING = ("data.standardise", "metrics.pooled")  # proposals that a course with noise cannot use
@@ -98,17 +110,20 @@ def init_command(arguments: list[str]) -> int:
     options, given = _options(arguments)
     if options.policy:
         of_course = given or options.data or options.nodes or options.open or options.endless or options.epsilon
-        alone = not of_course and options.algorithm == "fedavg"
+        alone = not (of_course or options.peers) and options.algorithm == "fedavg"
         require(alone, "--policy writes no course; give the other options to a second p2pfl init")
         return _write_policy(options.folder)
     file: Path = options.folder / "course.toml"
     require(not file.exists(), f"{file} exists already; edit it, or name another folder")
     here = options.folder.resolve() == Path.cwd() or not options.algorithm.startswith(("./", "../"))
     require(here, f"--algorithm is {options.algorithm}, a file beside the course; run p2pfl init in its folder")
-    settings, uncovered = _settings(options, given), list[str]()
+    settings = _settings(options, given)
     if options.epsilon is not None:
-        settings, uncovered = _with_noise(settings, options.epsilon, given)
-    settings, notes = _fitting(settings, options.nodes)
+        settings = _with_noise(settings, options, given)
+    settings, setup, notes = _fitting(settings, options.nodes)
+    if options.epsilon is None:
+        sizes = _of_trees(setup.config) if options.algorithm in TREE_SIZES else _of_batches(setup)
+        settings |= {each.field: each for each in sizes}
     for name in ("data.source", "data.files"):
         if (found := settings.get(name)) is not None:
             settings[name] = Decision(name, _seen_from(options.folder, found.value), found.reason)
@@ -118,7 +133,7 @@ def init_command(arguments: list[str]) -> int:
     notes = [
         *(f"{each.field} = {toml_value(each.value)}" for each in told if each.reason),
         *notes,
-        *uncovered,
+        *_privacy_notes(settings, setup.config),
     ]
     sys.stdout.write("".join(f"note: {one_line(note)}\n" for note in notes))
     commands = _commands(
@@ -145,7 +160,8 @@ def _options(arguments: list[str]) -> tuple[argparse.Namespace, dict[str, Any]]:
     parser.add_argument("--nodes", type=int, help="how many nodes, with the server; by default 3, or one for each file")
     parser.add_argument("--open", action="store_true", help="let nodes join and leave at any time")
     parser.add_argument("--endless", action="store_true", help="train until the nodes are stopped")
-    words = "protect each row by differential privacy with this epsilon, such as 3; smaller is safer"
+    parser.add_argument("--peers", action="store_true", help="for a method on tables: work without a server")
+    words = "protect each row or person by differential privacy with this epsilon, such as 3; smaller is safer"
     parser.add_argument("--epsilon", type=float, help=words)
     parser.add_argument("--policy", action="store_true", help="write policy.toml, the rules of a site, and no course")
     own: list[str] = []
@@ -174,16 +190,23 @@ def _settings(options: argparse.Namespace, given: Mapping[str, Any]) -> _Setting
     require(bool(files) or "label" not in given, "--label is for a table of yours; name it with --data")
     vertical = f"--algorithm is {options.algorithm}, whose parties have different columns, which one table cannot show"
     require(entry_of(options.algorithm).kind != "vertical", f"{vertical}; start from the file in docs/vertical.md")
+    algorithm = from_mapping({"course": {"name": options.algorithm}}, check=False).course
+    of_tables = ALGORITHMS[options.algorithm].of_tables
+    require(of_tables or not options.peers, "--peers is for methods on tables; for a network, use --algorithm dpsgd")
+    if options.epsilon is not None:
+        require(0 < options.epsilon < math.inf, f"--epsilon is {options.epsilon:g}; give a number above 0, such as 3")
+        others = f"--epsilon does not work with {options.algorithm}; choose a network, or {', '.join(_WITH_NOISE)}"
+        require(not of_tables or options.algorithm in _WITH_NOISE, others)
     chosen = {"course.name": options.algorithm} | {f"data.{name}": value for name, value in given.items()}
     settings = {name: Decision(name, value, "") for name, value in chosen.items()}
-    algorithm = from_mapping({"course": {"name": options.algorithm}}, check=False).course
     proposed = [Decision("partition.scheme", "dirichlet", "Clients get different mixes of the classes.")]
     if files:
         settings["data.source"] = Decision("data.source", files[0], "The data of this host. Others name their own.")
-        proposed = [*_OF_SITES, *_of_table(Path(files[0]), given, options.algorithm)]
-    if ALGORITHMS[options.algorithm].of_tables:
+        proposed = [*_OF_SITES, *_of_table(Path(files[0]), given, options)]
+    if of_tables:
         require(bool(files), f"--algorithm is {options.algorithm}, which works on tables; name yours with --data")
         proposed += [_PLAIN] * ((options.nodes or (len(files) if len(files) > 1 else _SITES)) < MIN_MASKED)
+        proposed = [_PEERS if options.peers and each.field == "course.server_trains" else each for each in proposed]
     elif options.algorithm == "fedavg" and "data.missing" in {each.field for each in proposed}:
         settings["course.name"] = Decision("course.name", "fedavg", _TREES)
     proposed.append(_FINISH)
@@ -199,50 +222,75 @@ def _settings(options: argparse.Namespace, given: Mapping[str, Any]) -> _Setting
     return settings
 
 
-def _with_noise(settings: _Settings, epsilon: float, given: Mapping[str, Any]) -> tuple[_Settings, list[str]]:
-    """The settings of a course with DP-SGD, and notes about what its epsilon does not cover."""
-    require(0 < epsilon < math.inf, f"--epsilon is {epsilon:g}; give a number above 0, such as 3")
-    name, is_of_table = settings["course.name"].value, "train.steps" in settings
-    trains = not ALGORITHMS[name].of_tables
-    require(
-        trains, f"--epsilon adds noise to gradients, which {name} does not have; leave out --algorithm or --epsilon"
-    )
+def _with_noise(settings: _Settings, options: argparse.Namespace, given: Mapping[str, Any]) -> _Settings:
+    """The settings of a course with DP-SGD, or with noise in the sums of a method on tables."""
+    epsilon, name, is_of_table = options.epsilon, options.algorithm, "train.steps" in settings
     kept = {field: each for field, each in settings.items() if not (field in _POOLING and each.reason)}
-    proposed = [Decision("course.name", name, ""), *_OF_NOISE, *(_OF_PERSONS if given.get("person") else ())]
+    spec, of_tables = msgspec.convert(_tables(kept).get("data", {}), DataSpec), ALGORITHMS[name].of_tables
+    if of_tables:
+        proposed = [_LOCAL if _PLAIN.field in kept else _SHARED, *_OF_NOISY_TREES * (name == "boost")]
+    else:
+        proposed = [Decision("course.name", name, ""), _LOCAL, *_OF_NOISE]
+        proposed += [_LINEAR] * (is_of_table or "data.source" not in kept)
+    proposed.append(_OF_PERSONS if spec.person else _OF_ROWS)
     proposed.append(Decision("privacy.epsilon", epsilon, "For the whole run. Further runs on these rows add to it."))
-    proposed += [_LINEAR] * (is_of_table or "data.source" not in kept)
-    if is_of_table:
-        from p2pfl.data.tables.survey import public_values  # noqa: PLC0415 - loads polars
+    if is_of_table or of_tables:
+        from p2pfl.data.tables.public_values import public_values  # noqa: PLC0415 - loads polars
 
-        spec = msgspec.convert(_tables(kept)["data"], DataSpec)
-        for each in public_values(Path(spec.source), spec, MIN_ROWS):
+        reading = spec if "data.label" in kept else replace(spec, label="")
+        for each in public_values(Path(spec.source), reading, MIN_ROWS, clips=of_tables):
             before = kept["data.drop"].reason if each.field == "drop" and "data.drop" in kept else ""
             proposed.append(Decision(f"data.{each.field}", each.value, f"{before}\n{each.reason}"))
+    if is_of_table:
         proposed += [replace(_OF_NOISE[-1], value=0.1)] * (spec.task == "regression")
         if "missing" not in given:
             ranged = any(each.field == "data.ranges" for each in proposed)
             proposed.append(
                 _FILLED if ranged else Decision("data.missing", "drop", "Rows with empty cells are left out.")
             )
-    taken = ", ".join(each.field for each in proposed if each.field in _PUBLIC and each.value)
-    note = (
-        f"{taken}: what you did not give comes from your rows, and every site gets it with the course; no epsilon "
-        "covers that, so check it, or replace it by public knowledge"
-    )
-    kept |= {each.field: each for each in proposed}
-    return kept, [note] * bool(taken) + (_person_notes(kept) if is_of_table else [])
+    return kept | {each.field: each for each in proposed}
 
 
-def _person_notes(settings: _Settings) -> list[str]:
-    """A note for each dropped id that repeats, unless the course protects persons."""
-    from p2pfl.data.tables.survey import repeated_ids  # noqa: PLC0415 - loads polars
+def _privacy_notes(settings: _Settings, config: Config[Any]) -> Iterator[str]:
+    """Notes on what the course shows: single rows, or with noise the values that it lists."""
+    name, noisy = config.course.name, not config.privacy.plain
+    if (exposure := method_exposure(Terms(to_mapping(config)))) is not None and exposure.is_honest:
+        other = "--epsilon" if name in _WITH_NOISE else "--algorithm boost --epsilon" * (name == "forest")
+        yield exposure.sentence + f"; p2pfl init {other} 1 writes a course with noise instead" * bool(other)
+    if noisy and (taken := [each for each in _PUBLIC if each in settings and settings[each].reason]):
+        yield (
+            f"{', '.join(taken)}: what you did not give comes from your rows, and every site gets it with the course; "
+            "no epsilon covers that, so check it, or replace it by public knowledge"
+        )
 
-    spec = msgspec.convert(_tables(settings)["data"], DataSpec)
+
+def _of_trees(config: Config[Any]) -> list[Decision]:
+    """The size of the trees in a course without noise."""
+    start, reason = time.monotonic(), "On held-out rows of this table, no larger trees were clearly better."
+
+    def trying(depth: int, bins: int) -> None:
+        if time.monotonic() - start > _PATIENCE_SECONDS:
+            sys.stderr.write(f"trying trees of depth {depth} with {bins} bins\n")
+
+    try:
+        depth, bins = smallest_trees(prepare(config, config.topology.n - 1), trying)
+    except CourseError:
+        (depth, bins), reason = (
+            TREE_SIZES[config.course.name][0],
+            "This table has too few rows or classes to compare sizes.",
+        )
     return [
-        f"values of {name!r} repeat, but epsilon covers single rows, not persons with several; if the column names "
-        f"persons, do not drop it, and write the course anew with --data.person {shlex.quote(name)}"
-        for name in ([] if spec.person else repeated_ids(Path(spec.source), spec))
+        Decision("course.depth", depth, f"The fewer levels and bins, the fewer single rows the sums show.\n{reason}"),
+        Decision("course.bins", bins, "Chosen with course.depth. The rows of all sites together may gain from more."),
     ]
+
+
+def _of_batches(setup: Setup) -> list[Decision]:
+    """Larger batches, if a few persons have all the rows of a round."""
+    train, visits = setup.config.train, Counter(setup.dataset.train.persons or ()).most_common(MIN_ROWS)
+    size = math.ceil(sum(rows for _, rows in visits) / (train.steps or math.inf))
+    reason = f"So large that the batches of a round have rows of {MIN_ROWS} persons, which min_rows asks for."
+    return [Decision("train.batch_size", 1 << size.bit_length(), reason)] * (size > train.batch_size)
 
 
 def _opened(settings: _Settings) -> _Settings:
@@ -258,23 +306,24 @@ def _opened(settings: _Settings) -> _Settings:
     return kept | {switch.field: switch, least.field: least}
 
 
-def _of_table(path: Path, given: Mapping[str, Any], algorithm: str) -> Sequence[Decision]:
+def _of_table(path: Path, given: Mapping[str, Any], options: argparse.Namespace) -> Sequence[Decision]:
     """The settings for a table of features. Those of the user stay, but may get further columns and texts."""
     spec = msgspec.convert({**given, "source": str(path)}, DataSpec)
-    if not (path.is_file() and is_table(path)) or spec.text_column or spec.task == "language":
+    if not (path.is_file() and is_table(path)) or (spec.task == "language" and not spec.text):
         return ()
     from p2pfl.data.tables.ratings import find_ratings  # noqa: PLC0415 - loads polars
     from p2pfl.data.tables.survey import survey  # noqa: PLC0415 - the same
 
     if find_ratings(path, spec):
         return ()
+    algorithm, least = options.algorithm, 0 if options.epsilon is None else MIN_ROWS
     of_tables = ALGORITHMS[algorithm].of_tables
     labelled = has_label(algorithm) and not (of_tables and ":" in algorithm)
-    found = survey(path, spec, label=given.get("label", "") or ("" if labelled else None))
+    found = survey(path, spec, label=given.get("label", "") or ("" if labelled else None), min_rows=least)
     decisions = [Decision(f"data.{each.field}", each.value, each.reason) for each in found]
-    decisions = [each for each in decisions if each.field != "data.missing"] if of_tables else [*decisions, *_OF_TABLES]
+    decisions += () if of_tables or spec.text_column else _OF_TABLES
     fixed = {f"data.{name}" for name in given} - {"data.drop", "data.categories", "data.missing_values"}
-    return [each for each in decisions if each.field not in fixed]
+    return [each for each in decisions if each.field not in fixed and not (of_tables and each.field == "data.missing")]
 
 
 def _nodes(settings: _Settings) -> int:
@@ -294,16 +343,16 @@ def _tables(settings: _Settings) -> dict[str, dict[str, Any]]:
     return tables
 
 
-def _fitting(settings: _Settings, nodes: int | None) -> tuple[_Settings, list[str]]:
-    """Settings that can be run, and notes about the data.
+def _fitting(settings: _Settings, nodes: int | None) -> tuple[_Settings, Setup, list[str]]:
+    """Settings that can be run, their course, and notes about the data.
 
     A proposal for the training is left out if the algorithm refuses it. If the labels of arrays are numbers, the task
     is a regression.
     """
     whole = settings | {"topology.n": Decision("topology.n", nodes or _nodes(settings), "The nodes, with the hub.")}
     try:
-        setup = prepare(from_mapping(_tables(whole)))
-        return whole, [*data_notes(setup), *setup.noise_warnings]
+        setup, notes = _prepared(from_mapping(_tables(whole)))
+        return whole, setup, [*data_notes(setup), *setup.noise_warnings, *notes]
     except ConfigError as error:
         optional = (name for name, each in settings.items() if each.reason and name.startswith(_OPTIONAL))
         refused = next((name for name in optional if name in str(error) and name != _ENDLESS.field), None)
@@ -312,6 +361,17 @@ def _fitting(settings: _Settings, nodes: int | None) -> tuple[_Settings, list[st
             raise
     kept = {name: each for name, each in settings.items() if name != refused}
     return _fitting(kept if refused else settings | {_TASK.field: _TASK}, nodes)
+
+
+def _prepared(config: Config[Any]) -> tuple[Setup, list[str]]:
+    """The simulation of a course. If one file has too few persons for all sites: the course of one, and a note."""
+    try:
+        return prepare(config), []
+    except ConfigError:
+        if config.data.files or not config.data.person:
+            raise
+    few = "this file has too few persons for a simulation to divide it; name a file for each site in data.files"
+    return prepare(config, config.topology.n - 1), [few]
 
 
 def _text(settings: _Settings) -> str:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import re
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
-import numpy.typing as npt
 import polars as pl
 
 from p2pfl.data.names import listed, matches
@@ -18,39 +15,52 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, read_grid
 from p2pfl.data.tables.decision import Decision
 from p2pfl.data.tables.features import MISSING, Column, is_of_names, read_columns
+from p2pfl.data.tables.ids import is_id, person_column
 from p2pfl.data.tables.numerals import GAPS
 
-__all__ = ["public_values", "repeated_ids", "survey"]
+__all__ = ["survey"]
 
 _LABELS = ("label", "labels", "target", "class", "outcome", "diagnosis", "result", "y")
 """Usual names of the column to predict."""
 _OF_CLASSES = re.compile(r"(?i)class|label|category|type|species")
 _ID = re.compile(r"(?i:(.*[\W_])?(id|ids|index|key|mrn|uuid|unnamed: \d+))|.*[a-z]I[Dd]")  # id, patient_id, PassengerId
 _NUMBERED = re.compile(r"(?i).*(number|[\W_](no|nr|num|code))\.?|no\.?|nr\.?|row")  # may be an id, or a count
-_PERSON = re.compile(r"(?i).*(patient|person|subject|participant|customer|user|name)")
 _NUMBER = r"^[+-]?[\d.,' ]*\d[.,]?([eE][+-]?\d+)?$"
 _CLASSES = 10  # whole numbers with more values than this are a quantity
 _CODES = 20  # a column with up to so many values can be read as categories
 _ODD = 8  # different texts among numbers that count as missing
 _MANY = 50  # rows; from here on, numbers that are all different and close together count the rows
 _CELLS = 1 << 26  # numbers in the one-hot encoding of one column
-_MAX_DIGITS = 12  # of a range that is written as whole numbers
 _WORDS = 4  # in the average cell of free text
 _SHARED = 10  # rows that share the average value of a category
+_PERSON = (
+    "This column seems to name persons with several rows; if it does not, remove the setting.\n"
+    "A person's rows are held out together, min_rows counts persons, and the ids never leave."
+)
 
 
-def survey(path: Path, spec: DataSpec, *, label: str | None) -> list[Decision]:
+def survey(path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0) -> list[Decision]:
     """The settings with which a table can be trained on. `spec`: what the user has set.
 
-    `label`: empty if not given, and None if the method has none.
+    `label`: empty if not given, and None if the method has none. `min_rows`: the persons who must share a text, if
+    the settings are to list it.
     Raises ConfigError if the file cannot be read, or if it lacks a column that `spec` names.
     """
     grid = read_grid(path, [label] if label else (), spec.names)
     unreadable = [name for name, cells in grid.columns.items() if cells.dtype.is_nested() or cells.dtype == pl.Binary]
     left_out = (*unreadable, *matches(spec.drop, grid.columns).values())
     times = matches(filter(None, [spec.time]), grid.columns).values()
-    decisions = [_label(grid, (*left_out, *times))] if label == "" else []
-    label = str(decisions[0].value) if decisions else label or ""
+    texts = {name: cells.cast(pl.String) for name, cells in grid.columns.items() if name not in unreadable}
+    ids = [name for name, cells in texts.items() if is_id(name, cells)]
+    taken = matches([label or "", *times, spec.text_column, *spec.categories], texts).values()
+    person = matches([spec.person], texts).get(spec.person) if spec.person else None
+    person = person or person_column({name: texts[name] for name in ids if name not in taken})
+    decisions = [Decision("person", person, _PERSON)] * bool(person and not spec.person)
+    if spec.text_column:
+        return decisions
+    if label == "":
+        decisions.append(_label(grid, (*left_out, *times, *ids, *filter(None, [person]))))
+    label = str(decisions[-1].value) if label == "" else label or ""
     reading = replace(spec, label=label, drop=(*spec.drop, *unreadable), missing="fill", task="classification")
     columns = read_columns(path, reading, grid=grid)
     decisions += _task(columns.pop(label), spec) if label else ()
@@ -58,77 +68,20 @@ def survey(path: Path, spec: DataSpec, *, label: str | None) -> list[Decision]:
     columns = {name: column for name, column in columns.items() if name not in named}
     dropped = dict.fromkeys(unreadable, "has lists or bytes in its cells")
     dropped |= {name: why for name, column in columns.items() if (why := _useless(column))}
+    persons = texts[person] if person else pl.Series(grid.lines)
+    dropped |= {name: "is an id" for name in columns if name in ids or (person and _is_alias(texts[name], persons))}
     mixed = {name: odd for name, column in columns.items() if name not in dropped and (odd := _odd_texts(column))}
     codes = [name for name, each in columns.items() if name not in dropped and _has_codes(each, mixed=name in mixed)]
     dropped |= {
         name: "mixes numbers and many texts" for name, odd in mixed.items() if name not in codes and len(odd) > _ODD
     }
+    for name, odd in mixed.items():
+        sharing = (persons.filter(texts[name].str.strip_chars() == text).n_unique() for text in odd)
+        if name not in (*codes, *dropped) and min(sharing) < min_rows:
+            dropped[name] = "has rare texts among its numbers; if they are public, list them in data.missing_values"
     gaps = {name: odd for name, odd in mixed.items() if name not in (*codes, *dropped)}
     kept = [column for name, column in columns.items() if name not in dropped]
     return [*decisions, *_of_columns(spec, dropped, codes, gaps), _missing(kept)]
-
-
-def public_values(path: Path, spec: DataSpec, min_rows: int) -> list[Decision]:
-    """The ranges, categories and classes that a course with noise must list, because its sites share no statistics.
-
-    They come from this table, unless `spec` has them. A category needs `min_rows` rows. Raises ConfigError.
-    """
-    columns = read_columns(path, spec)
-    listing = {found: spec.categories[name] for name, found in matches(spec.categories, columns).items()}
-    ranges = {found: list(spec.ranges[name]) for name, found in matches(spec.ranges, columns).items()}
-    label = next(iter(matches([spec.label], columns).values()))
-    classes = () if spec.task == "regression" else columns.pop(label).seen()
-    apart = matches(filter(None, [spec.group, spec.person]), columns).values()
-    categories, rare = {}, []
-    for name, column in ((name, each) for name, each in columns.items() if name not in (*apart, *ranges)):
-        if name not in listing and (numbers := column.numbers()) is not None:
-            ranges[name] = _usual_range(numbers[~np.isnan(numbers)])
-        elif values := list(listing.get(name, ())) or _common(column, min_rows):
-            categories[name] = values
-        else:
-            rare.append(name)
-    own = "They come from this table, without noise, and every site gets them."
-    scales = f"Rounded means, plus and minus two deviations. Each is scaled to -2 to 2; values may lie outside.\n{own}"
-    decisions = [
-        Decision("ranges", ranges, f"{scales}\nPublic figures, such as those of a textbook, would reveal nothing."),
-        Decision("categories", categories, f'The values in at least {min_rows} rows; others count as "other".\n{own}'),
-        Decision("labels", [] if spec.labels else list(classes), f"The classes; add those of other sites.\n{own}"),
-        Decision("drop", rare and [*spec.drop, *rare], f"No value of {listed(rare)} is in {min_rows} rows."),
-    ]
-    return [each for each in decisions if each.value or (each.field == "categories" and spec.categories)]
-
-
-def repeated_ids(path: Path, spec: DataSpec) -> list[str]:
-    """The columns of `spec.drop` that may name persons with several rows, judging by their names and their values."""
-    columns = read_grid(path, [spec.label], spec.names).columns
-    found = []
-    for name in matches(spec.drop, columns).values():
-        if any(each.fullmatch(name) for each in (_ID, _NUMBERED, _PERSON)) and not columns[name].dtype.is_nested():
-            cells = columns[name].drop_nulls()
-            found += [name] * (_CODES < cells.n_unique() < len(cells))
-    return found
-
-
-def _usual_range(numbers: npt.NDArray[np.float64]) -> list[float]:
-    """The mean plus and minus two deviations, rounded outwards to the first digit of the deviation.
-
-    >>> _usual_range(np.array([41.0, 67.0])), _usual_range(np.array([0.0, 0.0, 1.0]))
-    ([20, 80], [-2, 2])
-    """
-    if np.isin(numbers, (0, 1)).all():  # flags stay as they are
-        return [-2, 2]
-    mean = float(numbers.mean())
-    deviation = float(numbers.std()) if np.ptp(numbers) else abs(mean)
-    power = math.floor(math.log10(deviation))
-    ends = math.floor((mean - 2 * deviation) / 10**power), math.ceil((mean + 2 * deviation) / 10**power)
-    return [end * 10**power if 0 <= power < _MAX_DIGITS else float(f"{end}e{power}") for end in ends]
-
-
-def _common(column: Column, min_rows: int) -> list[str]:
-    """The values of a column that so many rows have."""
-    seen = column.seen()
-    rows = Counter(column.codes(seen).tolist())
-    return [value for place, value in enumerate(seen) if rows[place] >= min_rows]
 
 
 def _label(grid: Grid, left_out: Sequence[str]) -> Decision:
@@ -171,6 +124,13 @@ def _useless(column: Column) -> str:
     return "has too many different texts, as ids and names do" if many else ""
 
 
+def _is_alias(cells: pl.Series, persons: pl.Series) -> bool:
+    """Whether a column has one text or long number for each person, and no two persons share it."""
+    count = persons.n_unique()
+    alike = count >= _CLASSES and cells.n_unique() == count == pl.DataFrame({"a": cells, "b": persons}).n_unique()
+    return alike and not cells.str.contains(r"^-?\d{0,6}([.,]\d*)?$").all()  # such as an income
+
+
 def _counts_rows(column: Column, values: int) -> bool:
     assert column.figures is not None
     numbers, wrong = column.figures.values()
@@ -195,7 +155,7 @@ def _odd_texts(column: Column) -> list[str]:
 
 
 def _has_codes(column: Column, *, mixed: bool) -> bool:
-    """Whether the numbers of a column are names: an id of a few things, or a few numbers among texts such as 3+."""
+    """Whether the numbers of a column are names: a key with a few values, or a few numbers among texts such as 3+."""
     return (
         column.figures is not None and (mixed or bool(_ID.fullmatch(column.name))) and column.cells.n_unique() <= _CODES
     )

@@ -76,6 +76,7 @@ def test_without_data_the_course_is_about_digits(here: Path) -> None:
         (["--algorithm", "vertical-boost"], "docs/vertical.md"),
         (["--algorithm", "boost"], "--data"),
         (["--algorithm", "fedagv"], "did you mean fedavg?"),
+        (["--peers"], "--algorithm dpsgd"),
         (["--label", "x"], "--label is for a table of yours"),
         (["new", "--algorithm", "./mine.py:MINE"], "a file beside the course; run p2pfl init in its folder"),
         (["old"], "old/course.toml exists already"),
@@ -118,12 +119,12 @@ def test_each_decision_about_a_messy_table_is_written_with_its_reason(here: Path
     assert main(["init", "--data", "t.csv"]) == 0
     config = load_config("course.toml")
     data = config.data
-    assert set(data.drop) == {"customerID", "Unnamed: 0", "notes", "nothing"}
+    assert set(data.drop) == {"customerID", "Unnamed: 0", "store_id", "notes", "nothing"}
     assert (data.label, data.task, data.missing, set(data.categories)) == (
         "price",
         "regression",
         "fill",
-        {"store_id", "kids"},
+        {"kids"},
     )
     assert "<5" in data.missing_values and config.course.server_trains
     lines = (here / "course.toml").read_text().splitlines()
@@ -219,7 +220,7 @@ def test_epsilon_lists_no_rare_value_and_keeps_what_the_user_gives(here: Path, c
     assert "Utsira" not in (here / "course.toml").read_text()
 
 
-@pytest.mark.parametrize("arguments", [["0"], ["nan"], ["3", "--algorithm", "boost", "--data", "people.csv"]])
+@pytest.mark.parametrize("arguments", [["0"], ["nan"], ["3", "--algorithm", "forest", "--data", "people.csv"]])
 def test_epsilon_that_cannot_work_is_refused(arguments: list[str], here: Path, capsys) -> None:
     (here / "people.csv").write_text(PEOPLE)
     assert main(["init", "--epsilon", *arguments]) == 2
@@ -239,22 +240,76 @@ def test_epsilon_keeps_the_column_of_persons(here: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("rows_each", "more", "told"),
+    ("rows_each", "more", "person"),
     [
-        (4, [], True),
-        (4, ["--data.drop", "patient_id"], True),
-        (1, [], False),
-        (4, ["--data.person", "patient_id"], False),
+        (4, [], "patient_id"),
+        (4, ["--data.drop", "patient_id"], "patient_id"),
+        (1, [], ""),
+        (4, ["--data.person", ""], ""),
     ],
 )
-def test_epsilon_says_that_it_covers_rows_if_an_id_repeats(
-    rows_each: int, more: list[str], told: bool, here: Path, capsys: pytest.CaptureFixture[str]
+def test_epsilon_covers_persons_if_an_id_repeats(
+    rows_each: int, more: list[str], person: str, here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rows = (f"{1000 + n // rows_each},{n % 50},{n % 3 > 0}\n" for n in range(200))
     (here / "visits.csv").write_text("patient_id,age,label\n" + "".join(rows))
     assert main(["init", "--data", "visits.csv", "--epsilon", "3", *more]) == 0
-    assert ("--data.person patient_id" in capsys.readouterr().out) == told
-    assert ("set data.person" in (here / "course.toml").read_text()) == ("--data.person" not in more)
+    assert ('note: data.person = "patient_id"' in capsys.readouterr().out) == bool(person)
+    assert ("set data.person" in (here / "course.toml").read_text()) != bool(person)
+    config = load_config("course.toml")
+    assert (config.data.person, prepare(config).dataset.features) == (person, ("age",))
+
+
+def visits(file: Path, persons: int, rows_each: int) -> None:
+    """Each person has a card and a name, and the id is the last column."""
+    lines = (
+        f"{n % 3},{80_000_000 + 7 * who},Dr {who},{60 + n * 7 % 31},{n * 13 % 101 / 2},{7310500 + who}\n"
+        for n, who in enumerate([*range(persons)] * rows_each)
+    )
+    file.write_text("hospital_id,card,called,pulse,score,PatientID\n" + "".join(lines))
+
+
+@pytest.mark.parametrize("algorithm", ["fedavg", "glm"])
+def test_twelve_patients_are_persons_and_no_id_is_a_feature(algorithm: str, here: Path, capsys) -> None:
+    visits(here / "t.csv", 12, 15)
+    assert main(["init", "--data", "t.csv", "--algorithm", algorithm]) == 0
+    assert ("data.files" in capsys.readouterr().out) == (algorithm == "glm")  # too few for three simulated sites
+    setup = prepare(load_config("course.toml"), 1)
+    assert (setup.config.data.person, setup.config.data.label) == ("PatientID", "score")
+    assert (setup.dataset.features or tuple(setup.tables[1].columns)[:-1]) == ("pulse",)
+
+
+def test_each_update_has_rows_of_ten_persons_however_many_each_has(here: Path) -> None:
+    visits(here / "t.csv", 20, 140)
+    assert main(["init", "--data", "t.csv"]) == 0
+    train = load_config("course.toml").train
+    assert 9 * 140 < train.steps * train.batch_size < 20 * 140
+
+
+def test_trees_get_a_size_and_a_sentence_on_single_rows(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (here / "people.csv").write_text(PEOPLE)
+    (here / "one.csv").write_text(PEOPLE.replace("well", "ill"))
+    for folder, file, algorithm in (("a", "people.csv", "forest"), ("b", "one.csv", "boost")):
+        assert main(["init", folder, "--data", file, "--algorithm", algorithm]) == 0
+        course = load_config(f"{folder}/course.toml").course
+        assert (course.depth, course.bins) == (3, 16)
+        (note,) = (line for line in capsys.readouterr().out.splitlines() if "single rows" in line)
+        assert "--epsilon" in note
+
+
+def test_peers_need_no_server(here: Path) -> None:
+    (here / "houses.csv").write_text(HOUSES)
+    assert main(["init", "--data", "houses.csv", "--algorithm", "kmeans", "--peers"]) == 0
+    assert load_config("course.toml").topology.family == "full"
+    assert main(["simulate", "course.toml"]) == 0
+
+
+def test_epsilon_lists_no_rare_text_as_missing(here: Path) -> None:
+    rows = (f"{n if n else 'ask Miller'},{n if n % 10 else '<5'},{n % 2}\n" for n in range(0, 3000, 7))
+    (here / "t.csv").write_text("dose,level,label\n" + "".join(rows))
+    assert main(["init", "--data", "t.csv", "--epsilon", "3"]) == 0
+    data = load_config("course.toml").data
+    assert data.drop == ("dose",) and "<5" in data.missing_values and "Miller" not in (here / "course.toml").read_text()
 
 
 @pytest.mark.parametrize(("every", "epsilon", "warns"), [(20, "0.3", True), (20, "3", False), (2, "0.3", False)])

@@ -163,7 +163,7 @@ def test_with_less_than_30_rows_for_each_column_only_one_set_of_labels_fits(
         with pytest.raises(CourseError, match=f"could solve for the labels of {rows} rows"):
             simulate(shared(tmp_path / "a.csv", own, theirs, labels))
     sums = gradients(monkeypatch)
-    setup = shared(tmp_path / "a.csv", own, theirs, labels, **(OPEN if unique else {}))
+    setup = shared(tmp_path / "a.csv", own, theirs, labels, **(OPEN if unique else {"columns_per_score": 0}))
     simulate(setup)
     trained = setup.shards[1].indices.numpy()
     x = setup.shards[1].dataset.x.numpy()[trained].astype(np.float64)

@@ -20,8 +20,8 @@ If all parties follow the protocol, they learn the following (see also parties.p
   column could then compute all others. So a passive party reveals only one direction for every `columns_per_score`
   columns, and later moves only along these. For example, an active party knows 60 of 600 values of a column with two
   values. With 4, it guesses 72% of the others correctly, compared with 65% without any scores. With free coefficients,
-  it finds all of them. A passive party with a single column reveals it, up to a factor. Every passive party reveals
-  which rows are equal in all of its columns.
+  it finds all of them. Columns with few values, and those of a party with too few columns for a score, could be read
+  from one score, so they get noise: see column_noise.py. A score still comes close to a column that outweighs the rest.
 - A passive party learns its gradients: sums over all rows of its columns times the residuals. They show how its columns
   are related to the labels. In the first round, residuals are 1/2 or -1/2, and a sum of 24-bit numbers over n rows
   reveals about 24 + log2(n)/2 bits of the labels. If a column has fewer rows than that, only one set of labels fits all
@@ -37,6 +37,7 @@ uses a sample of the rows.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -55,12 +56,14 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.secure.session import signer_of
+from p2pfl.rounds.vertical.column_noise import noise_sizes, noisy_columns
 from p2pfl.rounds.vertical.parties import (
     ActiveParty,
     Integers,
     PassiveParty,
     VerticalSettings,
     array_of,
+    row_names,
     rows_of,
     tensor_of,
     vertical_algorithm,
@@ -91,8 +94,9 @@ class LogisticSettings(VerticalSettings):
     columns count together: then use a multiple.
     """
     columns_per_score: int = 4
-    """A passive party reveals one combination of its columns to seat 0 for every so many columns. 0: a new one in each
-    round, from which seat 0 can compute the columns.
+    """A passive party reveals one combination of its columns to seat 0 for every so many columns. If it has fewer, or
+    columns with few values, it adds noise to them. 0: no noise, and a new combination in each round, from which seat 0
+    can compute the columns.
     """
 
     def __post_init__(self) -> None:
@@ -103,12 +107,12 @@ class LogisticSettings(VerticalSettings):
     @property
     def exposed(self) -> str:
         """Notes for the user about what others learn in this course."""
-        if self.columns_per_score:
+        if self.columns_per_score > 1:
             scores = f"one number for every {self.columns_per_score} columns of a passive party, and at least one"
-            solved = "it learns the column of a passive party that has only one"
+            solved = "a party adds noise to its columns if it has fewer, and to those with few values"
         else:
             scores = f"a number from each passive party in each of {self.rounds} rounds"
-            solved = "it can solve for the columns of a passive party that has no more columns than that"
+            solved = "it can solve for the columns of a party that has no more than that, or only few values"
         return "\n".join(
             (
                 f"seat 0 learns, for each row, {scores}; {solved}",
@@ -229,6 +233,7 @@ class LogisticPassiveParty(PassiveParty):
         self._part = _Part(columns)
         # orthonormal directions of the coefficients that scores have revealed
         self._shown: Floats = np.zeros((columns, 0))
+        self._noisy: Tensor | None = None  # the copy of our columns that scores are made of, if they need noise
         self._before = self._part.at  # our coefficients before the last step
         self._scale: Floats = np.zeros(0)  # the largest value of each column
         self._factors: Integers = np.zeros((0, 0), np.int64)  # (used columns, training rows), relative to the largest
@@ -244,11 +249,18 @@ class LogisticPassiveParty(PassiveParty):
         """Whether there are enough rows. If not, the active party refuses anyway, and says how many rows it needs."""
         return rows >= self._rows_per_column * self.table.x.flatten(1).shape[1]
 
+    async def prepare(self, node: Node) -> None:
+        if sizes := await asyncio.to_thread(noise_sizes, self.table, self._per_score):
+            x, names = self.table.x.flatten(1).double().numpy()[self.rows], row_names(self.table)
+            given = x, [names[row] for row in self.rows], sizes, self.used, self._per_score, signer_of(node)
+            self._noisy = torch.from_numpy(await asyncio.to_thread(noisy_columns, *given))
+
     def begin(self, round: int) -> None:
         if round < self.round:
             self._part.at = self._before
         self.round = round
-        self._part.begin(self.table.x[torch.from_numpy(self.rows)], self.used, self.training, self._parties, self._l2)
+        x = self.table.x[torch.from_numpy(self.rows)] if self._noisy is None else self._noisy
+        self._part.begin(x, self.used, self.training, self._parties, self._l2)
         largest = np.abs(self._part.trained).max(0)
         self._scale = np.where(largest > 0, largest, 1.0)
         self._factors = np.rint(self._part.trained / self._scale * 2**_FRACTION_BITS).astype(np.int64).T[self.used]

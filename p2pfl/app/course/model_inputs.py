@@ -40,6 +40,8 @@ class ModelInputs:
     """The columns of the table with an = in their names, which the names of the features do not show."""
     changes: dict[str, ColumnChange] = field(default_factory=dict)
     """The changes of `data.transform`, by feature. They come before `standardised`."""
+    noise: tuple[tuple[float, float], ...] = ()
+    """Of a passive party in a vertical regression: the noise on its columns; see rounds/vertical/column_noise.py."""
 
 
 def read_inputs(folder: Path) -> dict[str, ModelInputs]:

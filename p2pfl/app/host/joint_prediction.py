@@ -25,6 +25,8 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.node.node import Node
+from p2pfl.rounds.secure.session import signer_of
+from p2pfl.rounds.vertical.column_noise import noisy_columns
 from p2pfl.rounds.vertical.comparison import Integers
 from p2pfl.rounds.vertical.prediction import (
     Ask,
@@ -123,8 +125,13 @@ class _Party:
 
     def _host(self) -> PredictingPassiveParty:
         part, x = self._model.parts[self._mark.seat], self._x[self._kept]
-        apply = sides_of(part, x.numpy()) if isinstance(part, Trees) else scores_of(self._scores(x))
-        return PredictingPassiveParty(self._names, apply)
+        if isinstance(part, Trees):
+            return PredictingPassiveParty(self._names, sides_of(part, x.numpy()))
+        if sizes := self._model.inputs[self._mark.seat].noise:
+            used, least = (next(part.parameters())[0] != 0).numpy(), self._model.config.course.columns_per_score
+            noisy = noisy_columns(x.double().numpy(), self._names, sizes, used, least, signer_of(self.node))
+            x = torch.from_numpy(noisy).float()
+        return PredictingPassiveParty(self._names, scores_of(self._scores(x)))
 
     def _guest(self) -> PredictingActiveParty:
         config, part = self._model.config, self._model.parts[self._mark.seat]

@@ -38,6 +38,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.params import attach
 from p2pfl.learn.start import unsettled
+from p2pfl.rounds.vertical.column_noise import noise_sizes
 
 __all__ = ["TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part"]
 
@@ -81,7 +82,7 @@ def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False
     if setup.algorithm.of_tables:  # its result describes the columns
         return {WHOLE: ModelInputs(DataKind(), own=own or OwnExport())}
     if setup.parts:
-        return {str(seat): _inputs(setup.config, setup.shards[seat].dataset) for seat in setup.parts}
+        return {str(seat): _party_inputs(setup, seat) for seat in setup.parts}
     varied = () if setup.variants is None else setup.variants.seats
     views = {WHOLE: setup.at(None), **{str(seat): setup.at(seat) for seat in varied}}
     return {
@@ -90,6 +91,11 @@ def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False
         )
         for name, each in views.items()
     }
+
+
+def _party_inputs(setup: Setup, seat: int) -> ModelInputs:
+    table, per_score = setup.shards[seat].dataset, getattr(setup.config.course, "columns_per_score", 0)
+    return replace(_inputs(setup.config, table), noise=noise_sizes(table, per_score) if seat else ())
 
 
 def _odd(dataset: Dataset) -> tuple[str, ...]:

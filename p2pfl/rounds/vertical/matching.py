@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from p2pfl.node.events import Event, Trouble
 
-__all__ = ["ColumnsRefused", "ColumnsSelected", "IdsDiffer", "RowsMatched", "plain_form"]
+__all__ = ["ColumnsRefused", "ColumnsSelected", "IdsDiffer", "MatchedOpenly", "RowsMatched", "plain_form"]
 
 _NAMED = 8  # columns in a line for the user
 _LEADING_ZEROS = re.compile(r"(?<![\d.])0+(?=\d)")
@@ -22,7 +22,7 @@ class RowsMatched(Event):
 
     rows: int
     hosts: dict[int, tuple[int, int]]
-    """For each other seat, how many rows it has, and how many of them match. Only the party with the labels knows."""
+    """For each other seat, how many rows it has, and how many are common. Only the party with the labels knows."""
     common: int
     """So many rows all parties have."""
 
@@ -37,16 +37,23 @@ class RowsMatched(Event):
 class IdsDiffer(Trouble):
     """Rows do not match although their ids would be equal in a plain form."""
 
-    seat: int
     rows: int
-    example: str
-    """One of these ids, as it is written here."""
 
     def __str__(self) -> str:
         return (
-            f"{self.rows} more rows of seat {self.seat} match if ids are written alike, such as {self.example!r}; "
+            f"{self.rows} more rows match if ids are written alike; "
             "ids differ in leading zeros, capitals or spaces, so write them in one form"
         )
+
+
+@dataclass(frozen=True, slots=True)
+class MatchedOpenly(Trouble):
+    """A passive party runs a release that cannot hide its rows among those of all parties."""
+
+    seat: int
+
+    def __str__(self) -> str:
+        return f"seat {self.seat} runs an earlier release, and tells which of this node's rows it has; upgrade it"
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,9 +2,8 @@
 
 The party with the labels leads. It is called the active party and sits in seat 0; the others are passive parties. Each
 party has its own file, and rows are matched by `data.group`; or each has its columns of one common table. Matching
-tells the active party which of its rows each passive party has, and tells all parties which rows they have in common,
-because the course uses these. About other rows, the parties learn only their number: see p2pfl/crypto/intersection.py.
-Each algorithm documents what else is revealed.
+tells the parties which rows all of them have, if these are at least `min_rows`. About other rows, the parties learn
+only their number: see comparison.py. Each algorithm documents what else is revealed.
 
 Each party checks its own columns: a column in which few rows differ would reveal the labels of these rows. The active
 party cannot see the columns of others, nor what a passive party adds up under encryption. It can count the sums that it
@@ -51,18 +50,20 @@ from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.vertical.cipher_work import CipherWork, KeyWork
 from p2pfl.rounds.vertical.columns import telling_columns
 from p2pfl.rounds.vertical.comparison import (
+    CommonRows,
     Compare,
     Compared,
+    ComparingParty,
     Integers,
+    PassiveParties,
     array_of,
     compare,
-    compared,
     places_in,
     rows_of,
     tensor_of,
 )
 from p2pfl.rounds.vertical.labels import flips
-from p2pfl.rounds.vertical.matching import ColumnsRefused, IdsDiffer, RowsMatched, plain_form
+from p2pfl.rounds.vertical.matching import ColumnsRefused, IdsDiffer, RowsMatched
 from p2pfl.rounds.vertical.settings import VerticalSettings
 from p2pfl.rounds.vertical.survey import Flags, PartyColumns, Survey, Surveyed, SurveyLabels, kept_features, passes
 from p2pfl.topology.graph import Topology
@@ -110,11 +111,11 @@ class EndVertical(Request[Finished], tag="Conclude", reveals=Reveals.NOTHING):
     rounds: int
 
 
-def row_names(table: Dataset, *, plainly: bool = False) -> list[str]:
-    """The id of each row of a party's file. `plainly`: in a plain form; see `plain_form`."""
-    assert table.groups is not None, "rows can only be matched if each party has its own file"
-    names = [table.group_names[number] for number in table.groups.tolist()]
-    return [plain_form(name) for name in names] if plainly else names
+def row_names(table: Dataset) -> list[str]:
+    """The id of each row of a party's table; without ids, its number."""
+    if table.groups is None:
+        return [*map(str, range(len(table.x)))]
+    return [table.group_names[number] for number in table.groups.tolist()]
 
 
 def _table(context: SeatContext) -> Dataset:
@@ -127,7 +128,7 @@ def _sealer(settings: VerticalSettings, draw: Draw, rows: int) -> Sealer:
     return Sealer(key, draw, uses=rows * settings.rounds, short=settings.short_noise)
 
 
-class PassiveParty(ABC):
+class PassiveParty(ComparingParty, ABC):
     """A party without labels: it answers the active party until the course is over."""
 
     server = _GUEST  # the seat whose run it follows
@@ -135,6 +136,9 @@ class PassiveParty(ABC):
     def __init__(self, context: SeatContext) -> None:
         settings: VerticalSettings = context.settings
         self.table = _table(context)
+        super().__init__(None if self.table.groups is None else row_names(self.table))
+        if self.table.groups is None:
+            self._order = np.arange(len(self.table.x))
         self._settings = settings
         if problem := self._telling(np.arange(len(self.table.x))):
             raise ConfigError(f"data: seat {context.seat}: {problem}")
@@ -147,12 +151,14 @@ class PassiveParty(ABC):
         self.work = CipherWork(context.learner.compute, settings.key_bits)
         self.round = 0  # the next round
         self._durable = RoundStore(context.journal)
-        self._order: Integers = np.arange(len(self.table.x))  # the order in which rows were sent to the active party
         self._over = asyncio.Event()
 
     async def run(self, node: Node) -> None:
         with node.waiting("the end of the course"):
             await self._over.wait()
+
+    async def prepare(self, node: Node) -> None:
+        """Do the slow work that `begin` needs; the rows and the used columns are known."""
 
     @abstractmethod
     def begin(self, round: int) -> None:
@@ -194,20 +200,6 @@ class PassiveParty(ABC):
         share = min(1.0, drawn / len(rows)) if drawn and len(rows) else 1.0
         return telling_columns(x, names, math.ceil(self._settings.min_rows / share), combined=self.combines(len(rows)))
 
-    @Compare.handler
-    async def compare(self, request: Compare, peer: Peer) -> Compared:
-        require_seat(peer, _GUEST)
-        if self.table.groups is None:
-            raise RemoteProtocolError(
-                "data.group is not set on this host; it names the column by which rows are matched"
-            )
-        answer, order = await compared(
-            request, row_names(self.table, plainly=request.plainly), signer_of(peer.node).draw
-        )
-        if not request.plainly:
-            self._order = order
-        return answer
-
     @Match.handler
     async def match(self, request: Match, peer: Peer) -> Noted:
         require_seat(peer, _GUEST)
@@ -230,6 +222,7 @@ class PassiveParty(ABC):
         self.rows, self.training, self._matched = rows, 0, request
         self.public = PublicKey(int.from_bytes(request.key, "big"))
         if not self._settings.select:  # otherwise no round is accepted before the selection
+            await self.prepare(peer.node)
             self.training = request.training
             self.begin(request.round)
         return Noted()
@@ -250,7 +243,7 @@ class PassiveParty(ABC):
         await self.surveyed(peer.node, columns)
         return answer
 
-    async def surveyed(self, node: Node, columns: PartyColumns) -> None:  # noqa: B027 - few algorithms need it
+    async def surveyed(self, node: Node, columns: PartyColumns) -> None:
         """The sums for these columns are about to be sent."""
 
     @SelectColumns.handler
@@ -264,7 +257,9 @@ class PassiveParty(ABC):
         peer.node.emit(selected)
         if not used.any():
             raise CourseError("course.select keeps none of its columns; lower the limits, or leave this party out")
-        self.used, self.training = used, matched.training
+        self.used, self.training = used, 0
+        await self.prepare(peer.node)
+        self.training = matched.training
         self.begin(matched.round)
         return Noted()
 
@@ -314,8 +309,7 @@ class ActiveParty(ABC):
         self.work = KeyWork(self._compute, self.sealer)
         self.work.stock = min(rows, _MAX_BYTES // self.sealer.public.nbytes) if self.round < self._stop else 0
         if settings.label_epsilon:
-            names = map(str, range(len(self.table.x))) if self.table.groups is None else row_names(self.table)
-            self._flipped = flips(signer_of(node), settings.label_epsilon, names)
+            self._flipped = flips(signer_of(node), settings.label_epsilon, row_names(self.table))
         await self._match(node, await self._gathered(node))
         if not self.round and (missing := sorted(set(self.hosts) - self.present)):
             raise self._incomplete(missing)
@@ -447,11 +441,10 @@ class ActiveParty(ABC):
         with self.work.waiting(node):
             self._peers |= {require_seat(peer, *self.hosts): peer for peer in await node.meet(seats)}
         self.present |= set(seats)
-        places, sizes = await self._places(node, seats)
+        places = await self._places(node, seats, self.rows if len(self.rows) else await self._common(node))
         if not len(self.rows):
             if missing := set(seats).difference(places):
                 raise CourseError(f"the rows of seats {sorted(missing)} could not be matched; start the course again")
-            await self._report_matches(node, places, sizes)
             self._choose_rows(places)
         key = self.sealer.public.n.to_bytes(self._settings.key_bits // 8 + 1, "big")
         asked = {
@@ -497,6 +490,9 @@ class ActiveParty(ABC):
             raise CourseError(
                 f"the parties have {common.sum()} rows in common, too few for training and testing; check data.group"
             )
+        if self.table.groups is not None:  # the others see the order, and a file may be sorted by its labels
+            names = np.array(row_names(self.table))
+            train, test = (part[names[part].argsort()] for part in (train, test))
         self.rows, self.training = np.concatenate([train, test]), len(train)
         if self._settings.encrypts:
             self._check_size(len(self.draw(0)))
@@ -509,38 +505,33 @@ class ActiveParty(ABC):
                 f"a round with {seen} rows does not fit into one message; set course.rows to {most} or fewer"
             )
 
-    async def _places(self, node: Node, seats: Sequence[int]) -> tuple[dict[int, Integers], dict[int, int]]:
-        """The place of each of our rows in the list of each passive party, or -1 if the passive party lacks it.
+    async def _common(self, node: Node) -> Integers:
+        """The rows that all parties have. Reports their number, and whether more match if ids are written alike."""
+        names, least = row_names(self.table), max(1, self._settings.min_rows)
+        found = CommonRows(len(names), np.arange(len(names)), dict.fromkeys(self.hosts, len(names)))
+        parties = PassiveParties(node, self._peers, self._settings.rejoin_seconds)
+        with self.work.waiting(node):
+            if self.table.groups is not None and len(names) >= least:
+                found = await parties.common(names, least)
+            node.emit(RowsMatched(len(names), {at: (size, found.many) for at, size in found.sizes.items()}, found.many))
+            doubtful = found.many < min(len(names), *found.sizes.values())
+            if doubtful and (more := (await parties.common(names, math.inf, plainly=True)).many - found.many) > 0:
+                node.emit(IdsDiffer(more))
+        if found.many < least:
+            few = f"the parties have {found.many} rows in common, but course.min_rows needs {least}"
+            raise CourseError(f"{few}; check data.group")
+        return found.rows
 
-        Also returns the number of rows of each passive party.
-        """
+    async def _places(self, node: Node, seats: Sequence[int], rows: Integers) -> dict[int, Integers]:
+        """By seat, the place of each of our rows in the list of that party; -1 except for `rows`."""
         if self.table.groups is None:
-            rows = len(self.table.x)
-            return {seat: np.arange(rows) for seat in seats}, dict.fromkeys(seats, rows)
-        return await self._compared(node, seats)
-
-    async def _compared(
-        self, node: Node, seats: Sequence[int], *, plainly: bool = False
-    ) -> tuple[dict[int, Integers], dict[int, int]]:
-        blinding, names = Blinding(signer_of(node).draw), row_names(self.table, plainly=plainly)
-        answers = await self.ask(node, dict.fromkeys(seats, await compare(blinding, names, plainly=plainly)))
-        places, sizes = {}, {}
-        for seat, answer in answers.items():
-            places[seat], sizes[seat] = await places_in(answer, blinding, len(names))
-        return places, sizes
-
-    async def _report_matches(self, node: Node, places: Mapping[int, Integers], sizes: Mapping[int, int]) -> None:
-        """Report how many rows match, and whether more would match if ids were written alike."""
-        matched = {seat: found >= 0 for seat, found in places.items()}
-        hosts = {seat: (sizes[seat], int(found.sum())) for seat, found in matched.items()}
-        node.emit(RowsMatched(len(self.table.x), hosts, int(np.all(list(matched.values()), axis=0).sum())))
-        doubtful = [seat for seat, (rows, common) in hosts.items() if common < min(rows, len(self.table.x))]
-        if not doubtful:
-            return
-        for seat, found in (await self._compared(node, doubtful, plainly=True))[0].items():
-            more = np.flatnonzero((found >= 0) & ~matched[seat])
-            if len(more):
-                node.emit(IdsDiffer(seat, len(more), row_names(self.table)[more[0]]))
+            return {seat: np.arange(len(self.table.x)) for seat in seats}
+        blinding, names, places = Blinding(signer_of(node).draw), row_names(self.table), {}
+        asked = await compare(blinding, [names[row] for row in rows])
+        for seat, answer in (await self.ask(node, dict.fromkeys(seats, asked))).items():
+            places[seat] = np.full(len(names), -1)
+            places[seat][rows], _ = await places_in(answer, blinding, len(rows))
+        return places
 
 
 def _said(failure: P2pflError) -> str:

@@ -3,9 +3,9 @@
 The active party, which sits in seat 0, gets the scores of all rows that the parties have in common. Everything else is
 as in the training:
 
-- The active party learns which of its rows each passive party has. Nobody learns other ids.
+- The parties learn which rows all of them have, even if that is a single one. Nobody learns other ids.
 - In a regression, the active party learns for each common row the sum of a passive party's columns times their
-  coefficients.
+  coefficients. The columns have the noise that they have in the training.
 - With trees, the active party learns for each split of a passive party which rows go to which side, among the rows that
   reach it. The passive party learns which rows these are.
 
@@ -16,28 +16,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
 from p2pfl.crypto.intersection import Blinding
-from p2pfl.errors import CourseError, RemoteProtocolError, require
+from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.node.replies import Replies
 from p2pfl.rounds.messages import Finished
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.comparison import (
-    Compare,
-    Compared,
+    ComparingParty,
     Integers,
+    PassiveParties,
     array_of,
     compare,
-    compared,
     places_in,
     tensor_of,
 )
@@ -50,7 +48,6 @@ __all__ = ["Ask", "PredictingActiveParty", "PredictingPassiveParty", "scores_of"
 _GUEST = 0
 _REJOIN_SECONDS = 30.0
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 Array = npt.NDArray[Any]
 Applies = Callable[[Integers, Integers], Array]
 """Applies a passive party's part to some of its rows. The second argument has the node of each row in each tree; see
@@ -85,27 +82,20 @@ class Predicted(Request[Finished], reveals=Reveals.ROWS):
     rows: int
 
 
-class PredictingPassiveParty:
+class PredictingPassiveParty(ComparingParty):
     """A party without labels: answers for its columns until the active party has finished."""
 
     def __init__(self, names: Sequence[str], apply: Applies) -> None:
         """`names`: the id of each row."""
+        super().__init__(names)
         self.rows = 0
         """The number of rows that got a prediction."""
-        self._names = names
         self._apply = apply
-        self._order: Integers = np.zeros(0, np.int64)
         self._over = asyncio.Event()
 
     async def run(self, node: Node) -> None:
         with node.waiting("the end of the prediction"):
             await self._over.wait()
-
-    @Compare.handler
-    async def compare(self, request: Compare, peer: Peer) -> Compared:
-        require_seat(peer, _GUEST)
-        answer, self._order = await compared(request, self._names, signer_of(peer.node).draw)
-        return answer
 
     @Apply.handler
     async def apply(self, request: Apply, peer: Peer) -> Applied:
@@ -139,35 +129,23 @@ class PredictingActiveParty:
 
     async def run(self, node: Node) -> None:
         peers = {require_seat(peer, *self._hosts): peer for peer in await node.meet(self._hosts)}
-        blinding = Blinding(signer_of(node).draw)
-        asked = await compare(blinding, self._names)
-        places = {}
-        for seat, answer in (await _asked(node, peers, dict.fromkeys(peers, asked))).items():
-            places[seat], _ = await places_in(answer, blinding, len(self._names))
-        self.common = np.flatnonzero(np.all([found >= 0 for found in places.values()], axis=0))
+        parties, blinding = PassiveParties(node, peers, _REJOIN_SECONDS), Blinding(signer_of(node).draw)
+        self.common = (await parties.common(self._names, 1)).rows
+        asked, places = await compare(blinding, [self._names[row] for row in self.common]), {}
+        for seat, answer in (await parties.ask(dict.fromkeys(peers if len(self.common) else (), asked))).items():
+            places[seat], _ = await places_in(answer, blinding, len(self.common))
 
         async def ask(nodes: Mapping[int, Integers]) -> Mapping[int, Array]:
-            rows = {seat: tensor_of(places[seat][self.common]) for seat in nodes}
+            rows = {seat: tensor_of(places[seat]) for seat in nodes}
             requests = {seat: Apply(rows[seat], tensor_of(each)) for seat, each in nodes.items()}
             kind = np.uint8 if all(map(len, nodes.values())) else np.float64
-            answers = await _asked(node, peers, requests)
+            answers = await parties.ask(requests)
             return {seat: array_of(answer.values, kind) for seat, answer in answers.items()}
 
         if len(self.common):
             self.scores = await self._together(self.common, ask)
-        await _asked(node, peers, dict.fromkeys(peers, Predicted(len(self.common))))
+        await parties.ask(dict.fromkeys(peers, Predicted(len(self.common))))
         require(len(self.common) > 0, "the parties have no row in common; write the ids alike in all tables")
-
-
-async def _asked(node: Node, peers: Mapping[int, Peer], requests: Mapping[int, Request[ReplyT]]) -> dict[int, ReplyT]:
-    """The answers by seat. Raises CourseError if one is missing."""
-    found = {}
-    async with Replies(node, {peers[seat]: each for seat, each in requests.items()}, _REJOIN_SECONDS) as replies:
-        async for peer, reply in replies:
-            found[require_seat(peer, *peers)] = reply
-    for peer, failure in replies.failed.items():
-        raise CourseError(f"{peer.label} did not answer, and its columns are needed: {failure}")
-    return dict(sorted(found.items()))
 
 
 def scores_of(scores: Floats) -> Applies:

@@ -220,8 +220,7 @@ class BoostPassiveParty(PassiveParty):
         self._require(peer, "bins")
         codes = self._grove.codes
         if epsilon := self._rules.column_epsilon:
-            ids = range(len(self.table.x)) if self.table.groups is None else row_names(self.table)
-            names = [str(ids[row]) for row in self.rows.tolist()]
+            names = np.array(row_names(self.table), object)[self.rows]
             codes = await asyncio.to_thread(self._grove.noisy_codes, signer_of(peer.node), epsilon, names)
         missing = codes == self._rules.bins
         return RowBins(tensor_of(np.where(missing, 0, codes).astype(np.uint8)), tensor_of(np.packbits(missing)))

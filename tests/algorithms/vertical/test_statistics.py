@@ -188,7 +188,7 @@ def test_a_pause_keeps_the_selection() -> None:
 
 
 async def test_hosts_select_what_the_simulation_does(tmp_path: Path) -> None:
-    given = config("vertical-logistic", select={"iv": 0.25})
+    given = config("vertical-logistic", select={"iv": 0.25}, columns_per_score=0)  # noise depends on a host's key
     models = await played(Sites(tmp_path, given), {1: "table.csv", 2: "table.csv"})
     assert [(models[seat] != 0).tolist() for seat in (0, 1)] == [[True, False, True], [True, False, False]]
     simulated = await asyncio.to_thread(simulate, prepare(given))

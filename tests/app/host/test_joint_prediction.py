@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import math
 from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
@@ -47,6 +48,7 @@ def predicted(file: Path) -> dict[str, str]:
     "algorithm",
     [
         'name = "vertical-logistic", rows_per_column = 0',
+        pytest.param('name = "vertical-logistic", rows_per_column = 0, columns_per_score = 0', marks=pytest.mark.full),
         'name = "vertical-boost", min_rows = 3, send = "bins"',
         pytest.param('name = "vertical-forest", min_rows = 3', marks=pytest.mark.full),
     ],
@@ -84,5 +86,10 @@ async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path,
     new = (str(tmp_path / "all"), str(tmp_path / "t{seat}.csv"), "--to", str(tmp_path / "simulated.csv"))
     assert await Running(await Forked.born("predict", *new, dev=False)).end() == 0
     found = predicted(tmp_path / "hosts.csv")
-    assert found == predicted(tmp_path / "simulated.csv")
+    is_noisy = "logistic" in algorithm and "columns_per_score" not in algorithm
+    assert (found == predicted(tmp_path / "simulated.csv")) != is_noisy
     assert len(found) == 60
+    if is_noisy:  # the scores have the noise of the training, so they give its losses
+        last = orjson.loads((tmp_path / "0/runs/run/report.json").read_bytes())["metrics"]
+        chances = [float(each) if int(name[1:]) % 7 > 3 else 1 - float(each) for name, each in found.items()]
+        assert -sum(map(math.log, chances)) == pytest.approx(48 * last["train_loss"] + 12 * last["loss"], rel=1e-4)

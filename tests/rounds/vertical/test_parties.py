@@ -20,9 +20,10 @@ from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import Event, RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
-from p2pfl.rounds.vertical import parties
-from p2pfl.rounds.vertical.matching import IdsDiffer, RowsMatched
-from p2pfl.rounds.vertical.parties import ActiveParty, array_of, tensor_of
+from p2pfl.rounds.vertical import comparison, parties
+from p2pfl.rounds.vertical.comparison import Unshuffled
+from p2pfl.rounds.vertical.matching import IdsDiffer, MatchedOpenly, RowsMatched
+from p2pfl.rounds.vertical.parties import ActiveParty, array_of, row_names, tensor_of
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
@@ -38,7 +39,7 @@ def written(folder: Path, parties: int, have: list[list[int]]) -> None:
     """Ten columns each of some patients in a file of each party, in any order, and the diagnosis in the first."""
     table = load_dataset(DataSpec("breast-cancer"))
     for seat in range(parties):
-        rows, places = Random(seat).sample(have[seat], len(have[seat])), range(10 * seat, 10 * seat + 10)
+        rows, places = Random(seat).sample(have[seat], len(have[seat])), range(30)[10 * (seat % 3) :][:10]
         with (folder / f"party-{seat}.csv").open("w", newline="") as file:
             writer = csv.writer(file)
             writer.writerow(["patient", *(table.features[place] for place in places), *["diagnosis"] * (not seat)])
@@ -83,7 +84,7 @@ def test_ids_that_differ_only_in_form_are_counted(tmp_path: Path) -> None:
     assert guest == "rows matched: 101 of 200 are in all tables (101 of 200 of seat 1)"
     assert host == "rows matched: 101 of 200 are in all tables"
     (differ,) = (event for event in told if isinstance(event, IdsDiffer))
-    assert str(differ).startswith("99 more rows of seat 1 match if ids are written alike, such as '001'; ")
+    assert str(differ).startswith("99 more rows match if ids are written alike; ")
 
 
 def test_a_column_that_singles_out_common_rows_is_named_to_its_owner_only(tmp_path: Path) -> None:
@@ -103,6 +104,71 @@ def test_too_few_common_rows_end_the_course(tmp_path: Path) -> None:
     written(tmp_path, 2, [list(range(50)), list(range(49, 90))])
     with pytest.raises(CourseError, match="the parties have 1 rows in common"):
         simulate(of_files(tmp_path, 2))
+
+
+def seen_in_matching(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[Any]]:
+    """The results of seat 0's look-ups in the tables of shares, the places that it learns, and the secret orders."""
+    seen: dict[str, list[Any]] = {"shares": [], "places": [], "orders": []}
+    look_up, places_in = comparison.look_up, parties.places_in
+
+    def looked_up(*given: Any) -> Any:
+        seen["shares"].append(look_up(*given))
+        return seen["shares"][-1]
+
+    async def placed(*given: Any) -> Any:
+        seen["places"].append((found := await places_in(*given))[0])
+        return found
+
+    monkeypatch.setattr(comparison, "look_up", looked_up)
+    monkeypatch.setattr(parties, "places_in", placed)
+    monkeypatch.setattr(comparison, "Unshuffled", lambda order: seen["orders"].append(order) or Unshuffled(order))
+    return seen
+
+
+def test_seat_0_learns_only_the_rows_that_all_parties_have(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    written(tmp_path, 4, [list(range(150)), list(range(100)), list(range(40, 150)), list(range(20, 120))])
+    seen = seen_in_matching(monkeypatch)
+    simulate(of_files(tmp_path, 4, rounds=1))
+    shares = np.array(seen["shares"][:3])
+    assert (np.bitwise_xor.reduce(shares) == 0).sum() == 60
+    assert len({0, *shares.ravel().tolist()}) == 1 + shares.size, "no share is 0, and no two parties' cancel out"
+    assert [(len(each), each.min() >= 0) for each in seen["places"]] == [(60, True)] * 3
+
+
+@pytest.mark.parametrize("n", [2, 3])
+def test_seat_0_learns_none_of_fewer_than_min_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, n: int) -> None:
+    have = [list(range(100)), list(range(91, 200)), list(range(150))]
+    written(tmp_path, n, have)
+    seen = seen_in_matching(monkeypatch)
+    with pytest.raises(CourseError, match=r"9 rows in common.*course\.min_rows"):
+        simulate(of_files(tmp_path, n, min_rows=10, rows_per_column=30))
+    assert not seen["orders"] and not seen["places"]
+    hits = np.flatnonzero(np.bitwise_xor.reduce(seen["shares"][: n - 1]) == 0)
+    assert len(hits) == 9 and len({Random(0).sample(have[0], 100)[at] for at in hits} & set(have[1])) < 5
+
+
+def test_a_party_of_an_earlier_release_takes_part_with_a_warning(tmp_path: Path) -> None:
+    written(tmp_path, 4, [list(range(150)), list(range(100)), list(range(40, 150)), list(range(20, 120))])
+    setup, told = of_files(tmp_path, 4, rounds=1), list[Event]()
+    roles = {seat: setup.roles(seat, Inline()) for seat in range(4)}
+    (old,) = roles[2]
+    old.__class__ = type("Old", (type(old),), dict.fromkeys(("add_to_key", "intersect", "unshuffle")))
+    run_virtual(World(4, lambda seat, _: roles[seat], Inline()).run(lambda seconds, seat, event: told.append(event)))
+    assert [event for event in told if isinstance(event, MatchedOpenly)] == [MatchedOpenly(2)]
+    names = {tuple(np.array(row_names(party.table))[party.rows]) for (party,) in roles.values()}
+    assert [set(each) for each in names] == [{f"patient {row}" for row in range(40, 100)}]
+
+
+def test_the_order_of_the_rows_does_not_show_that_of_a_file_sorted_by_its_labels(tmp_path: Path) -> None:
+    written(tmp_path, 2, [list(range(200))] * 2)
+    head, *lines = (tmp_path / "party-0.csv").read_text().splitlines()
+    (tmp_path / "party-0.csv").write_text("\n".join([head, *sorted(lines, key=lambda line: line.split(",")[-1])]))
+    setup = of_files(tmp_path, 2, rounds=1)
+    roles = {seat: setup.roles(seat, Inline()) for seat in range(2)}
+    run_virtual(World(2, lambda seat, _: roles[seat], Inline()).run(lambda seconds, seat, event: None))
+    (passive,) = roles[1]
+    seen = [row_names(passive.table)[row] for row in passive.rows[: passive.training]]
+    assert len(seen) == 160 and seen == sorted(seen)
 
 
 def test_what_does_not_go_into_a_message_is_told_first(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -402,9 +402,7 @@ TABLE = (
     Requirement(
         _EXAMPLE, {"attack.radius": UNSET}, "the attacker would move its weights in the middle of a private step"
     ),
-    Requirement(
-        {"partition.scheme": only("bootstrap", "columns")}, {"data.person": UNSET}, "it deals and counts single rows"
-    ),
+    Requirement({"partition.scheme": only("bootstrap")}, {"data.person": UNSET}, "it deals and counts single rows"),
     # Compression
     Requirement({"compress": SET}, {"algorithm.compresses": SET}, "it does not compress what it sends"),
     Requirement(

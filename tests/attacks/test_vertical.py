@@ -161,7 +161,7 @@ def test_with_less_than_30_rows_for_each_column_only_one_set_of_labels_fits(
     theirs = {f"c{number}": rng.normal(size=every) for number in range(columns)}
     if unique:
         with pytest.raises(CourseError, match=f"could solve for the labels of {rows} rows"):
-            simulate(shared(tmp_path / "a.csv", own, theirs, labels))
+            simulate(shared(tmp_path / "a.csv", own, theirs, labels, min_rows=5))
     sums = gradients(monkeypatch)
     setup = shared(tmp_path / "a.csv", own, theirs, labels, **(OPEN if unique else {"columns_per_score": 0}))
     simulate(setup)
@@ -173,6 +173,24 @@ def test_with_less_than_30_rows_for_each_column_only_one_set_of_labels_fits(
     found = fitting(factors, (factors.sum(1) - told) // 2)
     assert any((each == labels[trained]).all() for each in found)
     assert (len(found) == 1) == unique
+
+
+def test_a_host_finds_the_only_row_with_a_label(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, sums = np.random.default_rng(8), gradients(monkeypatch)
+    own, theirs = rng.normal(size=400), {name: rng.normal(size=400) for name in "abcdefgh"}
+    trained = shared(tmp_path / "a.csv", own, theirs, own > 0).dataset.train_indices.numpy()
+
+    def rare(rows: int, **course: Any) -> Setup:
+        return shared(tmp_path / "a.csv", own, theirs, np.isin(np.arange(400), trained[:rows]), **course)
+
+    with pytest.raises(CourseError, match=r"data\.label.*course\.min_rows"):
+        simulate(rare(1))
+    with pytest.raises(CourseError, match=r"at most 4 columns.*course\.rows_per_column"):
+        simulate(rare(12))
+    assert simulate(rare(24)).rounds
+    simulate(setup := rare(1, **OPEN))
+    x = setup.shards[1].dataset.x.numpy()
+    assert np.abs(x - (x[trained].sum(0) / 2 - sums[-1])).sum(1).argmin() == trained[0]
 
 
 def test_a_host_that_hides_how_many_sums_it_asks_for_is_refused(

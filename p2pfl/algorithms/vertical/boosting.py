@@ -13,9 +13,10 @@ The result is the same as for trees on the joined columns with the same bins.
 
 If all parties follow the protocol, they learn the following (see also parties.py):
 - The active party knows each column only by a number. It learns the sums of its own derivatives in the column's bins
-  for each node, and for each split which rows go to which side. Sums over few rows can identify these rows, so the
-  active party may find out in which bins of a column they lie. It does not learn the order of the bins, their values or
-  the column's name. A passive party has at least `min_rows` training rows in each bin, and on each side of its splits.
+  for each node, and for each split which rows go to which side. A sum of one row identifies that row, so the
+  active party finds out in which bins of a column rows lie, and the order of the bins. With few values, a bin is a
+  value. It does not learn the cuts or the column's name. A passive party has at least `min_rows` training rows in each
+  bin, and on each side of its splits.
 - Passive parties learn which rows lie in the same node. These rows are similar, and often have the same label. Passive
   parties learn no derivatives and no labels. No side of a split has fewer than `min_rows` rows.
 - Passive parties learn nothing else about each other.
@@ -35,7 +36,7 @@ import numpy as np
 import torch
 
 from p2pfl.data.specs import choose
-from p2pfl.errors import require
+from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.block_logistic import Floats, sigmoid
 from p2pfl.learn.columns.boosted_trees import Integers
 from p2pfl.learn.columns.tree_growing import SplitRules
@@ -99,6 +100,9 @@ class BoostActiveParty(TreeActiveParty):
 
     def begin(self) -> None:
         super().begin()
+        if self._boost.patience and not self.has_tests:
+            few = "course.patience needs the loss of the test rows, but they are fewer than course.min_rows"
+            raise CourseError(f"{few}; raise data.test_share, or leave it out")
         if not self.table.classes:
             y, absolute = self.y[: self.training], self._boost.absolute
             self._base = float(np.median(y) if absolute else y.mean())
@@ -129,7 +133,7 @@ class BoostActiveParty(TreeActiveParty):
     def split_rules(self, derivatives: Integers) -> SplitRules:
         """Sums have no counts, so each side must weigh as much as `min_rows` of the heaviest rows."""
         heaviest = 1 / 4 if self._objective.loss == "logistic" else int(derivatives[:, 1].max()) / ONE
-        least = max(self._boost.min_child_weight, self._boost.min_rows * heaviest)
+        least = max(self._boost.min_child_weight, self.least * heaviest)
         return SplitRules(self._boost.l2, least, least_gain=0.0)
 
     def leaves(self, first: Floats, second: Floats) -> Floats:

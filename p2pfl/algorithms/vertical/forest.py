@@ -78,7 +78,7 @@ class ForestActiveParty(TreeActiveParty):
         return fixed(np.stack([-targets, np.ones_like(targets)], 2))
 
     def split_rules(self, derivatives: Integers) -> SplitRules:
-        return SplitRules(0.0, max(1, self._forest.min_rows))  # each row weighs 1
+        return SplitRules(0.0, max(1, self.least))  # each row weighs 1
 
     def leaves(self, first: Floats, second: Floats) -> Floats:
         found: Floats = (self._base - self._unit * first / np.maximum(second, 1)) / self._forest.rounds

@@ -57,6 +57,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.column_noise import noise_sizes, noisy_columns
+from p2pfl.rounds.vertical.columns import rows_apart
 from p2pfl.rounds.vertical.parties import (
     ActiveParty,
     Integers,
@@ -77,6 +78,7 @@ __all__ = ["VERTICAL_LOGISTIC", "LogisticActiveParty", "LogisticPassiveParty", "
 
 _FRACTION_BITS = 24  # precision of a residual, and of a column's values relative to the largest one
 _SPARE_BYTES = 16  # extra random bytes, so that the remainder is uniform to 2^-128
+_ROWS_PER_RARE = 10  # rare labels are easier to solve for, so no more rows count for each of them
 _SAME_DIRECTION = 1e-9  # a direction counts as already revealed if less than this share of it is new
 
 
@@ -91,7 +93,7 @@ class LogisticSettings(VerticalSettings):
     rows_per_column: int = 30
     """The number of training rows that are required for each column of a passive party. With fewer rows, the passive
     party could compute labels from its sums. 0: no limit. If passive parties share their sums with each other, their
-    columns count together: then use a multiple.
+    columns count together: then use a multiple. At most ten rows count for each one of the rarer class.
     """
     columns_per_score: int = 4
     """A passive party reveals one combination of its columns to seat 0 for every so many columns. If it has fewer, or
@@ -364,6 +366,8 @@ class LogisticActiveParty(ActiveParty):
         return self._part.params
 
     def begin(self) -> None:
+        if not self.round:
+            self.check_labels(np.arange(self.training), len(self.draw(0)) / self.training)
         self._part.begin(self.table.x[torch.from_numpy(self.rows)], self.used, self.training, self._parties, self._l2)
         if not self.round and not self.table.classes:  # the intercept starts at the mean
             start = np.append(np.zeros(len(self.used)), self.targets[: self.training].mean())
@@ -418,6 +422,11 @@ class LogisticActiveParty(ActiveParty):
             limit = f"course.rows_per_column asks for {self._rows_per_column} rows for each column"
             fix = f"give it at most {self.training * columns // (together * self._rows_per_column)} columns"
             raise CourseError(f"{sentence}{sampled}; {limit}, so {fix}, or use {needed} rows or more")
+        rare = rows_apart(self.targets[: self.training], np.arange(self.training))
+        if 0 < rare * _ROWS_PER_RARE < columns * self._rows_per_column:
+            most = rare * _ROWS_PER_RARE // self._rows_per_column
+            sentence = f"seat {seat} has {columns} columns, and could find the {rare} rows with a rare label"
+            raise CourseError(f"{sentence}; give it at most {most} columns, or lower course.rows_per_column")
 
     def _total(self) -> Floats:
         return sum((self._scores[seat] for seat in sorted(self._scores)), self._part.scores)

@@ -1,12 +1,16 @@
-"""Puts the trees of all parties of a simulated vertical run into one model, which takes the joined table."""
+"""Puts the trees of all parties of a simulated vertical run into one model, which takes the joined table.
+
+The model has no means and no deviations of columns, which can tell the value of a row that is far from the rest.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import torch
+from torch import Tensor
 
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.model_inputs import ModelInputs
@@ -21,6 +25,8 @@ from p2pfl.learn.model import build_model
 
 __all__ = ["open_joined"]
 
+_LARGEST_BITS = 0x7F7FFFFF  # of the largest float32
+
 
 def open_joined(folder: Path, code: Collection[str] = ()) -> TrainedModel:
     """The whole model of a vertical run. Raises ConfigError if the folder lacks parts, or they cannot be joined."""
@@ -34,13 +40,40 @@ def open_joined(folder: Path, code: Collection[str] = ()) -> TrainedModel:
     require(len(set(features)) == len(features), f"several parties of {folder} have columns of one name; {mend}")
     dates = tuple(name for each in parties for name in each.kind.dates)
     kind = replace(parties[0].kind, features=features, shape=(len(features),), dates=dates)
-    scalings = [each.standardised for each in parties if each.standardised is not None]
-    scaling = Scaling(
-        tuple(mean for each in scalings for mean in each.means), tuple(by for each in scalings for by in each.divisors)
+    trees, scalings = (
+        joint.trees().requires_grad_(False),
+        [each.standardised for each in parties if each.standardised is not None],
     )
+    if scalings:
+        _unscale(trees, scalings)
     means = {name: mean for each in parties for name, mean in each.means.items()}
+    fills = {name: _fill(trees, place, means[name]) for place, name in enumerate(features) if name in means}
     part = ALGORITHMS[config.course.name].part
     assert part is not None, "it is a vertical course"
     model = build_model(part(config.course), Likeness(kind, str(folder)).blank(), config.seed)
-    params = torch.cat([each.flatten() for each in model.layout.tensors(joint.trees())])
-    return TrainedModel(folder, config, ModelInputs(kind, scaling if scalings else None, means), model, params)
+    params = torch.cat([each.flatten() for each in model.layout.tensors(trees)])
+    return TrainedModel(folder, config, ModelInputs(kind, None, fills), model, params)
+
+
+def _unscale(trees: Trees, scalings: Sequence[Scaling]) -> None:
+    """Replace each threshold by the largest float32 that the scaling of its column does not take above it."""
+    columns = (trees.column.abs().long() - 1).clamp(min=0)
+    means = torch.tensor([mean for each in scalings for mean in each.means])[columns]
+    divisors = torch.tensor([by for each in scalings for by in each.divisors])[columns]
+    found = torch.full(columns.shape, -_LARGEST_BITS)
+    for bit in reversed(range(32)):
+        tried = (found + (1 << bit)).clamp(max=_LARGEST_BITS)
+        found = torch.where((_number(tried) - means) / divisors <= trees.threshold, tried, found)
+    trees.threshold.copy_(_number(found) * (trees.column != 0))
+
+
+def _number(places: Tensor) -> Tensor:
+    """The float32 at each place in their order, with 0 at 0."""
+    return places.abs().int().view(torch.float32) * places.sign()
+
+
+def _fill(trees: Trees, place: int, mean: float) -> float:
+    """A number that every split of a column sends the way of its mean."""
+    cuts = trees.threshold[trees.column.abs() == place + 1].sort().values
+    ends = torch.cat([cuts, cuts[-1:].nextafter(torch.tensor(torch.inf)) if len(cuts) else torch.zeros(1)])
+    return float(ends[(cuts < mean).sum()])

@@ -58,8 +58,8 @@ _COMMON_BASELINE = Exposure(
 _UNKNOWN = Exposure("totals", "the method is code of the course's authors, and its totals may show single rows")
 _SPLITS = Exposure(
     "totals",
-    "seat 0 learns the range in which each value of single rows lies; the other parties learn which rows mostly have "
-    "the same label",
+    "seat 0 learns the range in which each value of single rows lies, which for a column with few values is the value; "
+    "the other parties learn which rows mostly have the same label",
 )
 DECLARED: Mapping[str, Exposure] = {
     "boost": _TREES,
@@ -85,7 +85,10 @@ DECLARED: Mapping[str, Exposure] = {
     "glm": _RARE_PAIRS,
     "cox": _RARE_PAIRS,
     "vertical-logistic": Exposure(
-        "totals", "seat 0 gets scores of single rows, each made of the row's values at another party", spares_hub=True
+        "totals",
+        "seat 0 gets scores of single rows, each made of the row's values at another party; a score can come close to "
+        "one of them, and with course.columns_per_score below 2, seat 0 can work out all of them",
+        spares_hub=True,
     ),
     "vertical-boost": _SPLITS,
     "vertical-forest": _SPLITS,

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
 from p2pfl.learn.columns.results import MethodResult, csv_file
 from p2pfl.learn.columns.shown import Bars, Picture, ShownResult, TextTable
+from p2pfl.learn.columns.small_cells import is_small
 
-__all__ = ["BinEvidence", "ColumnRelevance", "Relevance", "evidence_of"]
+__all__ = ["BinEvidence", "ColumnRelevance", "Relevance", "evidence_of", "joined_bins"]
 
 _CATEGORIES = "A column of categories shows the size of the strongest correlation of one of its values, without a sign."
 _LEGEND = (
     "A positive weight of evidence speaks for the class {}. A bin with only one class counts half a row more of each. "
-    "The ranges of another party's bins are in its own report."
+    "The ranges of another party's bins are in its own report. Bins with a few rows of one class are joined; a column "
+    "then has no figure that would tell these rows."
 )
 
 
@@ -26,6 +28,7 @@ class BinEvidence(Struct, frozen=True):
     rows: int
     positives: int | None = None  # rows of the second class
     evidence: float | None = None
+    parts: int = 1  # the number of its owner's bins that were joined in it
 
 
 class ColumnRelevance(Struct, frozen=True):
@@ -57,6 +60,22 @@ def evidence_of(rows: Sequence[int], positives: Sequence[int]) -> tuple[list[flo
         weights.append(math.log(second / first))
         terms.append((second - first) * math.log(second / first))
     return weights, math.fsum(terms)
+
+
+def joined_bins(bins: Sequence[BinEvidence], least: int) -> list[BinEvidence]:
+    """Join neighbours until each class has no row in each bin, or at least `least`. They have no weights yet."""
+
+    def joined(some: Sequence[BinEvidence]) -> BinEvidence:
+        name, rows = "; ".join(each.name for each in some if each.name), sum(each.rows for each in some)
+        return BinEvidence(name, rows, sum(each.positives or 0 for each in some), parts=len(some))
+
+    found, start = list[BinEvidence](), 0
+    for end in range(1, len(bins) + 1):
+        both = joined(bins[start:end]), joined(bins[end:])
+        counts = (count for each in both for count in (each.positives or 0, each.rows - (each.positives or 0)))
+        if end == len(bins) or not any(is_small(count, least) for count in counts):
+            found, start = [*found, both[0]], end
+    return found
 
 
 class Relevance(MethodResult, kw_only=True):
@@ -96,9 +115,9 @@ class Relevance(MethodResult, kw_only=True):
     def _bins(self, columns: Sequence[ColumnRelevance]) -> TextTable:
         heads = ["column", "bin", "values", "rows", *(() if self.seat else (self.positive, "weight of evidence"))]
         rows = [
-            ["" if at else column.name, str(at + 1), each.name, f"{each.rows:,}", *_labels(each)]
+            [column.name * (each is column.bins[0]), number, each.name, f"{each.rows:,}", *_labels(each)]
             for column in columns
-            for at, each in enumerate(column.bins)
+            for number, each in _numbered(column)
         ]
         return TextTable("Bins", heads, [row[: len(heads)] for row in rows])
 
@@ -108,12 +127,20 @@ class Relevance(MethodResult, kw_only=True):
         bins = [
             (column.seat, column.name, at, each.name, each.rows, each.positives, each.evidence)
             for column in self.columns
-            for at, each in enumerate(column.bins, 1)
+            for at, each in _numbered(column)
         ]
         return {
             "columns.csv": csv_file(("seat", "column", "correlation", "information_value"), columns),
             "bins.csv": csv_file(("seat", "column", "bin", "values", "rows", "positives", "weight_of_evidence"), bins),
         }
+
+
+def _numbered(column: ColumnRelevance) -> Iterator[tuple[str, BinEvidence]]:
+    """Each bin with the numbers that it has in its owner's report."""
+    last = 0
+    for each in column.bins:
+        first, last = last + 1, last + each.parts
+        yield f"{first} to {last}" if first < last else str(last), each
 
 
 def _labels(each: BinEvidence) -> tuple[str, str]:

@@ -19,11 +19,12 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-import numpy.typing as npt
 
+from p2pfl.data.dataset import Dataset
 from p2pfl.learn.columns.block_logistic import Floats
+from p2pfl.rounds.vertical.comparison import Integers
 
-__all__ = ["MAX_LEVERAGE", "telling_columns"]
+__all__ = ["MAX_LEVERAGE", "least_rows", "persons_of", "rows_apart", "telling_columns", "telling_labels"]
 
 MAX_LEVERAGE = 0.8
 """With it, the best guess at the label of a row is right in 98 of 100 cases: Phi(sqrt(h / (1 - h)))."""
@@ -34,28 +35,61 @@ _SHOWN = 5
 _FIX = "leave it out with data.drop, or put its values into wider groups"
 
 
-def telling_columns(x: Floats, names: Sequence[str], least: int, *, combined: bool) -> str | None:
+def persons_of(table: Dataset, rows: Integers) -> Integers:
+    """The person of each of these rows. Without data.person, each row is one."""
+    return rows if table.persons is None else table.persons.numpy()[rows]
+
+
+def least_rows(persons: Integers, least: int) -> int:
+    """The number of rows that are of at least `least` persons, whichever they are. Encrypted sums count no persons.
+
+    >>> least_rows(np.array([7, 7, 7, 8, 8, 9]), 3)
+    6
+    """
+    sizes = np.sort(np.unique(persons, return_counts=True)[1])[::-1]
+    return least and least + int((sizes[: least - 1] - 1).sum())
+
+
+def telling_columns(
+    x: Floats, names: Sequence[str], least: int, *, combined: bool, persons: Integers | None = None
+) -> str | None:
     """A message that names the columns of `x`, of shape (rows, columns), that single out rows, and the fix; or None.
 
     `least`: in a column, so many rows must differ from the most frequent value, or none.
     `combined`: look at sums of columns, and at numbers that are far from all others, too.
+    `persons`: the person of each row, whose rows count once.
     """
-    few = {name: apart for name, values in zip(names, x.T, strict=True) if 0 < (apart := _apart(values)) < least}
+    persons = np.arange(len(x)) if persons is None else persons
+    counts = {name: rows_apart(cells, persons) for name, cells in zip(names, x.T, strict=True)}
+    few = {name: apart for name, apart in counts.items() if 0 < apart < least}
+    unit = "rows" if len(np.unique(persons)) == len(x) else "persons"
     if few:
         listed = ", ".join(f"{name!r} ({apart})" for name, apart in list(few.items())[:_SHOWN])
         more = f" and {len(few) - _SHOWN} more" if len(few) > _SHOWN else ""
         which = "column" if len(few) == 1 else "columns"
-        return f"fewer than {least} rows differ from the rest in {which} {listed}{more}; {_FIX}"
+        return f"fewer than {least} {unit} differ from the rest in {which} {listed}{more}; {_FIX}"
     if not combined or not least or not x.size:
         return None
     scale = np.maximum(np.abs(x).max(0), np.finfo(np.float64).tiny)
     whole = np.c_[x / scale, np.ones(len(x))]
-    return _sparse(whole, names, least) or _far(whole, names)
+    return _sparse(whole, names, least, persons) or _far(whole, names)
 
 
-def _apart(values: Floats) -> int:
-    """The number of rows with another value than the most frequent one."""
-    return len(values) - int(np.unique(values, return_counts=True)[1].max()) if len(values) else 0
+def telling_labels(y: Floats, least: int, persons: Integers) -> str | None:
+    """Why sums that are weighted by these labels would show the values of single rows, and the fix; or None."""
+    if 0 < (apart := rows_apart(y, persons)) < least:
+        few = f"only {apart} of {len(np.unique(persons))} differ from the rest in data.label, and sums would show them"
+        return f"{few}; course.min_rows needs {least}, so use more rows"
+    squares = (y - y.mean()) ** 2
+    if least > 1 and squares.max() > MAX_LEVERAGE * squares.sum():
+        return "one row is so far from the others in data.label that sums would show it; cap the labels"
+    return None
+
+
+def rows_apart(values: Floats, persons: Integers) -> int:
+    """The number of persons who have a row with another value than the most frequent one."""
+    _, places, counts = np.unique(values, return_inverse=True, return_counts=True)
+    return len(np.unique(persons[places != counts.argmax()])) if len(values) else 0
 
 
 def _far(x: Floats, names: Sequence[str]) -> str | None:
@@ -73,13 +107,15 @@ def _far(x: Floats, names: Sequence[str]) -> str | None:
     )
 
 
-def _sparse(x: Floats, names: Sequence[str], least: int) -> str | None:
+def _sparse(x: Floats, names: Sequence[str], least: int, persons: Integers) -> str | None:
     """Several columns whose sum differs in few rows. The last column is all ones."""
     rng = np.random.default_rng(0)  # the same answer each time
-    early = min(0.7, least * x.shape[1] / len(x))  # the chance that one of its rows is among those that are solved for
+    # the chance that one of its rows is among those that are solved for
+    early = min(0.7, least_rows(persons, least) * x.shape[1] / len(x))
     for _ in range(min(_MAX_TRIALS, math.ceil(math.log(_MISSED) / math.log(early)))):
         combined, weights = _solved(x, rng.permutation(len(x)))
-        apart = (np.abs(combined) > _ZERO * np.abs(combined).max(0)).sum(0)
+        differs = np.abs(combined) > _ZERO * np.abs(combined).max(0)
+        apart = np.array([len(np.unique(persons[rows])) for rows in differs.T])
         if len(apart) and apart.min() < least:
             chosen = np.abs(weights[:-1, apart.argmin()])
             used = [name for name, weight in zip(names, chosen, strict=True) if weight > _ZERO * chosen.max()]
@@ -91,7 +127,7 @@ def _sparse(x: Floats, names: Sequence[str], least: int) -> str | None:
     return None
 
 
-def _solved(x: Floats, order: npt.NDArray[np.int64]) -> tuple[Floats, Floats]:
+def _solved(x: Floats, order: Integers) -> tuple[Floats, Floats]:
     """Combinations of columns, each zero in all chosen rows but one; and the weights that they are made with."""
     columns = x.shape[1]
     weights, free = np.eye(columns), np.ones(columns, bool)

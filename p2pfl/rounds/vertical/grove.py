@@ -37,13 +37,12 @@ def sides_by_bins(codes: Integers, bins: int, choices: Integers, places: Integer
 class Grove:
     """The bins and the splits of one party. It is saved in the form of `Trees`."""
 
-    def __init__(self, table: Dataset, settings: VerticalTreeSettings, least: int = 0) -> None:
-        """`least`: the smallest number of training rows in each bin."""
+    def __init__(self, table: Dataset, settings: VerticalTreeSettings) -> None:
         self.inner = (1 << settings.depth) - 1
         self.codes: Integers = np.zeros((0, 0), np.int64)  # (rows of the course, columns)
         self.cuts = np.zeros((0, 0), np.float32)
         self._gapped = np.zeros(0, bool)  # the columns that have a bin for missing values
-        self._x, self._bins, self._least = table.x.flatten(1).numpy(), settings.bins, least
+        self._x, self._bins = table.x.flatten(1).numpy(), settings.bins
         self._rounds = settings.rounds
         self.make_room(1)
 
@@ -53,16 +52,16 @@ class Grove:
         self.splits = np.zeros((3, trees, self.inner), np.float32)  # owner, column from 1, threshold
         self.leaves = np.zeros((trees, self.inner + 1), np.float32)
 
-    def begin(self, rows: Integers, training: int, used: npt.NDArray[np.bool_]) -> None:
+    def begin(self, rows: Integers, training: int, used: npt.NDArray[np.bool_], least: int = 0) -> None:
         """Sort the columns into bins, once the rows of the course are known. Training rows come first.
 
         If a column has too few missing cells for a bin of their own, they join the first bin, and so always go left.
-        Columns that are not `used` have a single bin, and so no split.
+        Columns that are not `used` have a single bin, and so no split. `least`: the fewest training rows in a bin.
         """
         x = np.where(used, self._x[rows], np.float32(0))
         trained = x[:training]
-        self.cuts = merged_cuts(trained, cuts_of(trained, self._bins), self._least)
-        self._gapped = np.isnan(trained).sum(0) >= max(1, self._least)
+        self.cuts = merged_cuts(trained, cuts_of(trained, self._bins), least)
+        self._gapped = np.isnan(trained).sum(0) >= max(1, least)
         self.codes = binned(x, self.cuts)
         self.codes[(self.codes == self._bins) & ~self._gapped] = 0
 

@@ -21,6 +21,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -48,7 +49,7 @@ from p2pfl.rounds.messages import Finished
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.vertical.cipher_work import CipherWork, KeyWork
-from p2pfl.rounds.vertical.columns import telling_columns
+from p2pfl.rounds.vertical.columns import least_rows, persons_of, telling_columns, telling_labels
 from p2pfl.rounds.vertical.comparison import (
     CommonRows,
     Compare,
@@ -157,6 +158,11 @@ class PassiveParty(ComparingParty, ABC):
         with node.waiting("the end of the course"):
             await self._over.wait()
 
+    @property
+    def least(self) -> int:
+        """`course.min_rows`; with data.person, the number of the course's rows that are surely of so many persons."""
+        return least_rows(persons_of(self.table, self.rows), self._settings.min_rows)
+
     async def prepare(self, node: Node) -> None:
         """Do the slow work that `begin` needs; the rows and the used columns are known."""
 
@@ -198,7 +204,8 @@ class PassiveParty(ComparingParty, ABC):
         drawn = self._settings.rows
         # the share of the rows that each round uses
         share = min(1.0, drawn / len(rows)) if drawn and len(rows) else 1.0
-        return telling_columns(x, names, math.ceil(self._settings.min_rows / share), combined=self.combines(len(rows)))
+        least, persons = math.ceil(self._settings.min_rows / share), persons_of(self.table, rows)
+        return telling_columns(x, names, least, combined=self.combines(len(rows)), persons=persons)
 
     @Match.handler
     async def match(self, request: Match, peer: Peer) -> Noted:
@@ -237,6 +244,7 @@ class PassiveParty(ComparingParty, ABC):
         size = min(self._settings.rows or pool, pool)
         if rows.shape != (size,) or len(np.unique(rows)) < size or rows.min() < 0 or rows.max() >= pool:
             raise RemoteProtocolError(f"sums of the labels must be over {size} different rows of the course")
+        plan = replace(plan, least=self.least)
         columns = await asyncio.to_thread(PartyColumns, self.table, self.rows[rows], plan, by_bins=request.by_bins)
         labels = array_of(request.labels, np.uint8, rows=size)
         answer = await self.work.add(*columns.cost(self.public), columns.answer, self.public, labels)
@@ -384,6 +392,11 @@ class ActiveParty(ABC):
         return dict(sorted(found.items()))
 
     @property
+    def least(self) -> int:
+        """`course.min_rows`; with data.person, the number of the course's rows that are surely of so many persons."""
+        return least_rows(persons_of(self.table, self.rows), self._settings.min_rows)
+
+    @property
     def y(self) -> Floats:
         """The class or the number of each row of the course. Never send anything derived from it; see `targets`."""
         found: Floats = self.table.y.numpy()[self.rows].astype(np.float64)
@@ -393,6 +406,12 @@ class ActiveParty(ABC):
     def targets(self) -> Floats:
         """The targets for training: the classes, some of them flipped if `label_epsilon` is set."""
         return np.where(self._flipped[self.rows], 1 - self.y, self.y)
+
+    def check_labels(self, rows: Integers, share: float = 1.0) -> None:
+        """Raise CourseError if a sum of a column times the labels of this share of these rows would show a row."""
+        least, persons = math.ceil(self._settings.min_rows / share), persons_of(self.table, self.rows[rows])
+        if problem := telling_labels(self.targets[rows], least, persons):
+            raise CourseError(problem)
 
     def draw(self, round: int) -> Integers:
         """Draw the training rows for a round."""
@@ -406,13 +425,22 @@ class ActiveParty(ABC):
         rng = np.random.default_rng(seed_of(self._seed, *purpose))
         return np.sort(rng.choice(pool, many, replace=False))
 
+    @property
+    def has_tests(self) -> bool:
+        """Whether the test rows are of enough persons for metrics."""
+        return len(np.unique(persons_of(self.table, self.rows[self.training :]))) >= self._settings.min_rows
+
     def figures(self, z: Floats) -> dict[str, float]:
-        """Metrics for the scores `z` of all rows: the loss on the training rows, and all metrics on the test rows."""
+        """Metrics for the scores `z` of all rows: the loss on the training rows, and all metrics on the test rows.
+
+        Those on the test rows are left out unless `has_tests`.
+        """
         cut, y = self.training, self.y
         classes, held_out = len(self.table.classes), torch.from_numpy(y[cut:])
         own = measure(self._own_metrics, torch.from_numpy(z[cut:]), held_out.long() if classes else held_out)
         usual = partial(joint_metrics, classes=classes, absolute=self._settings.absolute)
-        return {"train_loss": usual(z[:cut], y[:cut])["loss"], **usual(z[cut:], y[cut:]), **own}
+        tested = {**usual(z[cut:], y[cut:]), **own} if self.has_tests else {}
+        return {"train_loss": usual(z[:cut], y[:cut])["loss"], **tested}
 
     async def _gathered(self, node: Node) -> Sequence[int]:
         """All passive parties. After a restart, only those that return in time, because others may have finished."""
@@ -464,7 +492,9 @@ class ActiveParty(ABC):
         assert plan is not None, "the settings ask for it"
         rows = self._sample(len(self.rows) if plan.describes else self.training, "survey")
         self._check_size(len(rows))
-        labels = SurveyLabels(self.targets[rows], binary=binary)
+        self.check_labels(rows)
+        plan = replace(plan, least=self.least)
+        labels = SurveyLabels(self.targets[rows], binary=binary, least=plan.least * plan.describes)
         sealed = await self.work.seal(len(rows), labels.seal, self.sealer)
         self.work.stock *= not plan.describes  # no round follows
         answers = await self.ask(node, dict.fromkeys(self.present, Survey(tensor_of(rows), tensor_of(sealed), binary)))
@@ -486,7 +516,7 @@ class ActiveParty(ABC):
         train, test = (
             part[common[part]] for part in (self.table.train_indices.numpy(), self.table.test_indices.numpy())
         )
-        if len(train) < 2 or not len(test):
+        if len(train) < 2 or len(np.unique(persons_of(self.table, train))) < self._settings.min_rows or not len(test):
             raise CourseError(
                 f"the parties have {common.sum()} rows in common, too few for training and testing; check data.group"
             )
@@ -507,7 +537,8 @@ class ActiveParty(ABC):
 
     async def _common(self, node: Node) -> Integers:
         """The rows that all parties have. Reports their number, and whether more match if ids are written alike."""
-        names, least = row_names(self.table), max(1, self._settings.min_rows)
+        names = row_names(self.table)
+        least = max(1, least_rows(persons_of(self.table, np.arange(len(names))), self._settings.min_rows))
         found = CommonRows(len(names), np.arange(len(names)), dict.fromkeys(self.hosts, len(names)))
         parties = PassiveParties(node, self._peers, self._settings.rejoin_seconds)
         with self.work.waiting(node):

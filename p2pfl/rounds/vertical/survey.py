@@ -14,6 +14,7 @@ from itertools import islice
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from p2pfl.crypto.ciphertexts import (
     Sealer,
@@ -30,7 +31,9 @@ from p2pfl.crypto.paillier import PublicKey
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.learn.columns.block_logistic import Floats
-from p2pfl.learn.columns.relevance import BinEvidence, ColumnRelevance, evidence_of
+from p2pfl.learn.columns.relevance import BinEvidence, ColumnRelevance, evidence_of, joined_bins
+from p2pfl.learn.columns.small_cells import is_small
+from p2pfl.rounds.vertical.columns import rows_apart
 from p2pfl.rounds.vertical.comparison import Integers, array_of, rows_of, tensor_of
 from p2pfl.rounds.vertical.matching import ColumnsSelected
 from p2pfl.rounds.vertical.settings import SelectSpec, SurveyPlan
@@ -54,6 +57,8 @@ class SurveyedColumn:
     name: str
     rows: tuple[int, ...]
     weighted: int
+    is_coarse: bool = True
+    """Whether it has so few values that its correlation tells the labels in its bins."""
 
 
 class Surveyed(Message, reveals=Reveals.COLUMN_SUMS):
@@ -80,7 +85,7 @@ class PartyColumns:
         self.codes: list[Integers] = []  # for each column, the bin of each row; empty without bins
         self.bin_names: list[list[str]] = []
         self.factors: list[Integers] = []  # for each column, (features, rows)
-        self._places = _columns(table)
+        self._places, self._coarse = _columns(table), list[bool]()
         self._has_names, self.rows = plan.describes, len(rows)
         for name, places in self._places.items():
             values = [features[place].removeprefix(f"{name}=") for place in places if features[place] != name]
@@ -90,14 +95,16 @@ class PartyColumns:
                 codes, names = _categories(own, values, plan) if values else _ranges(own[:, 0], name, plan)
             self.codes.append(codes)
             self.bin_names.append(names)
-            self.factors.append(_standardised(x[:, places if plan.correlation else []].astype(np.float64)).T)
+            self._coarse.append(not plan.describes or len(np.unique(x[:, places[0]])) <= 2 * len(names))
+            shown = [at for at in places if not is_small(rows_apart(x[:, at], rows), plan.least * plan.describes)]
+            self.factors.append(_standardised(x[:, shown if plan.correlation else []].astype(np.float64)).T)
 
     @property
     def layout(self) -> tuple[SurveyedColumn, ...]:
         """The columns, as seat 0 gets to know them."""
         return tuple(
-            SurveyedColumn(name * self._has_names, tuple(np.bincount(codes).tolist()), len(factors))
-            for name, codes, factors in zip(self._places, self.codes, self.factors, strict=True)
+            SurveyedColumn(name * self._has_names, tuple(np.bincount(codes).tolist()), len(factors), coarse)
+            for name, codes, factors, coarse in zip(self._places, self.codes, self.factors, self._coarse, strict=True)
         )
 
     def plain_sums(self, labels: Integers) -> list[int]:
@@ -130,7 +137,9 @@ class PartyColumns:
 class SurveyLabels:
     """The labels of the surveyed rows, as integers, and the meaning of their sums."""
 
-    def __init__(self, labels: Floats, *, binary: bool) -> None:
+    def __init__(self, labels: Floats, *, binary: bool, least: int = 0) -> None:
+        """`least`: the statistics tell no count of a class from 1 to below it."""
+        self._least = least
         self.numbers: Integers = labels.astype(np.int64) if binary else _standardised(labels[:, None])[:, 0]
 
     def seal(self, sealer: Sealer) -> npt.NDArray[np.uint8]:
@@ -158,14 +167,18 @@ class SurveyLabels:
             fit = all(0 <= some <= rows for some, rows in zip(positives, column.rows, strict=True))
             if not fit or (positives and sum(positives) != self.numbers.sum()):
                 raise RemoteProtocolError(f"the sums of seat {seat} are not those of the labels")
-            weights, value = evidence_of(column.rows, positives)
-            names = bin_names[place] if bin_names else [""] * len(weights)
-            bins = list(map(BinEvidence, names, column.rows, positives, weights))
+            names = bin_names[place] if bin_names else [""] * len(positives)
+            bins = joined_bins(list(map(BinEvidence, names, column.rows, positives)), self._least)
+            weights, value = evidence_of([each.rows for each in bins], [each.positives or 0 for each in bins])
+            bins = [replace(each, evidence=weight) for each, weight in zip(bins, weights, strict=True)]
+            is_joined = len(bins) < len(positives)
             strongest = max(islice(rest, column.weighted), key=abs, default=None)
             if strongest is not None and column.weighted > 1:
                 strongest = abs(strongest)  # a sign would mean nothing without the name of the category
             correlation = None if strongest is None or not scale else min(1.0, max(-1.0, strongest / scale))
-            found.append(ColumnRelevance(seat, column.name, bins, value if bins else None, correlation))
+            correlation = None if is_joined and column.is_coarse else correlation
+            measured = value if len(bins) > is_joined else None
+            found.append(ColumnRelevance(seat, column.name, bins, measured, correlation))
         return found
 
 
@@ -243,8 +256,9 @@ def _categories(flags: npt.NDArray[np.float32], values: Sequence[str], plan: Sur
     raised = flags > np.fmin.reduce(flags)
     codes = np.where(raised.any(1), raised.argmax(1), len(values))
     sizes = np.bincount(codes, minlength=len(values) + 1)
-    merged, names = _merged(sizes, plan.least), np.array([*values, "(other)"])
-    return merged[codes], [", ".join(names[(merged == code) & (sizes > 0)]) for code in range(merged[-1] + 1)]
+    merged, names = _merged(sizes, plan.least), np.where(sizes < plan.least, "(other)", [*values, "(other)"])
+    inside = (dict.fromkeys(names[(merged == code) & (sizes > 0)]) for code in range(merged[-1] + 1))
+    return merged[codes], [*map(", ".join, inside)]
 
 
 def _merged(sizes: Integers, least: int) -> Integers:

@@ -105,7 +105,7 @@ class BoostPassiveParty(PassiveParty):
     def __init__(self, context: SeatContext) -> None:
         super().__init__(context)
         self._rules: VerticalTreeSettings = context.settings
-        self._grove = Grove(self.table, self._rules, self._rules.min_rows)
+        self._grove = Grove(self.table, self._rules)
         self._rows: Integers = np.zeros(0, np.int64)  # the training rows that this tree uses
         self._derivatives: list[int] = []  # their derivatives, encrypted
         self._output = 0  # the number of this tree in its round
@@ -118,7 +118,7 @@ class BoostPassiveParty(PassiveParty):
 
     def begin(self, round: int) -> None:
         self.round, before = round, self._grove.cuts
-        self._grove.begin(self.rows, self.training, self.used)
+        self._grove.begin(self.rows, self.training, self.used, self.least)
         if self._rules.column_epsilon and before.size and not np.array_equal(before, self._grove.cuts):
             self.training, self._grove.cuts = 0, before
             raise RemoteProtocolError("other rows were requested than before, which would draw the noise anew")
@@ -196,7 +196,7 @@ class BoostPassiveParty(PassiveParty):
         self._require(peer, "sums")
         choices, places = array_of(request.choices, np.int64), array_of(request.places, np.int64, rows=len(self.rows))
         choices = self._checked(np.pad(choices, ((0, 0), (0, 1))) if choices.shape[1:] == (3,) else choices)
-        right, least = sides_by_bins(self._grove.codes, self._rules.bins, choices, places), self._rules.min_rows
+        right, least = sides_by_bins(self._grove.codes, self._rules.bins, choices, places), self.least
         trained = places[: self.training]
         for place in choices[:, 0].tolist():
             if np.bincount(right[: self.training][trained == place], minlength=2).min() < least:

@@ -61,13 +61,13 @@ class VerticalTreeSettings(VerticalSettings):
         if self.encrypts:
             return (
                 "seat 0 learns which rows lie on which side of each split of a passive party; it can work out in "
-                f"which of {self.bins} ranges each value of a passive party lies, but not the value\n"
+                f"which of {self.bins} ranges each value of a passive party lies, which for few values is the value\n"
                 "a passive party learns which rows the trees put together, and these mostly have the same label\n"
                 f"{self.exposed_labels}"
             )
         lines = [
             f"seat 0 learns in which of {self.bins} ordered ranges each value of a passive party lies, and which cells "
-            "are missing, but neither the values nor the names of the columns",
+            "are missing; for a column with few values, that is the value; it learns no cuts and no names of columns",
             "a passive party learns where the trees use its columns, and in a prediction which rows reach its splits",
         ]
         if epsilon := self.column_epsilon:

@@ -97,9 +97,41 @@ def test_a_label_of_numbers_has_only_correlations(frame: Any) -> None:
 
 def test_missing_cells_have_a_bin_and_no_bin_is_small(frame: Any) -> None:
     frame.assign(delay=frame["delay"].mask(frame.index < 30)).to_csv("table.csv", index=False)
-    found = measured(config(cuts={"noise": [-9, -2.5, 0, 2.5, 9]}))
+    found = measured(config(cuts={"noise": [-9, -2.5, 0, 2.5, 9]}, min_rows=7))
     assert (found["delay"].bins[-1].rows, found["delay"].bins[-1].positives) == (30, frame["label"][:30].sum())
     assert [each.rows for each in found["noise"].bins] == [sum(frame["noise"] <= 0), sum(frame["noise"] > 0)]
+
+
+def test_the_result_tells_no_count_of_a_class_below_min_rows(frame: Any) -> None:
+    flag = frame["label"].mask(frame.index.isin(frame.index[frame["label"] == 0][:3]), 1)
+    kind = np.where(frame.index == 5, "Zug", frame["town"])
+    frame.assign(noise=flag, **{"own noise": kind, "rare": frame.index == 7}).to_csv("table.csv", index=False)
+    given = config(data={"label": "label"})
+    exact, found = measured(replace(given, course=replace(given.course, min_rows=0))), measured(given)
+
+    def fewest(columns: Any) -> int:
+        return min(
+            n for column in columns for each in column.bins for n in (each.positives, each.rows - each.positives) if n
+        )
+
+    assert fewest(exact.values()) == 1 and fewest(found.values()) >= 10
+    assert sum(each.parts for each in found["age"].bins) == 10 > len(found["age"].bins) > 3
+    assert found["age"].correlation == exact["age"].correlation
+    assert found["age"].information_value == pytest.approx(exact["age"].information_value, rel=0.3)
+    assert exact["noise"].correlation > 0.9 and exact["rare"].correlation is not None
+    assert found["noise"].correlation is found["noise"].information_value is found["rare"].correlation is None
+    assert "Zug" in str(exact["own noise"]) and "Zug" not in str(found["own noise"])
+    assert "1 to " in pd.read_csv(run(given, "joined") / "bins.csv")["bin"][0]
+
+
+@pytest.mark.parametrize("label", ["label", "amount"])
+def test_labels_that_single_out_a_row_are_not_added_up(frame: Any, label: str) -> None:
+    frame.assign(label=1 * (frame.index == 3), amount=frame["amount"].mask(frame.index == 3, 1e6)).to_csv(
+        "table.csv", index=False
+    )
+    data = {"label": "amount", "drop": ["label"], "task": "regression"} if label == "amount" else {}
+    with pytest.raises(CourseError, match=r"data\.label"):
+        measured(config(data=data))
 
 
 def test_a_column_that_separates_the_classes_is_the_strongest(frame: Any) -> None:

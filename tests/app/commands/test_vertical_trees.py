@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from p2pfl.app.commands.main import main
+from p2pfl.app.course.model_inputs import read_inputs
 from p2pfl.topology.file import toml_value
 from tests.algorithms.vertical.test_tree_kinds import tables_of, written
 
@@ -80,6 +81,24 @@ def test_the_commands_agree_with_the_training(
         session = runtime.InferenceSession("runs/all/export/model.onnx")
         exported = session.run(None, dict(zip("abcdef", x, strict=True)))[-1]
     np.testing.assert_allclose(exported, predicted, rtol=1e-5, atol=1e-5)
+
+
+def test_the_export_has_no_means_and_no_deviations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They would tell a value that is far from the rest."""
+    monkeypatch.chdir(tmp_path)
+    tables = tables_of(source := written(tmp_path / "table.csv"), "two", send="bins")
+    tables["data"] |= {"standardise": True, "missing": "fill"}
+    assert main(["simulate", course_file(tmp_path / "course.toml", tables), "--run", "all"]) == 0
+    assert (
+        main(["export", "runs/all", "--format", "torch"]) == main(["predict", "runs/all", source, "--to", "o.csv"]) == 0
+    )
+    out, program = columns("o.csv"), torch.export.load("runs/all/export/model.pt2")
+    x = torch.from_numpy(np.array([[cell or "nan" for cell in out[name]] for name in "abcdef"], np.float32).T.copy())
+    np.testing.assert_allclose(program.module()(x)[:, 1], np.array(out["probability yes"], float), atol=1e-5)
+    inputs = read_inputs(Path("runs/all")).values()
+    secrets = [number for each in inputs for number in (*each.means.values(), *each.standardised.divisors)]
+    stored = torch.cat([each.flatten().float() for each in (*program.state_dict.values(), *program.constants.values())])
+    assert len(secrets) == 12 and not torch.isclose(stored[:, None], torch.tensor(secrets), 1e-5).any()
 
 
 def test_the_verdict_judges_a_rare_class_by_its_auc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

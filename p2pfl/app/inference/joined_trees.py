@@ -28,6 +28,7 @@ __all__ = ["open_joined"]
 _LARGEST_BITS = 0x7F7FFFFF  # of the largest float32
 
 
+@torch.no_grad()
 def open_joined(folder: Path, code: Collection[str] = ()) -> TrainedModel:
     """The whole model of a vertical run. Raises ConfigError if the folder lacks parts, or they cannot be joined."""
     mend = "use p2pfl predict"
@@ -40,10 +41,7 @@ def open_joined(folder: Path, code: Collection[str] = ()) -> TrainedModel:
     require(len(set(features)) == len(features), f"several parties of {folder} have columns of one name; {mend}")
     dates = tuple(name for each in parties for name in each.kind.dates)
     kind = replace(parties[0].kind, features=features, shape=(len(features),), dates=dates)
-    trees, scalings = (
-        joint.trees().requires_grad_(False),
-        [each.standardised for each in parties if each.standardised is not None],
-    )
+    trees, scalings = joint.trees(), [each.standardised for each in parties if each.standardised is not None]
     if scalings:
         _unscale(trees, scalings)
     means = {name: mean for each in parties for name, mean in each.means.items()}

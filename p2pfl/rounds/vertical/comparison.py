@@ -1,6 +1,6 @@
 """Finds the rows that all parties have, and converts arrays for their messages.
 
-p2pfl/crypto/intersection.py has the cryptography. The party with the labels leads through four steps:
+p2pfl/crypto/intersection.py and share_tables.py have the cryptography. The party with the labels leads:
 
 1. The passive parties agree on a secret, which it does not learn: M. Steiner, G. Tsudik, M. Waidner: "Diffie-Hellman
    Key Distribution Extended to Group Communication", CCS 1996, https://doi.org/10.1145/238168.238182.
@@ -22,13 +22,14 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.crypto.intersection import FIRST_POINT, POINT_BYTES, Blinding, look_up, share_table, shuffled, zero_shares
+from p2pfl.crypto.intersection import FIRST_POINT, POINT_BYTES, Blinding
 from p2pfl.errors import CourseError, RemoteProtocolError, UnknownRequest
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.matching import MatchedOpenly, plain_form
+from p2pfl.rounds.vertical.share_tables import look_up, share_table, shuffled, zero_shares
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
@@ -192,8 +193,8 @@ class ComparingParty:
         shares = await asyncio.to_thread(zero_shares, secret, names, request.place, request.parties)
         table = await asyncio.to_thread(share_table, await asyncio.to_thread(blinding.names, names), shares, draw)
         self._shuffled = shuffled(secret, len(theirs))
-        arrays = {"yours": _points(theirs)[self._shuffled], "table": table.view(np.int64)}
-        return Intersected(len(names), _tensors(arrays))
+        yours = _points(theirs)[self._shuffled]
+        return Intersected(len(names), _tensors({"yours": yours, "table": table.view(np.int64)}))
 
     @Unshuffle.handler
     async def unshuffle(self, request: Unshuffle, peer: Peer) -> Unshuffled:
@@ -245,12 +246,14 @@ class PassiveParties:
         for seat in sorted(self.peers.keys() - seats):  # parties of earlier releases
             if not plainly:
                 self.node.emit(MatchedOpenly(seat))
-            answers = await self.ask({seat: await compare(blinding, [names[row] for row in rows], plainly=plainly)})
+            answers = await self.ask(
+                {seat: await compare(blinding, [names[row] for row in rows.tolist()], plainly=plainly)}
+            )
             places, sizes[seat] = await places_in(answers[seat], blinding, len(rows))
             rows = rows[places >= 0]
         if not seats or not len(rows):
             return CommonRows(len(rows), rows if len(rows) >= least else rows[:0], sizes)
-        ours = (await compare(blinding, [names[row] for row in rows], plainly=plainly)).points
+        ours = (await compare(blinding, [names[row] for row in rows.tolist()], plainly=plainly)).points
         keys, total = await self._keys(seats), np.zeros(len(rows), np.uint64)
         asked = {seat: Intersect(ours, keys[at].tobytes(), at, len(seats), plainly) for at, seat in enumerate(seats)}
         for seat, answer in (await self.ask(asked)).items():

@@ -40,6 +40,13 @@ class Successors:
                 ) from error
         return self._known
 
+    def ids_of(self, peer_id: str) -> list[str]:
+        """An id and those that have replaced it, in order."""
+        known, ids = self.all(), [peer_id]
+        while (new := known.get(ids[-1])) is not None and new not in ids:
+            ids.append(new)
+        return ids
+
     def check(self, peer_id: str) -> None:
         """Raise UntrustedPeer for a key that was replaced by another."""
         new = self.all().get(peer_id)

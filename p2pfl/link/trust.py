@@ -317,25 +317,18 @@ class HubTrust(TrustPolicy):
 
     def admit(self, peer_id: str, label: str | None) -> None:
         self._successors.check(peer_id)
-        if label == self._place and peer_id != (hub := self._ids()[-1]):
+        if label == self._place and peer_id != (hub := self._successors.ids_of(self._hub)[-1]):
             raise UntrustedPeer(
                 f"{label} answers as {short_id(peer_id)}, but the invitation is from {short_id(hub)}; ask for a new "
                 "invitation"
             )
 
     def succeed(self, succession: Succession) -> None:
-        if not succession.valid or peer_id_of(succession.old_key) in self._ids():
+        if not succession.valid or peer_id_of(succession.old_key) in self._successors.ids_of(self._hub):
             self._successors.accept(succession)
 
     def recheck(self, peer_id: str) -> None:
         self._successors.check(peer_id)
-
-    def _ids(self) -> list[str]:
-        """The ids that the hub has had, in order."""
-        known, ids = self._successors.all(), [self._hub]
-        while (new := known.get(ids[-1])) is not None and new not in ids:
-            ids.append(new)
-        return ids
 
     def __repr__(self) -> str:
         return f"<HubTrust {short_id(self._hub)} at {self._place}>"

@@ -178,7 +178,7 @@ class ArrayClient:
 
     async def _offered(self, node: Node) -> CourseText:
         left = begun(self._options, node.id)
-        return await course_to_play(node, self._options, self._display.line, left, drafts=True)
+        return await course_to_play(node, self._options, self._display.line, left, drafts=True, chosen=self._has_course)
 
     async def _with_roles(self, left: StoredRun | None) -> TrainerNode:
         """The ordinary node that continues from here. `left`: the unfinished run of this client."""

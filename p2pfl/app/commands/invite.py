@@ -14,7 +14,14 @@ from pathlib import Path
 from p2pfl.app.host.service.access_files import ACCESS, AccessFiles
 from p2pfl.app.host.service.invitation import HandshakeKeys, Invitation
 from p2pfl.app.host.service.link_options import network_secret
-from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_PORT, address_for_others, new_invitation, offered
+from p2pfl.app.host.service.network_access import (
+    HUB_IDENTITY,
+    HUB_PORT,
+    address_for_others,
+    new_invitation,
+    offered,
+    up_to_date,
+)
 from p2pfl.app.host.service.signatory import Signatory, choose_card
 from p2pfl.errors import ConfigError, require
 from p2pfl.link.address import parse_address
@@ -73,7 +80,7 @@ def _shared(address: str, identity: Path | None) -> tuple[Invitation, str]:
         invitation, start = new_invitation(_own_address(address, ())), "; `p2pfl host` starts the hub"
     elif address:
         invitation = replace(invitation, address=_own_address(address, (invitation.address,)))
-    return invitation, f"whoever has this line can join the hub at {invitation.address}{start}"
+    return up_to_date(invitation), f"whoever has this line can join the hub at {invitation.address}{start}"
 
 
 def _personal(given: argparse.Namespace) -> tuple[Invitation, str]:

@@ -22,7 +22,8 @@ def remove_command(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser("p2pfl remove", description=remove_command.__doc__)
     words = "the name of the site or of its unused invitation, or at least six characters of its id"
     parser.add_argument("site", nargs="?", metavar="NAME|ID", help=words)
-    parser.add_argument("--undo", action="store_true", help="take back a removal that this node has signed")
+    words = "take back a removal by this node; the author also takes back those of former managers"
+    parser.add_argument("--undo", action="store_true", help=words)
     parser.add_argument("--list", action="store_true", help=LIST_HELP)
     parser.add_argument("--identity", metavar="FILE", type=Path, help=IDENTITY_HELP)
     given = parser.parse_args(arguments)

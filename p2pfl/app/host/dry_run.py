@@ -48,7 +48,9 @@ async def review_course(enrolment: Enrolment) -> Review:
             facts, more = site.facts(setup, seat, describes=True), _budget(options, setup, seat)
         return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
     left = begun(options, enrolment.node.id)
-    course = await course_to_play(enrolment.node, options, enrolment.display.line, left, drafts=True)
+    course = await course_to_play(
+        enrolment.node, options, enrolment.display.line, left, drafts=True, chosen=config is not None
+    )
     try:
         config = enrolment.joiner.own_part(course)
     except NeedsPermission as error:  # reading the course would import its code

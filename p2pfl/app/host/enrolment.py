@@ -126,7 +126,9 @@ class Enrolment:
         left = await asyncio.to_thread(self._resumable, before)  # needs no permission yet: a new run may replace it
         try:
             async with asyncio.timeout(None if left is None else _ALONE_SECONDS):
-                course = await course_to_play(self.node, self.options, self.display.line, before, drafts=True)
+                course = await course_to_play(
+                    self.node, self.options, self.display.line, before, drafts=True, chosen=self.config is not None
+                )
         except TimeoutError:
             assert left is not None, "there is no limit otherwise"
             self.display.line("no peer offers the course; this node resumes its own run")

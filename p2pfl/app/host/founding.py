@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 import shlex
 from contextlib import suppress
 from dataclasses import replace
@@ -37,7 +36,7 @@ from p2pfl.app.host.resume import OpenRun, StoredRun, begun, left_behind
 from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun
 from p2pfl.app.host.service.network_access import directions, offer
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
-from p2pfl.app.host.service.site_access import appoint_managers
+from p2pfl.app.host.service.site_access import appoint_managers, new_run
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, sources_of
 from p2pfl.app.runs.agreement import Agreement
@@ -94,7 +93,7 @@ class Founder:
             setup = await self._of_hub(config, own.seat, like)
         else:
             setup = None if like is None else await self.site.read(config, own.seat, like, blank=True)
-        signer, run = self.node.transport.signer, secrets.token_hex(8) if before is None else before.mark.run
+        signer, run = self.node.transport.signer, new_run() if before is None else before.mark.run
         if before is None and hubless:
             own = claim_seat(self.node, run, own.seat)
         elif before is None and signer is not None:
@@ -242,7 +241,7 @@ class Founder:
         registrar.removed = lambda peer_id: self.node.peer(peer_id).removed
         if may_set := terms_of(config).hosts_may_set:
             registrar.may_set, registrar.record = may_set, partial(store_host_train, opened.folder.path)
-        appoint_managers(self.node, course.registrar, course.text)
+        appoint_managers(self.node, course.registrar, course.text, course.run)
         if terms_of(config).is_hubless:
             if course.registrar != self.node.id:
                 return registrar  # this node only resumes its run, and is like any that has joined

@@ -38,6 +38,7 @@ async def fetch_course(
     *,
     drafts: bool = False,
     over: Collection[str] = (),
+    check: Callable[[CourseText, str], None] = lambda course, sender: None,
 ) -> CourseText:
     """Ask the linked peers for the course until one sends it. `say` prints a line if a peer does not.
 
@@ -46,9 +47,10 @@ async def fetch_course(
 
     Only peers at the addresses `named` may choose the course, by default those at all addresses that the node was
     given. Any peer may send the course of the run that this host has `begun`, given by its name and the hash of its
-    course.
+    course. `check` raises CourseError for an unfit course. That error is passed on once all `named` have sent one.
     """
     refusals: dict[str, str] = {}  # the last one of each peer, which is printed once
+    unfit: set[str] = set()
     clock = asyncio.get_running_loop().time
     others_at = clock() + _HEAD_START_SECONDS
     with node.waiting("a peer that was named by its address and has the course"):
@@ -61,13 +63,17 @@ async def fetch_course(
                     continue
                 try:
                     course = await _asked(peer, drafts=drafts)
-                except (RemoteError, LinkError) as error:
+                    if course.run not in over and (peer.id in chosen or begun == (course.run, course.hash)):
+                        check(course, peer.id)
+                        return course
+                except (RemoteError, LinkError, CourseError) as error:
+                    if isinstance(error, CourseError):
+                        unfit.add(peer.id)
+                        if all(node.dialler.answered.get(address) in unfit for address in named or ()):
+                            raise
                     if (refusal := _refusal(peer, error)) != refusals.get(peer.id):
                         refusals[peer.id] = refusal
                         say(refusal)
-                    continue
-                if course.run not in over and (peer.id in chosen or begun == (course.run, course.hash)):
-                    return course
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(others_at if early else None):
                     await node.change(looked)

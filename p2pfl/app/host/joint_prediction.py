@@ -24,6 +24,7 @@ from p2pfl.data.arrays.arrays import class_name
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Trees
+from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.node import Node
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.column_noise import noisy_columns
@@ -105,6 +106,8 @@ class _Party:
         """Predict together. `found` has the result."""
         mark, display = self._mark, self._process.display
         async with self._process.up() as node:
+            if isinstance(guard := node.guard, AccessGuard) and guard.entries.author:
+                guard.appoint(guard.entries.author, guard.entries.managers)  # no course will name others
             for address in mark.addresses:
                 node.dialler.want_address(address, heard=True)
             role = self._host() if mark.seat else self._guest()

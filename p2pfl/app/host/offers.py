@@ -19,7 +19,7 @@ from p2pfl.app.host.joining import fetch_course, fetch_from_hub
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.host.resume import StoredRun, begun
 from p2pfl.app.host.service.process import ProcessOptions, SiteOptions
-from p2pfl.app.host.service.site_access import appoint_managers
+from p2pfl.app.host.service.site_access import access_of, appoint_managers
 from p2pfl.app.runs.run_folder import finished_trials
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError, CourseError, require
@@ -39,9 +39,11 @@ async def course_to_play(
     *,
     drafts: bool = False,
     flower: bool = False,
+    chosen: bool = False,
 ) -> CourseText:
     """Wait until a peer offers a course. `left`: this node's unfinished run; `drafts`: see `fetch_course`.
 
+    The course must suit this node's invitation, unless the user has `chosen` it by its file, or it is that of `left`.
     The offer of a run that this node has begun only shows that the run goes on. Raises CourseError. Raises
     ConfigError if the course is a whole Flower app and `flower` is not set, or the other way round.
     """
@@ -51,7 +53,14 @@ async def course_to_play(
     trials = [mark for _, mark in finished_trials(options.runs, search, node.id)]
     ended = "--search names a search whose last trial this site has finished; omit it to join another course"
     require(not any(mark.is_last_trial for mark in trials), ended)
-    offered = await fetch_course(node, say, options.peers, known, drafts=drafts, over=[mark.run for mark in trials])
+    accepted = known if left is not None and (left.mark.grant or stored_text(left.journal)) else None
+
+    def check(course: CourseText, sender: str = "") -> None:
+        if not chosen and (course.run, course.hash) != accepted and (access := access_of(node)) is not None:
+            access.check(course.registrar, course.run, sender)
+
+    over = [mark.run for mark in trials]
+    offered = await fetch_course(node, say, options.peers, known, drafts=drafts, over=over, check=check)
     if _is_flower_app(offered) != flower:
         raise ConfigError(
             "the hub runs a course of p2pfl, not a whole Flower app; join with p2pfl join, or p2pfl client --flower"
@@ -59,7 +68,8 @@ async def course_to_play(
             else "the hub runs a Flower app; get its folder, and join with p2pfl flower join INVITATION APP"
         )
     course = await _trusted(node, offered, begun(options, node.id, run=offered.run), drafts=drafts)
-    appoint_managers(node, course.registrar, course.text)
+    check(course)
+    appoint_managers(node, course.registrar, course.text, course.run)
     return course
 
 
@@ -69,8 +79,8 @@ async def _trusted(node: Node, offered: CourseText, before: StoredRun | None, *,
     stored = stored_text(before.journal)
     if stored is not None and stored.hash == offered.hash:
         return stored
-    grant = before.mark.grant  # without one, the first release began the run, and nothing proves who its hub is
-    if grant is None and Terms(before.course).is_hubless:  # such a run has no grants
+    grant = before.mark.grant  # none in a run without a hub, nor in one of the first release
+    if grant is None and (offered.hash != before.mark.course or Terms(before.course).is_hubless):
         return await vouched(node, offered, offered.registrar, drafts=drafts)
     if grant is None:
         return replace(offered, draft=False)

@@ -3,17 +3,22 @@
 The result depends only on the set of statements, not on their order, so all nodes that have the same set agree:
 
 - The author and the managers that the course names may invite and remove.
-- Nobody can remove the author, and only the author can remove a manager. A removed manager's statements are void.
+- Nobody can remove the author, and only the author can remove a manager. A former manager's statements are void.
 - An invitation that two identities have used is void for both.
+
+There is one exception, because a signature does not show when it was made. A node that has witnessed a removal while
+its signer was a manager holds on to it, until the author signs a later statement about the site.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 import msgspec
 
+from p2pfl.crypto.signing import Signer
 from p2pfl.node.access.statements import Admission, Removal, Voucher
 from p2pfl.node.records import Verify
 
@@ -21,6 +26,7 @@ __all__ = ["AccessList", "Entry"]
 
 Entry = Removal | Admission
 _PROOF_OF_TWO = 2  # further uses of one invitation are not kept, because its owner can make any number
+_TOP_NUMBER = 1 << 61  # higher numbers of other signers count as this one, so that the author can always exceed them
 
 
 class AccessList:
@@ -32,33 +38,54 @@ class AccessList:
         """Empty until the node knows a course."""
         self.managers: frozenset[str] = frozenset()
         """The ids that the course lets invite and remove, with the author."""
+        self.in_office: frozenset[str] = frozenset()
+        """The managers that the author has not removed."""
+        self.held: list[Removal] = []
+        """The removals by former managers that are in force at this node."""
         self.barred: dict[str, str] = {}
         """The ids that get nothing, each with the reason."""
+        self._witnessed: set[Removal] = set()
+        self._has_personal = False  # whether this network has ever had a personal invitation
         self._removals: dict[tuple[str, str, str], Removal] = {}
         self._uses: dict[Voucher, dict[str, Admission]] = {}
         self._against: dict[str, Removal] = {}  # the removals in force, by peer id and by key id
 
     def appoint(self, author: str, managers: Iterable[str] = ()) -> None:
-        """Set the ids whose statements count, and forget those of all others."""
+        """Set the ids whose statements count, and forget the invitations of all others."""
         self.author, self.managers = author, frozenset({author, *managers})
-        self._removals = {key: each for key, each in self._removals.items() if each.remover in self.managers}
         self._uses = {voucher: uses for voucher, uses in self._uses.items() if voucher.inviter in self.managers}
         self._conclude()
 
     def add(self, entries: Iterable[Entry]) -> list[Entry]:
         """Keep the statements that are new and signed by a manager. Gives those."""
-        new = [each for each in entries if (self._remove(each) if isinstance(each, Removal) else self._admit(each))]
+        signed = (each for each in entries if self._counts(each))
+        new = [each for each in signed if (self._remove(each) if isinstance(each, Removal) else self._admit(each))]
         if new:
             self._conclude()
-        return new
+        return list(filter(self._counts, new))  # one of them may have removed the signer of another
+
+    def witness(self, entries: Iterable[Entry]) -> None:
+        """Keep statements that this node has accepted, now or in an earlier run, whoever the managers are by now."""
+        for each in entries:
+            if isinstance(each, Removal):
+                self._remove(each)
+                self._witnessed.add(each)
+            else:
+                self._admit(each)
+                self._has_personal = True
+        self._conclude()
+
+    def _counts(self, entry: Entry) -> bool:
+        return entry.remover in self.in_office if isinstance(entry, Removal) else entry.voucher.inviter in self.managers
 
     def _remove(self, removal: Removal) -> bool:
         key = removal.remover, removal.peer, removal.key
         known = self._removals.get(key)
         outdated = known is not None and (removal.number, known.undone) <= (known.number, removal.undone)
-        if outdated or removal.remover not in self.managers or not removal.is_genuine(self._verify, self.scope):
+        if outdated or not removal.is_genuine(self._verify, self.scope):
             return False
         self._removals[key] = removal
+        self._has_personal |= bool(removal.key)
         return True
 
     def _admit(self, admission: Admission) -> bool:
@@ -71,12 +98,16 @@ class AccessList:
         if admission.holder and not admission.is_bound(self._verify):
             return False
         self._uses.setdefault(voucher, {}).update({admission.holder: admission} if admission.holder else {})
+        self._has_personal = True
         return True
 
     def _conclude(self) -> None:
         standing = [each for each in self._removals.values() if not each.undone]
         ousted = {each.peer for each in standing if each.remover == self.author} - {self.author}
-        valid = (each for each in standing if each.remover not in ousted)
+        self.in_office = self.managers - ousted
+        former = (each for each in standing if each.remover not in self.in_office and each in self._witnessed)
+        self.held = self.unsettled(each for each in former if each.peer not in self.managers)
+        valid = [*self.held, *filter(self._counts, standing)]
         self._against = {target: each for each in valid for target in (each.peer, each.key) if target}
         self._against = {
             target: each for target, each in self._against.items() if target not in self.managers or target in ousted
@@ -106,7 +137,7 @@ class AccessList:
         if peer in self.managers:
             return ""
         if shown is None or not shown.is_bound(self._verify):
-            return "it shows no invitation, and this network has personal ones" if self._uses else ""
+            return "it shows no invitation, and this network has personal ones" if self._has_personal else ""
         voucher = shown.voucher
         if voucher == Voucher(self.shared):
             return self.barred.get(peer, "")
@@ -125,13 +156,23 @@ class AccessList:
         allowed = remover in self.managers and remover not in self.barred
         return allowed and peer != self.author and (peer not in self.managers or remover == self.author)
 
-    def next_number(self, now: float, remover: str) -> int:
-        """The number for a manager's next removal: the Unix time, but more than its last even if the clock is wrong."""
-        return max([int(now), *(each.number + 1 for each in self._removals.values() if each.remover == remover)])
+    def unsettled(self, removals: Iterable[Removal]) -> list[Removal]:
+        """Those of these statements after which the author has signed none about the same site."""
+        last = {each.site: each.number for each in _in_order(self.removals) if each.remover == self.author}
+        return [each for each in removals if last.get(each.site, -1) <= min(each.number, _TOP_NUMBER)]
+
+    def signed(self, drafts: Iterable[Removal], signer: Signer, now: float) -> list[Removal]:
+        """These statements as the signer's own. Their numbers exceed all about the same site, whatever the clocks."""
+        own, found = signer.peer_id, []
+        for draft in {(each.peer, each.key): each for each in _in_order(drafts)}.values():
+            known = (each for each in (draft, *self._removals.values()) if each.site == draft.site)
+            last = max(each.number if each.remover == own else min(each.number, _TOP_NUMBER) for each in known)
+            found.append(replace(draft, remover=own, number=max(int(now), last + 1)).signed(signer, self.scope))
+        return found
 
     @property
     def removals(self) -> list[Removal]:
-        """The last statement of each manager about each site, also those that take a removal back."""
+        """The last statement of each present or former manager about each site, also those that take a removal back."""
         return list(self._removals.values())
 
     @property
@@ -147,7 +188,7 @@ class AccessList:
         return [*removals, *(use for voucher in vouchers for use in self._uses[voucher].values())]
 
     def __iter__(self) -> Iterator[Entry]:
-        yield from self._removals.values()
+        yield from filter(self._counts, self._removals.values())
         for voucher, uses in self._uses.items():
             yield from uses.values() or (Admission(voucher),)
 
@@ -158,6 +199,10 @@ class AccessList:
     def digest(self) -> str:
         """A hash of all statements. Two nodes with the same one need not exchange them."""
         return hashlib.blake2b(b"\n".join(sorted(map(msgspec.json.encode, self))), digest_size=16).hexdigest()
+
+
+def _in_order(removals: Iterable[Removal]) -> list[Removal]:
+    return sorted(removals, key=lambda each: each.number)
 
 
 def _removed_by(removal: Removal) -> str:

@@ -2,15 +2,18 @@
 
 Statements spread over the links that exist. When a link is made, its ends compare digests, so a node that was away or
 is new gets what it has missed. A refused site gets one message, which tells it why.
+
+The author signs the removals of former managers again, so that they also hold at nodes that join later. It only warns
+of those that it has not witnessed, because a former manager could have made them afterwards.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -29,11 +32,12 @@ if TYPE_CHECKING:
     from p2pfl.node.node import Node
     from p2pfl.wire.packet import Packet
 
-__all__ = ["SHOWN", "AccessDigest", "AccessGuard", "AccessNews", "SiteRemoved"]
+__all__ = ["SHOWN", "AccessDigest", "AccessGuard", "AccessNews", "RemovalUnconfirmed", "SiteRemoved"]
 
 SHOWN = "admission"  # the key of a node's admission in the capabilities of its handshakes
 _BATCH = 16  # statements in one message
 _MAX_QUOTED = 200
+_MAX_UNCONFIRMED = 100
 
 
 class AccessNews(Message, tag="access/news", reveals=Reveals.NODE):
@@ -72,6 +76,19 @@ class SiteRemoved(Trouble):
         return f"{self.peer[:10]} is out of the course: {self.reason}"
 
 
+@dataclass(frozen=True, slots=True)
+class RemovalUnconfirmed(Trouble):
+    """A peer reports a removal by a former manager, which the author has not witnessed."""
+
+    peer: str
+    site: str
+    remover: str
+
+    def __str__(self) -> str:
+        report = f"{self.peer[:10]} reports a removal by {self.remover[:10]}, which is not a manager of this course"
+        return f"WARNING: {report}; confirm it for all nodes with `p2pfl remove {self.site}`, or end it with --undo"
+
+
 class AccessGuard:
     """Guards one node, to which it adds itself. It works with any Signer, and has no I/O of its own.
 
@@ -93,6 +110,8 @@ class AccessGuard:
         """Gets each new statement, to store it. A restarted node passes the stored ones to `learn`."""
         self.is_new: Callable[[], bool] = lambda: not self.entries.author
         """Whether no node has admitted this one yet. Then it believes the refusal of a node that it has dialled."""
+        self.unconfirmed: list[Removal] = []
+        """At the author: the removals by former managers that only other nodes have witnessed."""
         self._due: dict[Peer, dict[Entry, None]] = {}
         self._appointed = False  # whether the managers are those of a course, and not only stored or presumed
         self._missed = False  # whether statements came before this node knew their signers
@@ -106,6 +125,7 @@ class AccessGuard:
         """Name the ids that may invite and remove."""
         self.entries.appoint(author, managers)
         self._appointed = True
+        self.learn([])
         self._enforce()
         for peer in self._node.peers:
             self._record(peer.connection().link)
@@ -117,9 +137,12 @@ class AccessGuard:
         """Sign the removal of a site, or take it back, and tell all. Raises ConfigError if this node may not."""
         node, entries = self._node, self.entries
         require(entries.may_remove(node.id, peer_id), f"this node may not remove {peer_id[:10]}; see topology.managers")
-        number = entries.next_number(self._now(), node.id)
         name = member.name if (member := node.members.get(peer_id)) else ""
-        self.learn([Removal(node.id, peer_id, "", name, number, undone, listed).signed(self._signer, entries.scope)])
+        self.sign([Removal(node.id, peer_id, name=name, undone=undone, listed=listed)])
+
+    def sign(self, drafts: Iterable[Removal]) -> None:
+        """Make these statements this node's own, and tell all."""
+        self.learn(self.entries.signed(drafts, self._signer, self._now()))
 
     def learn(self, entries: Iterable[Entry], source: Peer | None = None) -> None:
         """Accept those of these statements that are valid and new, act on them, and pass them on."""
@@ -127,9 +150,13 @@ class AccessGuard:
         if why := self.entries.barred.get(self._node.id):
             self._end(why)  # not stored, so that this node can return if the removal is taken back
         elif new:
+            self.entries.witness(new)
             self.keep(new)
+            self.unconfirmed = self.entries.unsettled(self.unconfirmed)
             self._enforce()
             self._pass_on(new, [peer for peer in self._node.peers if peer is not source])
+        if self.entries.held and self._node.id == self.entries.author:
+            self.sign(replace(each, listed=False) for each in self.entries.held)
 
     async def barred(self) -> NotAdmitted:
         """Wait until this node learns that it is removed, or that its invitation is refused."""
@@ -161,6 +188,7 @@ class AccessGuard:
         """Compare statements with a peer that has just been linked."""
         if self.entries:
             self._node.spawn(self._compare(peer, answer=True))
+        self._report_held(peer)
 
     # -- messages --------------------------------------------------------------------------------------------------
 
@@ -174,15 +202,35 @@ class AccessGuard:
     @AccessNews.handler
     def heard(self, news: AccessNews, peer: Peer) -> None:
         signers = {*(each.remover for each in news.removals), *(each.voucher.inviter for each in news.admissions)}
-        self._missed |= not signers <= self.entries.managers
+        removals = [each for each in news.removals if self._can_judge(each)]
+        self._missed |= removals != news.removals or not signers <= self.entries.managers
         believed = self.is_new() and peer.id in self._node.dialler.answered.values()
-        self.learn([*news.removals, *news.admissions], peer)
+        self.learn([*removals, *news.admissions], peer)
+        if self._node.id == self.entries.author:
+            self._warn_of([each for each in news.removals if each.remover not in self.entries.in_office], peer)
         if not news.refusal or self._error is not None:
             return
         if believed:
             self._end(news.refusal[:_MAX_QUOTED])
         elif (ending := peer.line_ending()) is not None:
             self._node.emit(PeerRefused(peer.id, f"it refuses this site, as {news.refusal[:_MAX_QUOTED]!r}{ending}"))
+
+    def _can_judge(self, removal: Removal) -> bool:
+        """Whether a removal can count yet. The course that this node waits for may not name its former managers."""
+        is_own = removal.peer == self._node.id and removal.peer not in self.entries.managers
+        return self._appointed or is_own or removal.remover == self.entries.author
+
+    def _report_held(self, peer: Peer) -> None:
+        if peer.id == self.entries.author:
+            self._pass_on(self.entries.held, [peer])
+
+    def _warn_of(self, removals: list[Removal], peer: Peer) -> None:
+        for each in self.entries.unsettled(removals):
+            is_open = not (each.undone or each in self.unconfirmed or self.bars(each.peer)) and each.site.isalnum()
+            has_room = len(self.unconfirmed) < _MAX_UNCONFIRMED
+            if is_open and has_room and each.is_genuine(self._signer.verifies, self.entries.scope):
+                self.unconfirmed.append(each)
+                self._node.emit(RemovalUnconfirmed(peer.id, each.site, each.remover))
 
     def _why_refused(self, link: Link, now: float | None) -> str:
         if not self.entries.author:  # this node has no course to give away yet; `appoint` checks its links
@@ -209,6 +257,8 @@ class AccessGuard:
         for peer in node.peers:
             if why := self.bars(peer.id) or self._why_refused(peer.connection().link, None):
                 peer.shut_out(self._notice(peer.id, why), why)
+            else:
+                self._report_held(peer)
         node.notify_change()
 
     def _notice(self, peer_id: str, why: str) -> Body:
@@ -225,7 +275,7 @@ class AccessGuard:
         with suppress(LinkError):  # its next link compares again
             await peer.tell(AccessDigest(self.entries.digest, answer))
 
-    def _pass_on(self, entries: list[Entry], peers: Iterable[Peer]) -> None:
+    def _pass_on(self, entries: Sequence[Entry], peers: Iterable[Peer]) -> None:
         for peer in peers if entries else ():
             if peer not in self._due:
                 self._due[peer] = {}

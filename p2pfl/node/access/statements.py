@@ -39,6 +39,11 @@ class Removal:
     def __post_init__(self) -> None:
         _check(self.number, self.remover, self.peer, self.key, self.name, self.signature)
 
+    @property
+    def site(self) -> str:
+        """The site's id, or the key of its invitation if that has not been used."""
+        return self.peer or self.key
+
     def signed(self, signer: Signer, scope: str) -> Removal:
         """The same statement with the remover's signature."""
         return replace(self, signature=signer.sign(self._content(scope)))

@@ -21,6 +21,7 @@ from p2pfl.app.client.flower.roles import AppClient, AppServer, Deliver, Deliver
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.offers import course_to_play
 from p2pfl.app.host.registrar import CourseServer, CourseText
+from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.status.stored import saved_status
 from p2pfl.compute.daemons import Daemons
@@ -374,6 +375,7 @@ async def test_hosts_with_a_site_that_dies_and_one_that_refuses(project, tmp_pat
 
         hub = await start("hub", "flower", "host", app, "--listen", ":0", "--run-config", "step=2")
         await hub.row("course")  # the invitation is written
+        assert Invitation.parse((tmp_path / "hub/.p2pfl/invitation").read_text()).since
         join = ("flower", "join", str(tmp_path / "hub/.p2pfl/invitation"), app)
         strict = await start("strict", *join, "--require", "secure-sum")
         steady, frail = await start("steady", *join), await start("frail", *join, "--node-config", "dies-in=2")

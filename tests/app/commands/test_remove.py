@@ -135,6 +135,76 @@ async def test_a_manager_invites_and_removes_while_the_author_is_gone(network, t
     assert listed(tmp_path / "hub")["clinic-b"] == "out"
 
 
+async def with_manager(network):
+    """Start the hub, the manager a and the site b. Gives their nodes, and the invitations of b and of the site c."""
+    base = network.base
+    network.managers = [Identity.load_or_create(base / "a/.p2pfl/identity.key").peer_id]
+    hub = await network.start("hub")
+    await until(lambda: has_card(base / "hub", hub.addresses[0]))
+    invitations = [invite(base / "hub", "--name", name) for name in "abc"]
+    a = await network.start("a", invitations[0])
+    b = await network.start("b", invitations[1], peers=(*hub.addresses, *a.addresses))
+    await network.start("c", invitations[2])
+    await until(lambda: len(a.peers) == 2 and list(listed(base / "a").values()).count("admitted") == 3)
+    return hub, a, b, invitations[1:]
+
+
+@pytest.mark.sockets
+async def test_a_removal_holds_in_a_later_run_without_its_manager(network, tmp_path):
+    hub, _, _, (for_b, for_c) = await with_manager(network)
+    assert (await network.command("a", "remove", "c"))[0] == 0
+    await network.is_refused("c")
+    await network.stop("hub", "a", "b")
+    assert 0 < max(file.stat().st_size for file in tmp_path.glob("b/.p2pfl/access/*/*.json")) < 1000
+    network.managers = []
+    hub = await network.start("hub")
+    await until(lambda: has_card(tmp_path / "hub", hub.addresses[0]))
+    late = await network.start("late", invite(tmp_path / "hub", "--name", "late"))
+    await until(lambda: late.guard.entries.barred)
+    await network.start("c", for_c, peers=late.addresses)
+    await network.is_refused("c")
+
+    assert (await network.command("hub", "remove", "c", "--undo"))[0] == 0
+    b = await network.start("b", for_b, peers=late.addresses)  # it has stored the manager's removal
+    await until(lambda: not b.guard.entries.barred and not late.guard.entries.barred)
+    await (await network.start("c", for_c, peers=b.addresses)).linked()
+
+
+@pytest.mark.sockets
+@pytest.mark.parametrize("undo", [False, True])
+async def test_the_author_confirms_or_ends_a_removal_that_it_has_missed(network, tmp_path, undo):
+    hub, _, b, (for_b, _) = await with_manager(network)
+    await network.stop("hub", "c")
+    assert (await network.command("a", "remove", "c"))[0] == 0
+    await until(lambda: b.guard.entries.barred)
+    [site] = b.guard.entries.barred
+    await network.stop("a", "b")
+    network.managers = []
+    hub = await network.start("hub")
+    b = await network.start("b", for_b, peers=hub.addresses)
+    await until(lambda: has_card(tmp_path / "hub", '"unconfirmed":[{'))
+    assert (b.peer(site).removed, hub.peer(site).removed) == (True, False)
+    assert (await network.command("hub", "remove", site, *["--undo"] * undo))[0] == 0
+    await until(lambda: not b.guard.entries.held)
+    assert b.peer(site).removed == hub.peer(site).removed == (not undo)
+
+
+@pytest.mark.sockets
+async def test_removals_and_their_ends_outlast_a_renewal_of_the_authors_key(network, tmp_path):
+    _, a, _, _ = await with_manager(network)
+    for name, site in (("a", "b"), ("a", "c")):
+        assert (await network.command(name, "remove", site))[0] == 0
+        await network.is_refused(site)
+    await until(lambda: listed(tmp_path / "hub")["b"] == listed(tmp_path / "hub")["c"] == "out")
+    await network.stop("hub", "a")
+    for arguments in (("remove", "a"), ("remove", "b", "--undo"), ("id", str(HUB_IDENTITY), "--renew")):
+        assert (await network.command("hub", *arguments))[0] == 0
+    network.author = Identity.load(tmp_path / "hub" / HUB_IDENTITY).peer_id
+    hub = await network.start("hub")
+    await until(lambda: hub.guard.entries.author == hub.id)
+    assert set(hub.guard.entries.barred) == {a.id, Identity.load(tmp_path / "c/.p2pfl/identity.key").peer_id}
+
+
 @pytest.mark.sockets
 async def test_the_allow_file_of_the_hub_removes_and_readmits_for_all(network, tmp_path):
     ids = [Identity.load_or_create(tmp_path / name / ".p2pfl/identity.key").peer_id for name in ("stays", "goes")]

@@ -12,7 +12,7 @@ import pytest
 from p2pfl.errors import ConfigError, LinkError, NotAdmitted
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.access.access_list import AccessList
-from p2pfl.node.access.guard import SHOWN, AccessGuard, AccessNews
+from p2pfl.node.access.guard import SHOWN, AccessGuard, AccessNews, RemovalUnconfirmed
 from p2pfl.node.access.statements import Admission, Removal, Voucher
 from p2pfl.node.node import Node
 from p2pfl.sim.signer import SimulatedSigner
@@ -55,13 +55,13 @@ class Guarded:
         self.stack, self.network, self.packets = stack, MemoryNetwork(), []
         self.network.watch = lambda link, packet: self.packets.append((link.remote, bytes(packet.head)))
 
-    async def start(self, number, *peers, shows=None, knows=True, presumes=False):
+    async def start(self, number, *peers, shows=None, knows=True, presumes=False, managers=()):
         transport = self.network.transport(who(number), signer=signer(number))
         transport.caps = {} if shows is None else {SHOWN: use(shows, number).text}
         node = Node(Echo(), transport=transport, listen=who(number), peers=list(map(who, peers)), settings=QUIET)
-        guard = AccessGuard(node, access_list() if knows else None, now=lambda: NOW)
+        guard = AccessGuard(node, access_list(*managers) if knows else None, now=lambda: NOW)
         if knows and not presumes:
-            guard.appoint(who(0))
+            guard.appoint(who(0), map(who, managers))
         await self.stack.enter_async_context(node)
         await asyncio.sleep(1)
         return node
@@ -171,6 +171,98 @@ async def test_a_node_without_the_course_lets_the_guest_of_an_unknown_manager_tr
         starting.guard.appoint(who(0), [who(5)])
         await until(lambda: linked(starting) == [2])
         barred.cancel()
+
+
+def dismiss(way, author, *others):
+    """Node 1 is a manager no longer, because a new course does not name it, or because the author removes it."""
+    if way == "removed":
+        author.guard.remove(who(1))
+    for node in (author, *others) if way == "dropped" else ():
+        node.guard.appoint(who(0))
+
+
+def is_out(number, *nodes):
+    return [bool(node.guard.bars(who(number))) for node in nodes]
+
+
+@pytest.mark.parametrize("way", ["dropped", "removed"])
+@pytest.mark.parametrize("clock", [0, NOW + 500, (1 << 62) - 1])
+async def test_a_removal_outlasts_its_manager_until_the_author_takes_it_back(way, clock):
+    async with guarded() as net:
+        author, site = await net.start(0, managers=[1]), await net.start(2, 0, managers=[1])
+        site.guard.learn([removal(1, 9, clock)])
+        await asyncio.sleep(1)
+        dismiss(way, author, site)
+        late = await net.start(3, 2, managers=[1] * (way == "removed"))
+        assert is_out(9, author, site, late) == [True] * 3
+        author.guard.remove(who(9), undone=True)
+        await asyncio.sleep(1)
+        assert is_out(9, author, site, late) == [False] * 3
+        assert author.guard.entries.digest == site.guard.entries.digest == late.guard.entries.digest
+
+
+@pytest.mark.parametrize("way", ["dropped", "removed"])
+async def test_a_former_manager_removes_and_invites_nobody_and_undoes_nothing(way):
+    async with guarded() as net:
+        shared = Voucher(who(SHARED))
+        author, site = await net.start(0, managers=[1]), await net.start(2, 0, shows=shared, managers=[1])
+        accomplice = await net.start(3, 0, 2, shows=shared, managers=[1])
+        author.guard.learn([removal(1, 9), Admission(voucher(108, inviter=1))])
+        await asyncio.sleep(1)
+        dismiss(way, author, site)
+        await asyncio.sleep(1)
+        await accomplice.tell_all(accomplice.peers, AccessNews([removal(1, 7), removal(1, 9, NOW + 9, undone=True)]))
+        await asyncio.sleep(1)
+        assert (is_out(7, author, site), is_out(9, author, site)) == ([False] * 2, [True] * 2)
+        for number, shows in {4: voucher(104, inviter=1), 5: voucher(108, inviter=1), 6: None}.items():
+            guest = await net.start(number, 0, shows=shows, knows=False)
+            assert isinstance(await guest.guard.barred(), NotAdmitted)
+
+
+async def test_a_starting_node_takes_removals_of_managers_only_once_it_has_the_course():
+    async with guarded() as net:
+        author = await net.start(0, managers=[1, 2], presumes=True)  # the managers of its last run
+        for number in (1, 2):
+            (await net.start(number, 0, managers=[1, 2])).guard.remove(who(number + 7))
+        await asyncio.sleep(1)
+        author.guard.appoint(who(0), [who(2)])
+        await asyncio.sleep(1)
+        assert set(author.guard.entries.barred) == {who(9)}
+
+
+@pytest.mark.parametrize("way", ["dropped", "removed"])
+async def test_a_removal_that_the_author_has_missed_stays_with_its_witness_and_is_reported(way):
+    async with guarded() as net:
+        author, witness = await net.start(0, managers=[1]), await net.start(2, managers=[1])
+        witness.guard.learn([missed := removal(1, 9)])
+        dismiss(way, author, witness)
+        events = []
+        author.emit = events.append
+        witness.dialler.want_address(who(0))
+        other = await net.start(3, 0, 2, managers=[1] * (way == "removed"))
+        await asyncio.sleep(1)
+        assert is_out(9, author, witness) == [False, True]
+        assert author.guard.unconfirmed == [missed]
+        assert [each.site for each in events if isinstance(each, RemovalUnconfirmed)] == [who(9)]
+        author.guard.remove(who(9))
+        await asyncio.sleep(1)
+        assert (is_out(9, author, witness, other), author.guard.unconfirmed) == ([True] * 3, [])
+
+
+def test_an_earlier_undo_of_the_author_ends_no_later_removal_whatever_the_clocks():
+    entries = access_list(1)
+    entries.add([removal(0, 9, 10 * NOW, undone=True)])
+    entries.witness(entries.signed([Removal(who(1), who(9))], signer(1), NOW))
+    entries.appoint(who(0))
+    assert who(9) in entries.barred
+
+
+async def test_the_author_takes_over_no_removal_of_one_manager_by_another():
+    async with guarded() as net:
+        author = await net.start(0, managers=[1, 2])
+        author.guard.learn([removal(1, 2), removal(1, 0)])
+        author.guard.appoint(who(0), [who(2)])
+        assert not author.guard.entries.barred
 
 
 def test_expiry_limits_only_the_first_use():

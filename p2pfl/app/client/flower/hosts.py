@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
@@ -23,7 +22,7 @@ from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, 
 from p2pfl.app.host.resume import OpenRun, begin, begun, resume_run
 from p2pfl.app.host.service.network_access import directions, offer
 from p2pfl.app.host.service.process import NodeProcess, ProcessOptions, SiteOptions
-from p2pfl.app.host.service.site_access import appoint_managers
+from p2pfl.app.host.service.site_access import appoint_managers, new_run
 from p2pfl.app.host.vetting import Vetting
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.app.runs.tracker_processes import tracked
@@ -74,7 +73,7 @@ class AppHub:
 
     async def run(self) -> RunFolder:
         """Run the app to its end. Returns the run folder. Raises CourseError if the app fails."""
-        tables, nodes, run = self._course.tables, self._quorum.nodes, secrets.token_hex(8)
+        tables, nodes, run = self._course.tables, self._quorum.nodes, new_run()
         with ExitStack() as held:  # the node writes to the folder until it has stopped
             async with self._process.up() as node:
                 signer = node.transport.signer
@@ -88,7 +87,7 @@ class AppHub:
                 registrar = Registrar(course.hash, nodes + 1, 0, {}, node.members, run_name=run, signer=signer)
                 registrar.when_full = "start the hub again, which frees all seats; a higher --nodes adds more"
                 registrar.removed = lambda peer_id: node.peer(peer_id).removed
-                appoint_managers(node, node.id, course.text)
+                appoint_managers(node, node.id, course.text, run)
                 node.dispatch.barred = _barred()
                 facts = replace(_facts(self._course, 0), view="server", above=None, below=range(1, nodes + 1))
                 self._process.board.begin(facts, kept.folder)

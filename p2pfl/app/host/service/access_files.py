@@ -18,6 +18,7 @@ from p2pfl.crypto.signing import verify_signed
 from p2pfl.errors import ImpossibleValue
 from p2pfl.node.access.access_list import AccessList, Entry
 from p2pfl.node.access.guard import AccessNews
+from p2pfl.node.access.statements import Removal
 
 __all__ = ["ACCESS", "AccessFiles", "NodeCard"]
 
@@ -49,6 +50,10 @@ class NodeCard:
     """Of the statements that it knows."""
     seats: dict[str, int] = field(default_factory=dict)
     """The seats in which it has last seen other nodes, by id."""
+    unconfirmed: tuple[Removal, ...] = ()
+    """See AccessGuard."""
+    since: int = 0
+    """The number of the author's run that it has entered last; one more if it has finished that run."""
 
     def access_list(self) -> AccessList:
         """An empty list for this node's network, with its managers."""

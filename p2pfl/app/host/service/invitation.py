@@ -6,6 +6,9 @@ and capitals do no harm.
 
 A personal invitation begins with `p2pfl8`, and has two bytes of length, a MessagePack array and the check sum. In place
 of the network key it has the two keys that the handshake derives from it, so its owner cannot make a shared invitation.
+
+Both may have an ending: `0x0`, two bytes of length, `since`, `author` and a check sum. Releases up to 0.3.0 ignore it,
+like any text after an invitation.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import base64
 import binascii
 import hashlib
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -30,6 +33,8 @@ MAX_NAME_BYTES = 50  # a node shows its invitation in handshakes, which have lit
 _MAX_ADDRESSES = 5
 _START = re.compile(r"p2pfl([0189])")  # cannot occur within an invitation: base32 lacks these digits
 _VERSION, _PERSONAL = "1", "8"
+_ENDING = "0x0"
+_SINCE_BYTES = 5
 _ID_BYTES = 32
 _KEY_BYTES = 32
 _SUM_BYTES = 8
@@ -89,6 +94,10 @@ class Invitation:
     network: str = _USUAL_NETWORK
     """The name of the network."""
     personal: Personal | None = None
+    since: int = 0
+    """The number of the oldest run that it accepts; see `new_run`."""
+    author: str = ""
+    """The id of the course's author, in a shared invitation that another node has made."""
 
     def __post_init__(self) -> None:
         """Raises ConfigError for an address that others cannot dial."""
@@ -110,13 +119,16 @@ class Invitation:
     @property
     def text(self) -> str:
         """The invitation as one line, without a line feed."""
+        ending = _framed(self.since.to_bytes(_SINCE_BYTES) + _decoded(self.author))
+        return f"{self._body}{_ENDING}{ending}" if self.since or self.author else self._body
+
+    @property
+    def _body(self) -> str:
         if (own := self.personal) is not None:
             signature = base64.urlsafe_b64decode(own.voucher.signature)  # it begins with the inviter's public key
             keys = (*self.key.psks, own.seed, _decoded(own.shared), _decoded(own.author), signature)
             told = (own.voucher.name, own.voucher.expires, self.network, self.addresses, own.leads_to_inviter)
-            packed = msgspec.msgpack.encode((*keys, *told))
-            content = len(packed).to_bytes(2) + packed
-            return f"p2pfl{_PERSONAL}{_encoded(content + _check_sum(content))}"
+            return f"p2pfl{_PERSONAL}{_framed(msgspec.msgpack.encode((*keys, *told)))}"
         place = self._place.encode()
         content = bytes([len(place)]) + _decoded(self.hub) + self.key.secret + place
         return f"p2pfl{_VERSION}{_encoded(content + _check_sum(content))}"
@@ -128,12 +140,15 @@ class Invitation:
         Raises ConfigError if there is none, or if it is incomplete or damaged. The message does not repeat the text.
         """
         version, letters = _letters(text)
-        content = _content(version, letters)
+        content, rest = _content(letters, framed=version == _PERSONAL)
+        has_ending = rest and _ENDING.startswith(rest[: len(_ENDING)])
+        ending = _content(rest[len(_ENDING) :], framed=True)[0][2:] if has_ending else b""
+        since, author = int.from_bytes(ending[:_SINCE_BYTES]), _encoded(ending[_SINCE_BYTES:][:_ID_BYTES])
         if version == _PERSONAL:
-            return _personal(content[2:])
+            return replace(_personal(content[2:]), since=since)
         hub, key = content[1 : 1 + _ID_BYTES], content[1 + _ID_BYTES : 1 + _ID_BYTES + _KEY_BYTES]
         address, _, network = content[1 + _ID_BYTES + _KEY_BYTES :].decode().partition(" ")
-        return cls(address, _encoded(hub), NetworkKey(key), network or _USUAL_NETWORK)
+        return cls(address, _encoded(hub), NetworkKey(key), network or _USUAL_NETWORK, since=since, author=author)
 
     @property
     def _place(self) -> str:
@@ -179,11 +194,16 @@ def _letters(text: str) -> tuple[str, str]:
     return start[1], bare[start.end() :]
 
 
-def _content(version: str, letters: str) -> bytes:
-    """What the letters stand for, without the check sum. Raises ConfigError."""
+def _framed(packed: bytes) -> str:
+    content = len(packed).to_bytes(2) + packed
+    return _encoded(content + _check_sum(content))
+
+
+def _content(letters: str, *, framed: bool) -> tuple[bytes, str]:
+    """The bytes that the first letters stand for, without the check sum, and the other letters. Raises ConfigError."""
     damaged = f"the invitation is damaged; {_MEND}"
     try:
-        if version == _PERSONAL:
+        if framed:
             size = int.from_bytes(_decoded(letters[:4])) + 2 + _SUM_BYTES if len(letters) > 3 else 3
         else:
             size = _decoded(letters[:2])[0] + 1 + _ID_BYTES + _KEY_BYTES + _SUM_BYTES if len(letters) > 1 else 1
@@ -194,7 +214,7 @@ def _content(version: str, letters: str) -> bytes:
         raise ConfigError(damaged) from None
     content = data[:-_SUM_BYTES]
     require(_check_sum(content) == data[-_SUM_BYTES:] and _encoded(data) == letters[:count], damaged)
-    return content
+    return content, letters[count:]
 
 
 def _check_sum(content: bytes) -> bytes:

@@ -15,7 +15,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.host.service.invitation import Invitation, is_invitation
+from p2pfl.app.host.service.access_files import ACCESS, AccessFiles
+from p2pfl.app.host.service.invitation import Invitation, is_invitation, shared_key
 from p2pfl.app.host.service.link_options import IdentityOptions
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.crypto.keyfile import read_secret, write_secret
@@ -27,7 +28,7 @@ from p2pfl.text import decode_text
 __all__ = [
     "HUB_IDENTITY", "HUB_KEY", "HUB_PORT", "accept", "accepted_last", "address_for_others", "as_arguments",
     "by_ip_address", "directions", "find_invitation", "hub_key", "hub_options", "invited", "leading_words",
-    "new_invitation", "offer", "offered",
+    "new_invitation", "offer", "offered", "up_to_date",
 ]  # fmt: skip
 
 HUB_IDENTITY = Path(".p2pfl/hub.key")
@@ -137,9 +138,17 @@ def offer(options: IdentityOptions, hub: str, addresses: Sequence[str]) -> Invit
     """Make the invitation of a running hub, and store it for `p2pfl invite`. Raises UserError."""
     assert options.network_key is not None, "NodeOptions requires it"
     key = NetworkKey.load(options.network_key)
-    invitation = Invitation(address_for_others(addresses[0]), hub, key, options.network)
+    invitation = up_to_date(Invitation(address_for_others(addresses[0]), hub, key, options.network))
     write_secret(_OFFERED, f"{invitation.text}\n".encode(), "invitation", replace=True)
     return invitation
+
+
+def up_to_date(shared: Invitation) -> Invitation:
+    """A shared invitation, bound to the author and the run that its inviter in this folder knows."""
+    for card in AccessFiles.cards(ACCESS, shared.hub):
+        if card.author == shared.hub or card.shared == shared_key(shared.key).peer_id:
+            return replace(shared, since=card.since, author="" if card.author == shared.hub else card.author)
+    return shared
 
 
 def directions(invitation: Invitation, options: Sequence[str], command: str = "p2pfl join") -> list[str]:

@@ -153,7 +153,8 @@ class NodeProcess:
         for address in options.advertise:
             check_advertised(address, name="--advertise")
         self._options = options
-        self._resumes = resumes and not (isinstance(options, SiteOptions) and options.dry_run)
+        self._previews = isinstance(options, SiteOptions) and options.dry_run
+        self._resumes = resumes and not self._previews
         quiet = options.logs.log == "json"
         self.display = Display(as_json=options.json, total=0, quiet=quiet, bar=bar, verbose=options.verbose)
         self._twins = TwinGuard()
@@ -209,6 +210,8 @@ class NodeProcess:
                         interrupted_by(self._access.watch),
                     ):
                         yield node
+                    if not self._previews:
+                        self._access.finish()
             except asyncio.CancelledError:
                 if self._resumes and not self._endless():  # an endless course reports its newest model instead
                     self.display.line("stopped; the same command resumes")

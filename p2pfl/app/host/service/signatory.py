@@ -59,7 +59,13 @@ class Signatory:
         self.card = card
         self.entries: AccessList = card.access_list()
         self._files = AccessFiles(ACCESS, self.entries.scope)
-        self.entries.add(self._files.read())
+        self.entries.witness(self._files.read())
+
+    @property
+    def unconfirmed(self) -> list[Removal]:
+        """The removals by former managers that wait for the word of this node, if it is the author."""
+        waiting = [*self.entries.held, *self.entries.unsettled(self.card.unconfirmed)]
+        return waiting if self.card.id == self.entries.author else []
 
     def invite(self, name: str, expires: int, address: str, also: Sequence[str]) -> Invitation:
         """Make and store a personal invitation. `address`: this node's, if others can dial it."""
@@ -75,7 +81,7 @@ class Signatory:
         voucher = Voucher(Identity(seed).peer_id, card.id, name, expires).signed(signer, self.entries.scope)
         first, *others = [address, *also] if address else also
         personal = Personal(voucher, seed, card.shared, card.author, tuple(others), bool(address))
-        invitation = Invitation(first, card.id, HandshakeKeys(*key.psks), card.network, personal)
+        invitation = Invitation(first, card.id, HandshakeKeys(*key.psks), card.network, personal, since=card.since)
         self._store([Admission(voucher)])
         return invitation
 
@@ -93,23 +99,21 @@ class Signatory:
         standing = [old for old in entries.removals if not old.undone]
         if any((old.remover, old.peer, old.key) == (self.card.id, peer, key) for old in standing):
             return []
-        lapsing = [old for old in standing if old.remover == peer and old.peer not in entries.managers]
-        targets = [(peer, key, name), *((old.peer, old.key, old.name) for old in lapsing)]
-        number = entries.next_number(time.time(), self.card.id)
-        removals = [Removal(self.card.id, *target, number).signed(signer, entries.scope) for target in targets]
+        removals = entries.signed([Removal(self.card.id, peer, key, name)], signer, time.time())
         self._store(removals)
         return removals
 
     def undo(self, site: str) -> list[Removal]:
-        """Take back this node's own removal of a site."""
+        """Take back this node's own removal of a site. The author also takes back those of former managers."""
         signer, entries = self._signer(), self.entries
         own = [old for old in entries.removals if old.remover == self.card.id and not old.undone]
-        chosen = [old for old in own if old.name == site] or [old for old in own if _begins(old.peer, site)]
+        own += self.unconfirmed
+        chosen = [old for old in own if old.name == site] or [old for old in own if _begins(old.site, site)]
         require(bool(chosen), f"this node has not removed {site[:60]!r}; {_LIST}, and who has removed them")
         several = len({old.peer for old in chosen}) > 1
         require(not several, f"this node has removed several sites called {site}; give the id, as {_LIST}")
-        number = entries.next_number(time.time(), self.card.id)
-        undone = [replace(old, number=number, undone=True).signed(signer, entries.scope) for old in chosen]
+        sites = {old.site for old in chosen}
+        undone = entries.signed((replace(old, undone=True) for old in own if old.site in sites), signer, time.time())
         self._store(undone)
         return undone
 

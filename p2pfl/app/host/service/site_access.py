@@ -1,9 +1,12 @@
-"""Connects a host's AccessGuard to its folder: stored statements, those of the commands, and the allow file."""
+"""Connects a host's AccessGuard to its folder and its allow file, and holds a course to the host's invitation."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
+import secrets
+import time
 from collections import deque
 from dataclasses import dataclass, field, replace
 
@@ -12,6 +15,8 @@ import msgspec
 from p2pfl.app.host.service.access_files import ACCESS, AccessFiles, NodeCard
 from p2pfl.app.host.service.invitation import shared_key
 from p2pfl.app.host.service.link_options import IdentityOptions, network_secret
+from p2pfl.crypto.identity import peer_id_of
+from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, NotAdmitted, UntrustedPeer
 from p2pfl.link.successors import Successors
 from p2pfl.link.trust import AllowList
@@ -19,12 +24,14 @@ from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.node import Node
 
-__all__ = ["SiteAccess", "appoint_managers"]
+__all__ = ["SiteAccess", "access_of", "appoint_managers", "new_run"]
 
 log = logging.getLogger("p2pfl.app")
 _LOOK_SECONDS = 0.25
 _STEADY_LOOKS = 3  # an editor may just be saving the allow file; still sooner than Revocation, which gives no reason
 _MAX_NAMES = 1000
+_ASK_ELSEWHERE = "name another node with --peers, or ask for a new invitation"
+_NUMBERED_RUN = re.compile(r"[0-9a-f]+-([0-9]{1,12})")
 
 
 @dataclass(frozen=True)
@@ -37,15 +44,32 @@ class _ToldCourse:
     topology: _ToldTopology = field(default_factory=_ToldTopology)
 
 
-def appoint_managers(node: Node, author: str, course: str) -> None:
+def new_run() -> str:
+    """The name of a new run. It ends with a number that is higher than those of all runs that began in this folder.
+
+    The number is part of the name, because older releases pass on only the fields of a course that they know.
+    """
+    earlier = (card.since for card in AccessFiles.cards(ACCESS) if card.id == card.author)
+    return f"{secrets.token_hex(8)}-{max(int(time.time()), max(earlier, default=0) + 1)}"
+
+
+def _number_of(run: str) -> int:
+    return int(found[1]) if (found := _NUMBERED_RUN.fullmatch(run)) else 0
+
+
+def access_of(node: Node) -> SiteAccess | None:
+    """The SiteAccess of a node; None unless it runs on a host."""
+    return next((role for role in node.roles if isinstance(role, SiteAccess)), None)
+
+
+def appoint_managers(node: Node, author: str, course: str, run: str = "") -> None:
     """Let the author of a course, given as JSON, and its `topology.managers` invite and remove. Raises NotAdmitted."""
-    access = next((role for role in node.roles if isinstance(role, SiteAccess)), None)
-    if access is not None:
+    if (access := access_of(node)) is not None:
         try:
             managers = msgspec.json.decode(course, type=_ToldCourse).topology.managers
         except msgspec.DecodeError:  # the reader of the course reports that
             return
-        access.appoint(author, managers)
+        access.appoint(author, managers, run)
 
 
 class SiteAccess:
@@ -58,14 +82,16 @@ class SiteAccess:
         card, folder = NodeCard(node.id, options.network, shared), ACCESS.absolute()
         cards = AccessFiles.cards(folder, node.id)
         stored = (old for old in cards if (old.network, old.shared) == (card.network, shared))
+        self._invitation, self._author = invitation, ""  # the author whose courses the invitation accepts
         if invitation is not None:
-            card = replace(card, author=personal.author if personal else invitation.hub, managers=(invitation.hub,))
+            self._author = personal.author if personal else invitation.author or invitation.hub
+            card = replace(card, author=self._author, managers=(invitation.hub,))
         self._card = replace(
             next(stored, card), identity=str(options.identity or ""), network_key=str(options.network_key or "")
         )
         self._node, self._options, entries = node, options, self._card.access_list()
         self._files = AccessFiles(folder, entries.scope)
-        entries.add(self._files.read())
+        entries.witness(self._files.read())
         self._guard = AccessGuard(node, entries)
         self._unsaved: list[Entry] = []
         self._guard.keep = self._unsaved.extend
@@ -75,19 +101,42 @@ class SiteAccess:
         self._allow = None if options.allow_file is None else AllowList(options.allow, file=options.allow_file)
         self._looks: deque[frozenset[str]] = deque(maxlen=_STEADY_LOOKS)
         self._allowed = self._card.allowed
+        self._since, self._run = self._card.since, ""
         self._looked = False  # whether the node has run
         self._trouble = ""
         node.add(self)
 
-    def appoint(self, author: str, managers: tuple[str, ...]) -> None:
+    def check(self, author: str, run: str, sender: str) -> None:
+        """Raise NotAdmitted if this node's invitation is for another author than that of a run, or for later runs."""
+        if (invitation := self._invitation) is None:
+            return
+        if sender == invitation.hub and not (invitation.personal or invitation.author or invitation.since):
+            self._author = author  # an older shared invitation names only its inviter, which may be a manager
+        self._check_author(author)
+        if _number_of(run) < invitation.since:
+            raise NotAdmitted(f"the offered course is older than the invitation; {_ASK_ELSEWHERE}")
+
+    def _check_author(self, author: str) -> None:
+        if author not in self._successors.ids_of(self._author):
+            other = f"the invitation is for a course of {self._author[:10]}, not of {author[:10]}"
+            raise NotAdmitted(f"{other}; {_ASK_ELSEWHERE}")
+
+    def appoint(self, author: str, managers: tuple[str, ...], run: str) -> None:
         """Take the managers from a course. Raises NotAdmitted if a personal invitation is for another author's."""
-        if self._personal and author != self._node.id and author not in self._ids_of(self._personal.author):
-            expected = self._personal.author[:10]
-            raise NotAdmitted(f"the invitation is for a course of {expected}, not of {author[:10]}; ask for a new one")
-        self._has_course = True
+        if self._personal and author != self._node.id:
+            self._check_author(author)
+        self._has_course = self._looked = True
+        self._since, self._run = _number_of(run), run
         self._guard.entries.appoint(author, managers)
-        self._guard.entries.add(self._files.read(again=True))  # before any link is judged
+        self._guard.entries.witness(self._files.read(again=True))  # before any link is judged
+        if author == self._node.id:
+            self._sign_for_old_key()
         self._guard.appoint(author, managers)
+        self._save([], self._card_now(len(self._node.peers)))  # at once, because invitations are made from it
+
+    def finish(self) -> None:
+        """Note that the run is over, so that later invitations do not accept it."""
+        self._since += bool(self._run)
 
     async def watch(self) -> NotAdmitted:
         """Follow the folder and the allow file, until this site is barred."""
@@ -116,12 +165,12 @@ class SiteAccess:
             return self._node.id not in self._guard.entries.invitations.get(self._personal.voucher, ())
         return not self._has_course
 
-    def _ids_of(self, peer_id: str) -> list[str]:
-        """An id, and those that have replaced it."""
-        known, ids = self._successors.all(), [peer_id]
-        while (new := known.get(ids[-1])) is not None and new not in ids:
-            ids.append(new)
-        return ids
+    def _sign_for_old_key(self) -> None:
+        """Repeat what this node has signed before it renewed its key, as only the author's word removes a manager."""
+        signer, entries = self._node.transport.signer, self._guard.entries
+        if isinstance(signer, IdentitySigner) and (renewal := signer.identity.succession) is not None:
+            old = peer_id_of(renewal.old_key)
+            self._guard.sign(entries.unsettled(each for each in entries.removals if each.remover == old))
 
     def _follow_allow_file(self) -> None:
         """Remove the sites that a manager has taken off its allow file, and take that back if it lists them again."""
@@ -130,7 +179,8 @@ class SiteAccess:
             return
         try:
             self._allow.reload()
-            self._looks.append(ids := frozenset(new for old in self._allow.ids for new in self._ids_of(old)))
+            ids = frozenset(new for old in self._allow.ids for new in self._successors.ids_of(old))
+            self._looks.append(ids)
         except (ConfigError, UntrustedPeer):  # the trust policy reports that, and a damaged file removes nobody
             self._looks.clear()
             return
@@ -151,14 +201,13 @@ class SiteAccess:
             return card
         card = replace(card, author=entries.author, managers=tuple(sorted(entries.managers)), digest=entries.digest)
         if node.id not in entries.managers:
-            return replace(card, links=None)
+            return replace(card, links=None, since=self._since)
         names = card.names | {member.id: member.name for member in node.members if member.id != node.id}
         names = dict(list(names.items())[-_MAX_NAMES:])
         seated = {member.id: seat for member in node.members if (seat := node.members.seat_of(member.id)) is not None}
         seats = {peer: seat for peer, seat in (card.seats | seated).items() if peer in names or peer == node.id}
-        return replace(
-            card, addresses=node.given_addresses, names=names, seats=seats, allowed=self._allowed, links=links
-        )
+        card = replace(card, names=names, seats=seats, since=self._since, unconfirmed=tuple(self._guard.unconfirmed))
+        return replace(card, addresses=node.given_addresses, allowed=self._allowed, links=links)
 
     def _save(self, entries: list[Entry], card: NodeCard) -> bool:
         """Write statements, and the card if it matters. False: that has failed, which is logged once."""
@@ -166,7 +215,8 @@ class SiteAccess:
         try:
             self._files.write(entries)
             if card != self._card and (known or len(card.managers) > 1 or card.id in card.managers):
-                self._files.leave(card, durable=bool(entries) or card.managers != self._card.managers)
+                changed = (card.managers, card.since) != (self._card.managers, self._card.since)
+                self._files.leave(card, durable=bool(entries) or changed)
         except OSError as error:
             if known and self._trouble != str(error.strerror):
                 self._trouble = str(error.strerror)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import doctest
 import textwrap
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -50,6 +51,23 @@ def test_the_text_has_everything(sent: Invitation) -> None:
 def test_what_mail_programs_do_to_it_does_no_harm(change) -> None:
     assert is_invitation(change(ONE.text))
     assert Invitation.parse(change(ONE.text)) == ONE
+
+
+@given(invitations, st.integers(1, 10**12), st.just("") | secrets.map(peer_id_of))
+def test_the_ending_follows_the_text_of_older_releases(older: Invitation, since: int, author: str) -> None:
+    sent = replace(older, since=since, author=author)
+    assert sent.text.isalnum() and sent.text.startswith(older.text)
+    assert Invitation.parse(f"{sent.text.upper()}\nThanks") == sent
+    assert Invitation.parse(f"{older.text}\n0176 555") == older
+
+
+def test_a_damaged_or_incomplete_ending_is_refused() -> None:
+    text = replace(ONE, since=1_800_000_000).text
+    cut = [text[:at] for at in range(len(ONE.text) + 1, len(text))]
+    changed = [text[:at] + "ab"[text[at] == "a"] + text[at + 1 :] for at in range(len(ONE.text) + 3, len(text))]
+    for other in (*cut, *changed):
+        with pytest.raises(ConfigError):
+            Invitation.parse(other)
 
 
 @given(invitations, st.data())

@@ -76,6 +76,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "slice", "type", "tyro.conf.arg",
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
     "Command", "Decision", "HelpPage", "Preset", "Versions",  # ours
+    "RowExposure", "np.arange", "np.ldexp", "np.sqrt",  # a declaration, and small constants
     "FieldKind", "WeakIdKeyDictionary",  # a description, and an empty cache
     "fields", "including", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm

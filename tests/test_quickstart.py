@@ -58,6 +58,9 @@ class Terminal:
         """Type a command, and wait until it has ended well."""
         assert self.start(line).wait(_SECONDS) == 0, self.text
 
+    def answer(self, line: str) -> None:
+        os.write(self._screen, f"{line}\n".encode())
+
     def see(self, pattern: str) -> str:
         """Wait until the terminal shows a line that matches; gives its first group, or all of it."""
         end = time.monotonic() + _SECONDS
@@ -106,6 +109,9 @@ def test_three_machines_end_with_the_same_model(tmp_path: Path) -> None:
         invitation = told.split()[2]
         assert told == join.replace("INVITATION", invitation)
         processes += [started.enter_context(running(clinic, told)) for clinic in clinics]
+        for clinic in clinics:
+            clinic.see(r"Take part all the same\?.*")
+            clinic.answer("yes")
         models = {terminal.see(r"result (\w{64})") for terminal in terminals}
         assert [process.wait(_SECONDS) for process in processes] == [0, 0, 0]
     assert len(models) == 1

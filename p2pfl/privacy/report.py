@@ -17,6 +17,8 @@ _VIEWS = {
     "ddp": "the server and all others, unless more clients drop out or collude than course.secagg allows for",
     "decor": "nodes that see all messages and share their knowledge, at most {colluders} of them",
 }
+_OF_SUMS = "whoever adds the sums and all others, unless {coalition} or more sites work together"
+_ROWS = "add or remove: its rows, or none"
 _NODE = "a node with all its data"
 _CHANGES = {"zero-out": "a node's updates, or zeros", "replace-one": "a node's updates, or any others"}
 
@@ -54,7 +56,8 @@ class PrivacyReport:
         whole = self.unit == _NODE
         who = "each node with all its data" if whole else f"each {self.unit.partition(' ')[2]}"
         view = "everybody, including all other nodes" if self.mode == "ldp" else self.view
-        rest = "" if whole else " It does not hide what a site's data have in common, or how many they are."
+        number = ", or how many they are" * (self.adjacency != _ROWS)
+        rest = "" if whole else f" It does not hide what a site's data have in common{number}."
         if self.public:
             rest += f" The values in {', '.join(self.public)} are public, and not covered."
         total, own = f"{self.epsilon:.3g}", f"{self.run_epsilon:.3g}"
@@ -69,8 +72,13 @@ class PrivacyReport:
         )
 
 
-def report_of(accounts: Collection[Account], person: str = "", public: tuple[str, ...] = ()) -> PrivacyReport:
-    """The report for these accounts, at least one, all of one course. `person`: the column of data.person."""
+def report_of(
+    accounts: Collection[Account], person: str = "", public: tuple[str, ...] = (), *, of_tables: bool = False
+) -> PrivacyReport:
+    """The report for these accounts, at least one, all of one course.
+
+    `person`: the column of data.person; `of_tables`: whether the noise is in the sums of a method on tables.
+    """
     parts = [each.ledger.by_unit(each.run) for each in accounts]
     totals = [found.pop(each.person, Spent()) for each, found in zip(accounts, parts, strict=True)]
     epsilons = {index: totals[index].epsilon(each.plan.delta) for index, each in enumerate(accounts)}
@@ -80,7 +88,7 @@ def report_of(accounts: Collection[Account], person: str = "", public: tuple[str
     unit, adjacency, sampling = _NODE, f"{spec.adjacency}: {_CHANGES[spec.adjacency]}", "no amplification by sampling"
     if spec.per_example:
         unit = "a person with all their rows" if person else "an example"
-        adjacency = "zero-out: its gradients, or zeros; the number of examples counts as public"
+        adjacency = _ROWS if of_tables else "zero-out: its gradients, or zeros; the number of examples counts as public"
         if plan.sampling is not None and plan.sampling.rate < 1:
             sampling = f"{plan.sampling.steps} steps in a round, on Poisson samples at rate {plan.sampling.rate:.4g}"
     charges = [each for each in account.ledger.of(account.run) if each.person == account.person]
@@ -90,7 +98,9 @@ def report_of(accounts: Collection[Account], person: str = "", public: tuple[str
         adjacency=adjacency,
         delta=plan.delta,
         sampling=sampling,
-        view=_VIEWS[spec.mode].format(colluders=spec.coalition),
+        view=(_OF_SUMS if of_tables and spec.mode == "ddp" else _VIEWS[spec.mode]).format(
+            colluders=spec.coalition, coalition=spec.coalition + 1
+        ),
         accountant=totals[worst].accountant,
         clip=spec.clip,
         noise_multiplier=plan.multiplier,

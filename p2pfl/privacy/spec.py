@@ -36,7 +36,8 @@ class PrivacySpec:
     node adds noise to its own update. `ddp`: each client adds a share of the noise to a secure sum (course.privacy),
     and the server sees nothing else; it protects as long as no more clients collude with the server than
     course.secagg.adversaries allows for, or one if that is less. `decor`: in gossip, noise that cancels between
-    neighbours, plus a little more; it protects against `colluders` nodes that see all messages."""
+    neighbours, plus a little more; it protects against `colluders` nodes that see all messages.
+    Methods on tables have `ddp` for masked sums, and `ldp`."""
     clip: float = 1.0
     """The largest L2 norm of a whole update; the initial one if `quantile` adapts it. With `unit = "example"`, of one
     example's gradient."""
@@ -63,12 +64,13 @@ class PrivacySpec:
     """With `decor`: standard deviation of the noise that cancels, as a multiple of the other noise."""
     colluders: int = 1
     """With `decor`: the number of other nodes that may see all messages and share all they know. 0 counts as 1, because
-    every neighbour knows the noise that it shares."""
+    every neighbour knows the noise that it shares. With `ddp` on tables: the sites whose noise does not count."""
     deterministic_noise: bool = False
     """For tests only: the noise follows from the seed, and protects nobody. Hosts reject it."""
     unit: str = "node"
     """The thing that epsilon protects. `node`: a node with all its data. `example`: each example, or each person of
-    data.person, by DP-SGD; it needs far less noise, and works with `ldp` and `ddp`."""
+    data.person, by DP-SGD or in the sums of a table; it needs far less noise, and works with `ldp`
+    and `ddp`."""
 
     def __post_init__(self) -> None:
         named = {"mode": _MODES, "adjacency": tuple(_ADJACENCY), "mechanism": _MECHANISMS, "unit": _UNITS}

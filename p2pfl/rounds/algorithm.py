@@ -72,6 +72,8 @@ class SeatContext:
             not isinstance(learner.model, BareModel),
             "privacy.unit is 'example', but your own code would train without clipping and noise; let p2pfl train",
         )
+        if not learner.model.layout.numel:  # a method on tables, whose sums have the noise
+            return
         check_private(learner.model, learner.shard, learner.model.task)
         if self.privacy.in_steps:
             object.__setattr__(self, "learner", replace(learner, private=PrivateTraining(self.account)))

@@ -147,13 +147,18 @@ def what_leaves() -> str:
         "secure sum": {"course": {"name": "fedavg", "privacy": "secagg"}},
         "`secagg-hood`": {"course": {"name": "dpsgd", "privacy": "secagg-hood"}},
         "`cdp`, `ldp`, `ddp`": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", **noise}},
+        "DP-SGD": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", "unit": "example", **noise}},
         "gossip with noise": {"course": {"name": "dpsgd", "signed": True}, "privacy": {"mode": "decor", **noise}},
         "vertical": {"course": {"name": "vertical-boost"}, "partition": {"scheme": "columns"}},
         'vertical, `send = "bins"`': {"course": {"name": "vertical-boost", "send": "bins"}},
         "`vertical-statistics`": {"course": {"name": "vertical-statistics"}, "partition": {"scheme": "columns"}},
-        "`statistics`": {"course": {"name": "statistics", "privacy": "masked", "sites": True}},
+        "tables": {"course": {"name": "statistics", "privacy": "masked", "sites": True}},
+        "tables with noise": {
+            "course": {"name": "boost", "privacy": "masked"},
+            "privacy": {"mode": "ddp", "unit": "example", **noise},
+        },
     }
-    own = {"partition": {"scheme": "own"}, "data": {"prepare": "together"}}
+    own = {"partition": {"scheme": "own"}, "data": {"prepare": "together"}, "metrics": {"pooled": True}}
     senders = {"first": " (a describing site)", "hub": " (the hub)", "server": " (a server or a peer)"}
     lines = [f"| What | To | {' | '.join(courses)} |", "|---" * (len(courses) + 2) + "|"]
     for each in DISCLOSURES:

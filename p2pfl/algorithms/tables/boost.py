@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal
 
+from p2pfl.algorithms.tables.noisy.trees import NoisyBoost
 from p2pfl.algorithms.tables.preparing import learning_algorithm
 from p2pfl.algorithms.tables.tree_levels import TreeLearner, TreeRules
 from p2pfl.algorithms.tables.tree_sites import TreeSettings
@@ -27,7 +28,7 @@ class RowBoostSettings(TreeSettings):
     """The number of trees; with more than two classes, for each class."""
     _: KW_ONLY
     lr: float = 0.1
-    """The learning rate: the share of each tree that is added."""
+    """The learning rate: the share of each tree that is added. With noise, six times this, and at most 1."""
     l2: float = 1.0
     """The strength with which the values of leaves are pulled towards zero: lambda of XGBoost."""
     min_child_weight: float = 1.0
@@ -57,5 +58,5 @@ def _learner(settings: RowBoostSettings) -> TreeLearner:
     return TreeLearner(settings, rules)
 
 
-BOOST = learning_algorithm("boost", RowBoostSettings, _learner)
+BOOST = learning_algorithm("boost", RowBoostSettings, _learner, NoisyBoost)
 """Gradient-boosted trees on whole rows. https://arxiv.org/abs/1603.02754"""

@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
+from p2pfl.algorithms.tables.noisy.survival import NoisyCurves
 from p2pfl.algorithms.tables.outcomes import OutcomeSettings, check_step, check_survival, own_limit, with_event
 from p2pfl.algorithms.tables.preparing import TableLearner, Wanted, learning_algorithm
 from p2pfl.algorithms.tables.questions import MAX_GROUPS
@@ -129,6 +130,6 @@ def _result(design: Design, grid: TimeGrid, counts: Counts) -> SurvivalResult:
     return SurvivalResult(design=design, step=grid.step, curves=curves, log_rank=test, notes=notes)
 
 
-KAPLAN_MEIER = learning_algorithm("kaplan-meier", KaplanMeierSettings, KaplanMeierLearner)
+KAPLAN_MEIER = learning_algorithm("kaplan-meier", KaplanMeierSettings, KaplanMeierLearner, NoisyCurves)
 """Survival curves with 95 % bands and medians, for all rows or by group, with the log-rank test. Steps are merged
 until each has `min_rows` events."""

@@ -9,15 +9,15 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from random import Random
 
 import msgspec
 import numpy as np
 from msgspec import Struct
 
+from p2pfl.algorithms.tables.noisy.clusters import NoisyLloyd
 from p2pfl.algorithms.tables.preparing import TableLearner, Wanted, learning_algorithm
 from p2pfl.errors import CourseError, require
-from p2pfl.learn.columns.clusters import Clusters, nearest, points_of
+from p2pfl.learn.columns.clusters import Clusters, first_centres, nearest, points_of
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.products import exact_squares
 from p2pfl.learn.columns.site_table import SiteTable
@@ -27,7 +27,6 @@ from p2pfl.rounds.sums.method import Question, TableSettings
 __all__ = ["KMEANS", "KmeansSettings", "Lloyd", "first_centres"]
 
 _UNIT = 2.0**-32  # sums count in these steps, so that their order does not matter
-_SPREAD = 0.2  # of the first centres, in deviations
 _MAX_CLUSTERS, _MAX_STARTS = 1000, 100
 
 
@@ -59,13 +58,6 @@ class _Centres(Struct):
     def question(self) -> Question:
         content = msgspec.msgpack.encode(self)
         return Question(content, content)
-
-
-def first_centres(design: Design, starts: int, clusters: int) -> list[list[list[float]]]:
-    """The seeded centres of each start. The flags of a column share a total of about 1."""
-    draws = Random(design.seed)
-    middle = [1 / len(each.values) if each.values else 0.0 for each in design.features for _ in each.terms()]
-    return [[[at + _SPREAD * (draws.random() - 0.5) for at in middle] for _ in range(clusters)] for _ in range(starts)]
 
 
 @dataclass(frozen=True)
@@ -129,5 +121,5 @@ class Lloyd(TableLearner):
         msgspec.json.decode(result, type=Clusters)
 
 
-KMEANS = learning_algorithm("kmeans", KmeansSettings, Lloyd)
+KMEANS = learning_algorithm("kmeans", KmeansSettings, Lloyd, NoisyLloyd)
 """Divides the rows of all sites into clusters by k-means, as if the rows were in one place."""

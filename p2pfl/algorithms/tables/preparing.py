@@ -33,6 +33,7 @@ from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.sums.engine import table_algorithm
 from p2pfl.rounds.sums.method import Question, TableSettings, Told
+from p2pfl.rounds.sums.noisy import BoundedMethod
 
 __all__ = ["PreparedMethod", "TableLearner", "Wanted", "learning_algorithm"]
 
@@ -329,10 +330,15 @@ def _varying(features: list[Feature], counts: Mapping[str, list[int]], least: in
     return kept
 
 
-def learning_algorithm(name: str, settings: type[TableSettings], learner: Callable[[Any], TableLearner]) -> Algorithm:
-    """Declare a method that learns from tables. `learner` makes it from its settings."""
+def learning_algorithm(
+    name: str,
+    settings: type[TableSettings],
+    learner: Callable[[Any], TableLearner],
+    noisy: Callable[[SeatContext], BoundedMethod] | None = None,
+) -> Algorithm:
+    """Declare a method that learns from tables. `learner` makes it from its settings; see `table_algorithm`."""
 
     def method(context: SeatContext) -> PreparedMethod:
         return PreparedMethod(learner(context.settings), context.settings, context.data, context.learner.seed)
 
-    return table_algorithm(name, settings, method)
+    return table_algorithm(name, settings, method, noisy)

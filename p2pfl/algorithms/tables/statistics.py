@@ -18,6 +18,7 @@ from itertools import pairwise
 
 import msgspec
 
+from p2pfl.algorithms.tables.noisy.statistics import NoisyStatistics
 from p2pfl.algorithms.tables.publishing import (
     column_notes,
     compare_groups,
@@ -188,6 +189,8 @@ def _with_sites(result: Statistics, told: Sequence[Told]) -> Statistics:
     return result
 
 
-STATISTICS = table_algorithm("statistics", StatisticsSettings, lambda context: Describing(context.settings))
+STATISTICS = table_algorithm(
+    "statistics", StatisticsSettings, lambda context: Describing(context.settings), NoisyStatistics
+)
 """Describes the columns of all sites before anybody trains: counts, missing cells, means, quantiles, bins and
 correlations, also by group and by site. Small cells are hidden."""

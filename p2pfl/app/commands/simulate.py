@@ -282,8 +282,8 @@ def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoi
     display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
     tier = setup.former_tier if start.standing.former_tiers else setup.tier
     display.detail(f"training tier {tier}, computed by {compute!r}")
-    rows = exposure_notes(Terms(to_mapping(config)))
-    of_config = (code_notes(config), topology_notes(config), privacy_notes(config), rows, attack_notes(config))
+    shown = exposure_notes(Terms(to_mapping(config)))
+    of_config = (code_notes(config), topology_notes(config), privacy_notes(config), shown, attack_notes(config))
     for note in chain(*of_config, compression_notes(config), data_notes(setup), training_notes(setup)):
         display.line(f"note: {note}")
     for warning in setup.noise_warnings:

@@ -219,6 +219,10 @@ class Setup:
                 return self.model.layout.schema
         return ()
 
+    def data_of(self, seat: int) -> Shard | SiteTable | None:
+        """The examples or the table of a seat; None if it has neither, or if they are on another host."""
+        return self.tables.get(seat, self.shards.get(seat))
+
     def report(self) -> PrivacyReport | None:
         """The privacy budget that the seats have spent, if there is a bound."""
         return None if self.budgets is None else self.budgets.report()
@@ -331,7 +335,7 @@ class Setup:
         """The arguments for the roles of a seat; see `roles`."""
         account = None
         if self.budgets is not None:
-            account = self.budgets.account(seat, self.shards.get(seat), "" if journal is None else journal.run)
+            account = self.budgets.account(seat, self.data_of(seat), "" if journal is None else journal.run)
         context = SeatContext(
             seat,
             self.topology,
@@ -383,6 +387,8 @@ def topology_notes(config: Config[Any]) -> list[str]:
 
 def privacy_notes(config: Config[Any]) -> list[str]:
     """Notes about what others can learn from this node's updates, one line each; none if updates are hidden."""
+    if not config.privacy.plain and ALGORITHMS[config.course.name].of_tables:
+        return config.privacy.notes
     if not config.privacy.plain or getattr(config.course, "privacy", "plain") not in ("plain", MASKED):
         absences = absence_notes(config.course, config.privacy.mode, is_open=config.topology.open)
         return [*config.privacy.notes, *server_notes(config.course), *absences]
@@ -591,7 +597,7 @@ def _model(config: Config[Any], dataset: Dataset) -> Model:
 
 def _of_tables(config: Config[Any], course: Algorithm, topology: Schedule, tables: Mapping[int, SiteTable]) -> Setup:
     nothing = undivided("no examples", torch.empty(0, 0), torch.empty(0), ())
-    setup = Setup(config, course, topology, nothing, Model.empty(), {}, tables=tables)
+    setup = with_budgets(Setup(config, course, topology, nothing, Model.empty(), {}, tables=tables))
     setup.check()
     return setup
 

@@ -13,16 +13,19 @@ from p2pfl.app.course.config import Config
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import require
+from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.ledger import PrivacyLedger
+from p2pfl.privacy.noisy_sums import SumNoise
 from p2pfl.privacy.plan import Plan, Sampling, example_plan, plan_of, shared_plan
 from p2pfl.privacy.report import PrivacyReport, report_of
 from p2pfl.privacy.views import worst_mu
 from p2pfl.rounds.secure.session import distributed
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.sums.method import TableSettings
 from p2pfl.topology.schedule import Schedule
 
 __all__ = ["Budgets", "budgets_of", "minority_of", "noise_to_signal", "sampling_of"]
@@ -48,6 +51,7 @@ class Budgets:
     """The settings that describe the data to all sites."""
     unsafe: str = ""
     """The reason why only a simulation may run the course; empty if hosts may."""
+    of_tables: bool = False
 
     def kept(self, ledgers: HostLedgers) -> Budgets:
         """The same budgets with ledgers on disk. Raises ConfigError for noise that protects nobody."""
@@ -63,7 +67,7 @@ class Budgets:
         """The plan of a seat. An open course has further seats than `plans`."""
         return self.plans[seat if seat in self.plans else max(self.plans)]
 
-    def account(self, seat: int, shard: Shard | None, run: str) -> Account:
+    def account(self, seat: int, shard: Shard | SiteTable | None, run: str) -> Account:
         """The account of a node with the examples `shard`, or of a server without examples. Raises JournalError."""
         if seat not in self.accounts:
             account = Account(PrivacyLedger(f"seat {seat}"), self.plan(seat), run, owner=shard is not None)
@@ -83,7 +87,7 @@ class Budgets:
     def report(self) -> PrivacyReport | None:
         """The largest privacy loss of any seat so far; None on the host of a server that has no data to protect."""
         spending = [account for account in self.accounts.values() if account.releases]
-        return report_of(spending, self.person, self.public) if spending else None
+        return report_of(spending, self.person, self.public, of_tables=self.of_tables) if spending else None
 
 
 def sampling_of(shard: Shard, train: TrainSpec) -> Sampling:
@@ -148,13 +152,21 @@ def budgets_of(
     if samplings and dataset is not None:
         unsafe, minority = _unsafe_on_hosts(config, dataset), minority_of(dataset)
     warnings = _drowning(config, plans.values(), len(holders), numel, minority)
-    return Budgets(plans, person=config.data.person, warnings=warnings, public=public, unsafe=unsafe)
+    of_tables = isinstance(config.course, TableSettings)
+    return Budgets(
+        plans, person=config.data.person, warnings=warnings, public=public, unsafe=unsafe, of_tables=of_tables
+    )
 
 
 def _plans(
     config: Config[Any], topology: Schedule, holders: Collection[int], numel: int, samplings: Mapping[int, Sampling]
 ) -> dict[int, Plan]:
     spec, rounds = config.privacy, config.course.rounds
+    if isinstance(config.course, TableSettings):  # one charge pays for all sums
+        sums, once = SumNoise.of(spec, len(holders)), replace(spec, participations=1)
+        return dict.fromkeys(
+            range(topology.n), Plan(once, sums.multiplier, spec.delta_of(sums.sites), (), 1, sums.cost)
+        )
     if spec.mode == "ddp":
 
         def noise(multiplier: float) -> Distributed:

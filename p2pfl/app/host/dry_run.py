@@ -79,7 +79,7 @@ async def review_course(enrolment: Enrolment) -> Review:
 
 def _budget(options: NodeOptions, setup: Setup, seat: int) -> list[Breach]:
     """A warning if the rest of this site's privacy budget is not enough for the course; a refusal if for no round."""
-    if setup.budgets is None or seat not in setup.shards:
+    if setup.budgets is None or setup.data_of(seat) is None:
         return []
     noise = setup.config.privacy
     with options.ledgers.of_data(seat, create=False, unit=noise.unit) as ledger:

@@ -171,7 +171,7 @@ class RunOpener:
             kept = budgets.kept(self.options.ledgers)
             for sentence in self.options.ledgers.adopt_older():
                 self.display.line(sentence)
-            account, rounds = kept.account(seat, setup.shards.get(seat), run), setup.config.course.rounds
+            account, rounds = kept.account(seat, setup.data_of(seat), run), setup.config.course.rounds
             try:
                 if new:
                     refuse_spent(account, rounds)

@@ -225,7 +225,7 @@ class TrainerNode:
         if seat in setup.shards:
             self._display.detail(f"training is computed by {self._compute!r}")
         exposed: list[str] = []
-        if seat in setup.shards or seat in setup.tables:
+        if setup.data_of(seat) is not None:
             strangers = stranger_notes(setup.config.course, self._options.policies) if seat else []
             rows = exposure_notes(terms_of(setup.config))
             exposed = [*privacy_notes(setup.config), *strangers, *filterfalse(self._vetting.has_warned, rows)]
@@ -251,7 +251,7 @@ class TrainerNode:
 
     def _floors(self, enrolled: Enrolled) -> Floors:
         setup, mark = enrolled.setup, enrolled.kept.mark
-        adds = mark.seat in setup.shards or mark.seat in setup.tables
+        adds = setup.data_of(mark.seat) is not None
         return self._vetting.floors(terms_of(setup.config), mark.run) if adds else self._options.floors
 
     def _secret(self, enrolled: Enrolled) -> bytes:
@@ -337,6 +337,9 @@ class TrainerNode:
         found = result_figures(enrolled.setup.config.course.name, result)
         compare, seat = self._options.compare_alone, enrolled.kept.mark.seat
         found |= await asyncio.to_thread(table_verdict, enrolled.setup, found, compare, seat)
+        if (spent := enrolled.setup.report()) is not None:
+            found["privacy"] = asdict(spent)
+            self._display.line(str(spent))
         report_result(enrolled.kept, self._display, played, found)
 
     def _report(

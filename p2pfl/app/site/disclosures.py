@@ -75,7 +75,7 @@ def _masked(terms: Terms) -> str:
 def _counts(terms: Terms) -> str:
     if terms.family == "vertical":
         return "only the number"
-    if terms.noise.per_example:
+    if terms.noise.per_example and terms.family != "tables":
         return "only the number, which counts as public"
     if not terms.noise.plain or terms.family == "tables" or (terms.sums and terms.family == "gossip"):
         return ""
@@ -123,9 +123,13 @@ def _digests(terms: Terms) -> str:
     return "yes" if certified else ""
 
 
+def _with_noise(terms: Terms) -> str:
+    return "yes" if terms.noise.plain else "with noise"
+
+
 def _masked_sums(terms: Terms) -> str:
     masked = (terms.family == "tables" and terms.sums) or terms.pooling == "masked"
-    return "yes" if masked or terms.pools or terms.partition.exchanges_sums else ""
+    return _with_noise(terms) if masked or terms.pools or terms.partition.exchanges_sums else ""
 
 
 def _neighbours(terms: Terms) -> str:
@@ -138,12 +142,12 @@ def _generators(terms: Terms) -> str:
 
 def _plain_sums(terms: Terms) -> str:
     if (terms.family == "tables" and not terms.sums) or terms.pooling == "plain":
-        return "yes"
+        return _with_noise(terms)
     return "only if fewer than three sites add" if terms.pools and not terms.sums else ""
 
 
 def _category_names(terms: Terms) -> str:
-    return "yes" if terms.family == "tables" else ""
+    return "yes" if terms.family == "tables" and terms.noise.plain else ""
 
 
 def _embeddings(terms: Terms) -> str:

@@ -12,11 +12,11 @@ from typing import Literal
 
 from p2pfl.app.site.terms import Terms
 
-__all__ = ["DECLARED", "Exposure", "exposure_notes", "exposures", "method_exposure"]
+__all__ = ["DECLARED", "RowExposure", "exposure_notes", "exposures", "method_exposure"]
 
 
 @dataclass(frozen=True, slots=True)
-class Exposure:
+class RowExposure:
     """One way in which a course can show single rows."""
 
     by: Literal["totals", "differences", "cheating"]
@@ -38,45 +38,45 @@ class Exposure:
 
 
 _NOISE = "for a course with noise, which p2pfl init --epsilon writes"
-_STEERING = Exposure("cheating", "whoever adds the sums sees small counts, and can get single rows if it cheats")
-_TREES = Exposure(
+_STEERING = RowExposure("cheating", "whoever adds the sums sees small counts, and can get single rows if it cheats")
+_TREES = RowExposure(
     "totals",
     "whoever adds the sums sees single rows, in spite of masks: their label, and the range of each of their values",
     "for boost with noise, which p2pfl init --epsilon writes",
 )
-_RARE_PAIRS = Exposure(
+_RARE_PAIRS = RowExposure(
     "differences",
     "whoever adds the sums can work out single rows in which two rare values meet, unless a site's policy forbids it",
     guarded=True,
 )
-_COMMON_BASELINE = Exposure(
+_COMMON_BASELINE = RowExposure(
     "totals",
     "whoever adds the sums sees the times of single rows and whether they had the event, in spite of masks; with exact "
     "times, it can work out whole rows",
     'for course.baseline = "site"',
 )
-_UNKNOWN = Exposure("totals", "the method is code of the course's authors, and its totals may show single rows")
-_SPLITS = Exposure(
+_UNKNOWN = RowExposure("totals", "the method is code of the course's authors, and its totals may show single rows")
+_SPLITS = RowExposure(
     "totals",
     "seat 0 learns the range in which each value of single rows lies, which for a column with few values is the value; "
     "the other parties learn which rows mostly have the same label",
 )
-DECLARED: Mapping[str, Exposure] = {
+DECLARED: Mapping[str, RowExposure] = {
     "boost": _TREES,
     "forest": _TREES,
-    "statistics": Exposure(
+    "statistics": RowExposure(
         "totals",
         "whoever adds the sums sees values of single rows, such as the extremes, in spite of masks; it can work out "
         "the numbers of a row that is the only one to have or to lack a value",
         _NOISE,
     ),
-    "kaplan-meier": Exposure(
+    "kaplan-meier": RowExposure(
         "totals",
         "whoever adds the sums sees single rows, in spite of masks: their time, their group, and whether they had the "
         "event",
         _NOISE,
     ),
-    "kmeans": Exposure(
+    "kmeans": RowExposure(
         "totals",
         "whoever adds the sums sees single rows, in spite of masks: those that are alone in a cluster, or alone in "
         "changing it",
@@ -84,7 +84,7 @@ DECLARED: Mapping[str, Exposure] = {
     ),
     "glm": _RARE_PAIRS,
     "cox": _RARE_PAIRS,
-    "vertical-logistic": Exposure(
+    "vertical-logistic": RowExposure(
         "totals",
         "seat 0 gets scores of single rows, each made of the row's values at another party; a score can come close to "
         "one of them, and with course.columns_per_score below 2, seat 0 can work out all of them",
@@ -92,15 +92,15 @@ DECLARED: Mapping[str, Exposure] = {
     ),
     "vertical-boost": _SPLITS,
     "vertical-forest": _SPLITS,
-    "vertical-statistics": Exposure(
+    "vertical-statistics": RowExposure(
         "cheating", "seat 0 gets counts by bin and label, and can read values of single rows if it cheats"
     ),
-    "fedgc": Exposure(
+    "fedgc": RowExposure(
         "totals",
         "the server and all other clients get embeddings of single rows, and can test which rows they are of",
         "for fedavg",
     ),
-    "fedsage": Exposure(
+    "fedsage": RowExposure(
         "totals",
         "the server and all clients get embeddings of single rows, and can send a generator whose gradient shows their "
         "features",
@@ -109,16 +109,16 @@ DECLARED: Mapping[str, Exposure] = {
 }
 """The methods that send other numbers about rows than a trained model, by name."""
 
-_PREPARATION = Exposure(
+_PREPARATION = RowExposure(
     "cheating", "a hub that prepares the data twice, with columns read in other ways, can work out single rows"
 )
-_VERDICT = Exposure(
+_VERDICT = RowExposure(
     "totals",
     "seat 0 sees the class and the score of single rows among those held out, unless a site's policy forbids it",
     guarded=True,
     spares_hub=True,
 )
-_NEIGHBOUR_SUMS = Exposure(
+_NEIGHBOUR_SUMS = RowExposure(
     "differences",
     "other sites get sums of the features of as few as two nodes, whose differences can show single rows",
     "to remove partition.edges",
@@ -126,7 +126,7 @@ _NEIGHBOUR_SUMS = Exposure(
 )
 
 
-def method_exposure(terms: Terms) -> Exposure | None:
+def method_exposure(terms: Terms) -> RowExposure | None:
     """The declaration of the course's method. None: it sends only trained models, or noise protects each row."""
     if terms.family != "tables":
         return DECLARED.get(terms.algorithm)
@@ -138,7 +138,7 @@ def method_exposure(terms: Terms) -> Exposure | None:
     )
 
 
-def exposures(terms: Terms, *, strict: bool = False) -> list[Exposure]:
+def exposures(terms: Terms, *, strict: bool = False) -> list[RowExposure]:
     """All ways in which a course can show single rows. `strict`: at a site whose policy forbids that."""
     method = method_exposure(terms)
     parts = {

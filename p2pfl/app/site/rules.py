@@ -215,7 +215,9 @@ def _table_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
             "the hub for more sites, or change the rule",
         )
     sums = terms.setting("rounds", 0)
-    if terms.algorithm in ("boost", "forest"):  # a sum for each level, three to prepare, and two for the metrics
+    if not terms.noise.plain:  # a sum for each tree, and four more; no other method has more than twelve
+        sums = sums + 4 if terms.algorithm == "boost" else 12
+    elif terms.algorithm in ("boost", "forest"):  # a sum for each level, three to prepare, and two for the metrics
         sums = sums * terms.setting("depth", 1) + 5
     if terms.sums and 0 < policy.sessions_per_hour < sums:
         yield Breach(
@@ -266,7 +268,11 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     for rule in (*rules, *([limit] if limited else policy.epsilon_rules)):
         if terms.noise.plain:
             cause = "privacy.mode of the course is 'plain', which adds no noise; "
-            fix = "take part only in trainings" if terms.family == "tables" else "ask the hub for 'ddp' or 'ldp'"
+            fix = (
+                "ask the hub for a course of p2pfl init --epsilon"
+                if terms.family == "tables"
+                else "ask the hub for 'ddp' or 'ldp'"
+            )
             cause += _NO_TORCH if site.without_torch else fix
         elif rule not in (_NOISE, limit):
             cause = f"privacy.unit of the course is {terms.noise.unit!r}, whose epsilon does not count against that "

@@ -85,7 +85,7 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
 
 def _of_tables(terms: Terms, site: SiteFacts) -> Iterator[str]:
     yield "In each round, a site sends counts and sums over its rows. They are called its update."
-    hidden = ", in which counts below min_rows are hidden" * (terms.algorithm == "statistics")
+    hidden = ", in which counts below min_rows are hidden" * (terms.algorithm == "statistics" and terms.noise.plain)
     yield f"Every node that takes part gets the result{hidden}."
     if not site.trains:
         yield "This site has no rows in the course. It adds the sums of others."
@@ -94,6 +94,8 @@ def _of_tables(terms: Terms, site: SiteFacts) -> Iterator[str]:
     else:
         unit = "persons" if site.person else "rows"
         yield f"All {site.rows:,} {unit} of this site would be used, with these columns: {_listed(site.columns or ())}."
+    if not terms.noise.plain:
+        yield "Only the columns that the course lists are used, and only the values that it lists are told apart."
 
 
 def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
@@ -149,7 +151,8 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
     if terms.noise.per_example:
         if not terms.noise.epsilon:
             yield f"The course sets no privacy.epsilon, so that of {_unit(terms)} depends on the data and the model."
-        yield "The noise does not hide what this site's rows have in common, or how many they are."
+        number = ", or how many they are" * (terms.family != "tables")
+        yield f"The noise does not hide what this site's rows have in common{number}."
     yield from (f"Note: {note}." for note in notes)
     yield "Links are encrypted, so nobody else on the network can read anything."
 

@@ -69,10 +69,12 @@ class Display:
     @property
     def can_ask(self) -> bool:
         """Whether somebody can answer a question: the command runs in the foreground of a terminal."""
-        try:
-            return self.is_terminal and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-        except (AttributeError, OSError, ValueError):  # no input, or no terminal
+        if not (self.is_terminal and sys.stdin and sys.stdin.isatty()):
             return False
+        try:
+            return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+        except OSError:  # a terminal without job control has no background
+            return True
 
     async def confirm(self, question: str) -> bool:
         """Ask for yes or no; anything else is no. Links and Ctrl-C keep working meanwhile."""

@@ -78,6 +78,9 @@ class Verdict:
             return
         names = _NAMES if quality.rare is None else _NAMES | {"rare_recall": f"recall of {_rare(quality, classes)}"}
         guessed = {name: f" (guessing {_number(value)})" for name, value in quality.guessing.items()}
+        if quality.interval is not None:
+            low, high = map(_number, quality.interval)
+            guessed[quality.by] = f" (95 % interval {low} to {high}; {guessed[quality.by].removeprefix(' (')}"
         values = [f"{names.get(name, name)} {_number(v)}{guessed.get(name, '')}" for name, v in quality.metrics.items()]
         kind = "training row" if self.on_training_rows else "held-out row"
         rows = f"{counted(quality.rows, kind)} {self.scope}".rstrip()
@@ -106,7 +109,7 @@ class Verdict:
         if self.divergence:
             yield f"{WARNING}training has diverged: {self.divergence}; lower train.lr"
         if quality is not None and self.cause:
-            how = "not clearly" if quality.lead > 0 else "no"
+            how = "not clearly" if quality.lead > -quality.chance * (quality.interval is not None) else "no"
             yield f"{WARNING}the model is {how} better than guessing: {self.cause}"
         elif quality is not None and (recall := quality.metrics.get("rare_recall", 1.0)) < _LOW_RECALL:
             yield (

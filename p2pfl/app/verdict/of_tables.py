@@ -24,6 +24,7 @@ from p2pfl.learn.columns.shown import ForestPlot
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.evaluation.predictions import lead_of
 from p2pfl.learn.evaluation.totals import Quality
+from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.sums.engine import TableNode
 from p2pfl.rounds.sums.method import run_alone
 
@@ -34,6 +35,8 @@ __all__ = ["table_verdict"]
 _MAX_WORK, _MAX_TRIAL_WORK = 1e8, 1e7
 _SITE_WORK = 20_000  # a round costs as much as so many cells, however small the table is
 _NEWTON_STEPS = 10
+_OF_NOISE = ("rounds", "depth", "bins", "lr")
+_LESS_NOISE = "raise privacy.epsilon, or bring more rows"
 _UNKNOWN_CLASS = -30.0  # the logit of a class that a site has too few rows of
 
 
@@ -64,11 +67,17 @@ class _TableJudge:
         return bool(getattr(self.model, "holdout", 0))
 
     @property
+    def _more_held_out(self) -> str:
+        return ", or raise course.holdout" * self._holds_out
+
+    @property
     def _has_intervals(self) -> bool:
         return bool(_widths(self.model))
 
     def verdict(self, classes: int) -> Verdict:
-        quality = self.model.quality
+        quality, noisy = self.model.quality, not self.setup.config.privacy.plain
+        if quality is None and noisy:
+            return Verdict(scope=f"the noise drowns the measured rows; {_LESS_NOISE}{self._more_held_out}")
         if quality is None:
             mend = "raise course.holdout" if hasattr(self.model, "holdout") else "add rows"
             return Verdict(scope=f"the sites have no rows to measure the model on; {mend}")
@@ -81,7 +90,7 @@ class _TableJudge:
             notes.append("course.patience chose the trees by these rows, so the metrics may be slightly too good")
         return Verdict(
             quality=quality,
-            scope=f"pooled over {counted(self.model.design.site_count, 'site')}",
+            scope=f"pooled over {counted(self.model.design.site_count, 'site')}{', with noise' * noisy}",
             on_training_rows=not self._holds_out,
             cause=self._cause(quality),
             comparison=comparison,
@@ -92,10 +101,12 @@ class _TableJudge:
         """The likely reason why the model is not clearly better than guessing; empty if it is better."""
         if quality.lead > quality.chance:
             return ""
+        if not self.setup.config.privacy.plain:
+            return f"the noise may hide what it has learned; {_LESS_NOISE}{self._more_held_out}"
         if quality.guessing[quality.by] == (quality.by == "accuracy"):
             return "all measured rows have the same label"
         if quality.lead > 0 and quality.rows < FEW_ROWS:
-            return f"there are too few rows to tell; bring more rows{', or raise course.holdout' * self._holds_out}"
+            return f"there are too few rows to tell; bring more rows{self._more_held_out}"
         return "the columns may say little about the label; check data.label, and look at them with statistics"
 
     def _compared(self, quality: Quality) -> tuple[Comparison, list[str]]:
@@ -136,11 +147,14 @@ class _TableJudge:
     def _alone(self, seat: int, table: SiteTable) -> TableModel:
         """The model from these rows only. It holds out more of them only if it must stop early."""
         config = self.setup.config
+        if not config.privacy.plain:  # alone, a site needs no noise, and none of the settings that suit it
+            usual = {name: getattr(type(config.course)(), name) for name in _OF_NOISE if hasattr(config.course, name)}
+            config = replace(config, privacy=PrivacySpec(), course=replace(config.course, **usual))
         if getattr(config.course, "patience", 0):
             config = replace(config, seed=config.seed + 1)
         elif self._holds_out:
             config = replace(config, course=replace(config.course, holdout=0.0))
-        roles = replace(self.setup, config=config).roles(seat, Inline())
+        roles = replace(self.setup, config=config, budgets=None).roles(seat, Inline())
         method = next(role.method for role in roles if isinstance(role, TableNode))
         return msgspec.json.decode(run_alone(method, [table]), type=type(self.model))
 

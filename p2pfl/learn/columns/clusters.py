@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -11,8 +12,9 @@ from p2pfl.learn.columns.results import TableModel, csv_file
 from p2pfl.learn.columns.shown import ShownResult, TextTable, worded
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
 
-__all__ = ["Clusters", "nearest", "points_of"]
+__all__ = ["Clusters", "first_centres", "nearest", "points_of"]
 
+_SPREAD = 0.2  # of the first centres, in deviations
 _BLOCK = 1 << 14  # rows
 
 
@@ -27,6 +29,13 @@ def points_of(design: Design, table: SiteTable) -> Numbers:
     """(rows, terms) The standardised rows. A missing number is at the mean."""
     means, deviations = _scales(design)
     return np.nan_to_num((design.matrix(table) - means) / deviations, copy=False)
+
+
+def first_centres(design: Design, starts: int, clusters: int) -> list[list[list[float]]]:
+    """The seeded centres of each start. The flags of a column share a total of about 1."""
+    draws = Random(design.seed)
+    middle = [1 / len(each.values) if each.values else 0.0 for each in design.features for _ in each.terms()]
+    return [[[at + _SPREAD * (draws.random() - 0.5) for at in middle] for _ in range(clusters)] for _ in range(starts)]
 
 
 def nearest(points: Numbers, centres: Numbers) -> Counts:

@@ -27,10 +27,17 @@ def _shown(result: Statistics) -> ShownResult:
     rows, sites = result.rows[0], result.site_count
     least, by = result.min_rows, f", by {result.by}" * bool(result.by)
     legend = f"<{least} stands for 1 to {least - 1} rows. A value is hidden if it would give such a count away."
+    if result.margin is not None:
+        legend = (
+            f"Noise moves the count of a category by up to {result.margin:,.0f}, and a mean by its margin, in 95 % "
+        )
+        legend += "of runs. Bins, quantiles and deviations are rougher. Numbers beyond their range count as its end."
+    elif least <= 1:
+        legend = "No small count is hidden."
     tables = (_groups(result), _numbers(result), *_parts(result), _separation(result), _pairs(result), _sites(result))
     return ShownResult(
         f"{rows:,} row{'s' * (rows != 1)} of {sites:,} site{'s' * (sites != 1)}{by}",
-        legend if least > 1 else "No small count is hidden.",
+        legend,
         result.notes,
         [_without_empty_columns(each) for each in tables if each.rows],
     )
@@ -56,6 +63,8 @@ def _numbers(result: Statistics) -> TextTable:
         for group, name in enumerate(_group_names(result)):
             missing, deviation = column.parts[-1].counts[group], column.deviation[group]
             mean = "" if missing == result.rows[group] else _value(column, column.mean[group], deviation) or HIDDEN
+            if column.margin and (margin := column.margin[group]) is not None:
+                mean += f" ± {worded(float(f'{margin:.2g}'))}"
             rows.append(
                 [
                     "" if group else column.name,

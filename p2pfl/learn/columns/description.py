@@ -52,6 +52,8 @@ class ColumnStatistics(Struct, kw_only=True):
     """The second group's mean minus the first's, over the root of their mean variance. With more groups, the largest
     such difference."""
     information_value: float | None = None
+    margin: list[float | None] = []
+    """With noise: it has moved each mean by at most this, with a probability of 95 %."""
 
 
 class SiteFigures(Struct, kw_only=True):
@@ -89,6 +91,8 @@ class Statistics(Struct, kw_only=True):
     """By group: Pearson's coefficient for each pair, over the rows that have both values."""
     sites: list[SiteStatistics] = []
     notes: list[str] = []
+    margin: float | None = None
+    """With noise: it has moved the count of a category by at most this, with a probability of 95 %."""
 
     def __post_init__(self) -> None:
         """A result may come from a peer or a file, so the lengths of its lists are checked."""
@@ -96,6 +100,7 @@ class Statistics(Struct, kw_only=True):
         by_group: list[Sized] = [self.rows, self.correlations]
         by_group += (part.counts for column in self.columns for part in column.parts)
         by_group += (each for own in numbers for each in (own.zeros, own.mean, own.deviation, own.quantiles))
+        by_group += (own.margin for own in numbers if own.margin)
         lengths: list[tuple[Sequence[Sized], int]] = [
             (by_group, 1 + len(self.groups)),
             ([each for column in numbers for each in column.quantiles], len(QUANTILES)),

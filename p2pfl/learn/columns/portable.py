@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.learn.columns.site_table import Numbers
 
-__all__ = ["combined", "gram", "portable_exp", "portable_log", "swept"]
+__all__ = ["combined", "gram", "portable_exp", "portable_log", "product", "root_of", "swept"]
 
 _LN2_HIGH, _LN2_LOW = 2977044471 / (1 << 32), 1.9082149292705877e-10  # the first has an exact product with exponents
 _BLOCK = 1024  # rows that fit into the cache
@@ -44,6 +44,26 @@ def portable_log(values: ArrayLike) -> Numbers:
 def combined(matrix: Numbers, factors: ArrayLike) -> Numbers:
     """`matrix @ factors`."""
     return np.asarray((np.ascontiguousarray(matrix) * np.asarray(factors)).sum(1))
+
+
+def product(left: Numbers, right: Numbers) -> Numbers:
+    """`left @ right`."""
+    return np.array([combined(right.T, row) for row in left])
+
+
+def root_of(matrix: Numbers) -> Numbers | None:
+    """The lower triangle L with `L @ L.T == matrix`, by Cholesky's method; None unless the matrix is positive definite.
+
+    >>> root_of(np.array([[4.0, 2.0], [2.0, 10.0]])).tolist(), root_of(np.array([[1.0, 2.0], [2.0, 1.0]]))
+    ([[2.0, 0.0], [1.0, 3.0]], None)
+    """
+    work, root = matrix.copy(), np.zeros_like(matrix)
+    for place in range(len(work)):
+        if not work[place, place] > 0:
+            return None
+        root[place:, place] = work[place:, place] / math.sqrt(work[place, place])
+        work -= root[:, place, None] * root[:, place]
+    return root
 
 
 def gram(matrix: Numbers, weights: Numbers) -> Numbers:

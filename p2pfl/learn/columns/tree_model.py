@@ -22,6 +22,7 @@ __all__ = ["MAX_DEPTH", "GrownTrees", "TreeEnsemble", "TreeTask"]
 MAX_DEPTH = 16
 _LEAST_SHARE = 1e-6  # of a class, if no tree of a forest votes for it
 _LARGEST = 1e30
+_DRAWN = "The splits were drawn, so they tell nothing about the importance of columns."
 
 
 class TreeTask(Struct, kw_only=True):
@@ -101,6 +102,8 @@ class TreeEnsemble(TableModel, kw_only=True):
     rounds: list[GrownTrees]
     grown: int
     """The trees that were grown for each output. With `patience`, the last of them are not kept."""
+    drawn: bool = False
+    """Whether the splits were drawn, as in a course with noise. They then have no gains."""
 
     def __post_init__(self) -> None:
         outputs, layout = self.task.objective.outputs, layout_of(self.design)
@@ -148,12 +151,12 @@ class TreeEnsemble(TableModel, kw_only=True):
         notes = [*design.notes]
         if kept < self.grown:
             notes.append(f"{self.grown - kept:,} more were grown, but did not lower the loss on held-out rows")
-        if not any(shares.values()):
+        if not (self.drawn or any(shares.values())):
             notes.append("no tree has a split, so all rows get one prediction; add rows, or lower course.min_rows")
-        rows = [[name, f"{100 * share:.1f} %"] for name, share in shares.items()]
+        rows = [[name, f"{100 * share:.1f} %"] for name, share in shares.items() if not self.drawn]
         return ShownResult(
             f"{trees}{each}, from {design.rows:,} rows of {design.site_count} site{'s' * (design.site_count != 1)}",
-            "Importance is a column's share in the gain of all splits.",
+            _DRAWN if self.drawn else "Importance is a column's share in the gain of all splits.",
             notes,
             [TextTable("Importance of all columns", ["column", "importance"], rows)] if len(rows) > MAX_BARS else [],
             [Bars("Importance of columns", shares)] if any(shares.values()) else [],
@@ -167,9 +170,10 @@ class TreeEnsemble(TableModel, kw_only=True):
             nodes = each.nodes(layout, outputs)
             numbers = np.array([each.values, each.gains, each.weights]) * [[step], [step * step], [1]]
             trees += [xgboost_tree(self.design, nodes, root, numbers) for root in range(nodes.roots)]
+        ranked = {} if self.drawn else {"importance.csv": csv_file(["column", "importance"], self.importance().items())}
         return {
             "model.json": xgboost_model(
                 self.design, trees, "squared" if self.averaged else task.objective.loss, outputs, base
             ),
-            "importance.csv": csv_file(["column", "importance"], self.importance().items()),
+            **ranked,
         }

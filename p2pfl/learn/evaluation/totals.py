@@ -43,6 +43,8 @@ class Quality:
     """A model that knows nothing can be this much better than guessing, by luck: about two standard errors."""
     rare: int | None = None
     """The rarest class, if it is rare."""
+    interval: tuple[float, float] | None = None
+    """The 95 % interval of the metric `by`, if it is known."""
 
     @property
     def lead(self) -> float:
@@ -55,7 +57,7 @@ class Quality:
     def is_sound(self, classes: int, *, risks: bool = False) -> bool:
         """Whether metrics from a peer can be those of a model with so many classes, or of one that predicts `risks`."""
         names, by = (METRICS, ("accuracy", "auc") if classes else ("rmse",)) if not risks else (_OF_RISKS, _OF_RISKS)
-        values = (*self.metrics.values(), *self.guessing.values(), self.chance)
+        values = (*self.metrics.values(), *self.guessing.values(), self.chance, *(self.interval or ()))
         known = {*self.metrics, *self.guessing} <= names and self.by in by and self.by in self.guessing
         rare = "rare_recall" not in self.metrics if self.rare is None else 0 <= self.rare < classes
         return known and rare and self.rows > 0 and all(map(math.isfinite, values))

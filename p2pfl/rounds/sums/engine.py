@@ -23,10 +23,13 @@ from p2pfl.errors import (
     require,
 )
 from p2pfl.journal.state import State
+from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.noise import source_of
+from p2pfl.privacy.noisy_sums import SumNoise
 from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand, Total
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.durable import RoundStore
@@ -36,6 +39,7 @@ from p2pfl.rounds.sums.contributor import Contributor, SumDesk, SumRules
 from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.rounds.sums.messages import ResultTaken, TakeResult, bulk, bytes_of
 from p2pfl.rounds.sums.method import Question, RecallingMethod, TableMethod, TableSettings, Told
+from p2pfl.rounds.sums.noisy import BoundedMethod, NoisyAnswers, NoisyMethod
 from p2pfl.text import one_line
 from p2pfl.topology.graph import Topology
 
@@ -60,7 +64,7 @@ class TableNode(SumDesk):
         self._adders = self._seats if graph.family == _PEERS else range(1)
         self._settings: TableSettings = context.settings
         self._table, self._floors = context.table, context.floors or Floors()
-        self._store = RoundStore(context.journal)
+        self._store, self._account, self._seed = RoundStore(context.journal), context.account, context.learner.seed
         self.method = method
         self._round, self._question = 0, method.start()
         self.result = b""
@@ -116,9 +120,12 @@ class TableNode(SumDesk):
         table = replace(table, place=place, min_rows=floors.min_rows, strict=floors.forbids_single_rows)
         size = _WORK * len(table) * len(table.columns)
         recalling = method if isinstance(method, RecallingMethod) else None
+        noisy = self._noisy_answers(node, table)
 
         async def answer(question: bytes) -> Summand:
             with self._answering(node, question) as content:
+                if noisy is not None:
+                    return await noisy.answer(contributor.history, content)
                 if recalling is not None:
                     return await offload(size, recalling.answer_from, contributor.history, content, table)
                 return await offload(size, method.answer, content, table)
@@ -127,11 +134,18 @@ class TableNode(SumDesk):
             with self._answering(node, question) as content:
                 return await offload(size, method.tell, content, table, floors.min_rows)
 
-        rules = SumRules(may_ask, partial(self._check, node), floors, table.units)
+        rules = SumRules(may_ask, partial(self._check, node), floors, None if noisy else table.units)
         contributor = Contributor(self._store.run, _TOPIC, node.transport.signer, rules, answer, tell)
         if self._store.journal is not None:
             contributor.remember_in(self._store.journal, table.digest())
         contributor.serve(node)
+
+    def _noisy_answers(self, node: Node, table: SiteTable) -> NoisyAnswers | None:
+        if not isinstance(self.method, NoisyMethod):
+            return None
+        assert self._account is not None, "a course with noise has budgets"
+        source = source_of(self._account.plan.spec.deterministic_noise, self._seed, "sums", self._seat)
+        return NoisyAnswers(self.method, table, self._account, self._store.journal, node.transport.signer, source)
 
     @contextmanager
     def _answering(self, node: Node, question: bytes) -> Iterator[bytes]:
@@ -255,15 +269,24 @@ def _needs(topology: Topology) -> str | None:
 
 
 def table_algorithm(
-    name: str, settings: type[TableSettings], method: Callable[[SeatContext], TableMethod]
+    name: str,
+    settings: type[TableSettings],
+    method: Callable[[SeatContext], TableMethod],
+    noisy: Callable[[SeatContext], BoundedMethod] | None = None,
 ) -> Algorithm:
-    """Declare a method on tables. `method` makes it for a seat."""
+    """Declare a method on tables. `method` makes it for a seat, and `noisy` does in a course with [privacy]."""
 
     def holders(context: SeatContext) -> Sequence[int]:
         return algorithm.holders(context.topology.union, context.settings)
 
+    def chosen(context: SeatContext) -> TableMethod:
+        if context.privacy.plain:
+            return method(context)
+        assert noisy is not None, "the compatibility table has checked it"
+        return NoisyMethod(noisy(context), SumNoise.of(context.privacy, len(holders(context))))
+
     def play(context: SeatContext) -> tuple[object, ...]:
-        return (TableNode(context, method(context), holders(context)),)
+        return (TableNode(context, chosen(context), holders(context)),)
 
     def check(context: SeatContext) -> None:
         given: TableSettings = context.settings
@@ -272,6 +295,7 @@ def table_algorithm(
             f"course.privacy is 'masked', which needs {MIN_MASKED} sites, but the course has {len(holders(context))}; "
             "raise topology.n, or set course.privacy to 'plain', with which whoever adds sees each site's sums",
         )
+        made = chosen(context)
         if context.table is not None:
             require(
                 context.table.units >= max(1, given.min_rows),
@@ -279,7 +303,10 @@ def table_algorithm(
                 f"{'rows' if context.table.persons is None else 'persons'}; "
                 "give it more rows, or run the course without this site",
             )
-            method(context).check(context.table)
+            made.check(context.table)
 
-    algorithm = Algorithm(name, settings, (TableNode,), play, _learners, "star", _needs, check=check, of_tables=True)
+    modes = () if noisy is None else ("ldp", "ddp")
+    algorithm = Algorithm(
+        name, settings, (TableNode,), play, _learners, "star", _needs, privacy=modes, check=check, of_tables=True
+    )
     return algorithm

@@ -24,6 +24,7 @@ __all__ = [
 ]  # fmt: skip
 
 _SMALLEST_P, _MAX_LOG = 1e-4, 709
+_ERRORS = {"model": "", "robust": "Errors are robust (HC0).", "noise": "Errors are robust, and include the noise."}
 _MODELS = {
     "binomial": ("logistic regression", "odds ratio"),
     "poisson": ("Poisson regression", "rate ratio"),
@@ -45,13 +46,16 @@ class Term(Struct, kw_only=True, omit_defaults=True):
 
 
 class Coefficient(Term, kw_only=True):
-    """A term with its estimate in the units of the table, its standard error, 95 % interval and two-sided p-value."""
+    """A term with its estimate in the units of the table, its standard error, 95 % interval and two-sided p-value.
+
+    Those four are None if the noise of a private course is too large for them.
+    """
 
     estimate: float
-    error: float
-    low: float
-    high: float
-    p: float
+    error: float | None
+    low: float | None
+    high: float | None
+    p: float | None
 
 
 def check_terms(terms: Sequence[Term], design: Design) -> None:
@@ -112,9 +116,9 @@ class _Regression(TableModel, kw_only=True):
     design: Design
     coefficients: list[Coefficient]
     rows: int
-    dropped: int
-    """The rows with a missing cell, or with a weight of 0."""
-    deviance: float
+    dropped: int | None
+    """The rows with a missing cell, or with a weight of 0. A course with noise has neither this nor the deviance."""
+    deviance: float | None
     """For `cox`, -2 times the logarithm of the partial likelihood."""
     notes: list[str]
 
@@ -129,7 +133,8 @@ class _Regression(TableModel, kw_only=True):
         raise NotImplementedError
 
     def _values(self, each: Coefficient) -> list[float]:
-        values = [each.estimate, each.low, each.high]
+        """The estimate and, if it has one, its interval, as ratios if the model has them."""
+        values = [value for value in (each.estimate, each.low, each.high) if value is not None]
         return np.where(np.array(values) > _MAX_LOG, np.inf, portable_exp(values)).tolist() if self.ratio else values
 
     def _linear(self, table: SiteTable) -> Numbers:
@@ -139,6 +144,10 @@ class _Regression(TableModel, kw_only=True):
     def _shown(self, model: str, legend: str) -> ShownResult:
         lines, estimates = [], []
         for each in self.coefficients:
+            if each.low is None or each.high is None or each.p is None:
+                ratio = [worded(self._values(each)[0])] * bool(self.ratio)
+                lines.append([each.name, worded(each.estimate), "", *ratio, "none", ""])
+                continue
             value, low, high = self._values(each)
             middle, lower, upper = (worded(end, (high - low) / 2) for end in (value, low, high))
             interval = [*[middle] * bool(self.ratio), f"{lower} to {upper}"]
@@ -150,10 +159,12 @@ class _Regression(TableModel, kw_only=True):
         references = [term for each in self.design.features if each.name in flagged for term in each.terms()[:1]]
         if references := references + ["site 1"] * bool(self._of_kind("site")):
             legend = f"{legend} Categories are compared with {', '.join(references)}.".strip()
-        rows = f"{self.rows:,} rows of {self.design.site_count} sites, {self.dropped:,} dropped"
+        rows = f"{self.rows:,} rows of {self.design.site_count} sites"
+        if self.dropped is not None and self.deviance is not None:
+            rows += f", {self.dropped:,} dropped; deviance {worded(self.deviance, self.deviance / 1e5)}"
         axis = self.ratio or f"change of {event_of(self.design)}"
         return ShownResult(
-            f"{model} of {event_of(self.design)}: {rows}; deviance {worded(self.deviance, self.deviance / 1e5)}",
+            f"{model} of {event_of(self.design)}: {rows}",
             f"Each estimate is for one unit of its column. {legend}".strip(),
             [*self.design.notes, *self.notes],
             [TextTable("Estimates", columns, lines)],
@@ -168,7 +179,15 @@ class _Regression(TableModel, kw_only=True):
         ratio = self.ratio.replace(" ", "_")
         ratios = [ratio, f"{ratio}_low", f"{ratio}_high"] * bool(ratio)
         rows = (
-            [each.name, each.estimate, each.error, each.low, each.high, each.p, *self._values(each)[: len(ratios)]]
+            [
+                each.name,
+                each.estimate,
+                each.error,
+                each.low,
+                each.high,
+                each.p,
+                *[*self._values(each), None, None][: len(ratios)],
+            ]
             for each in self.coefficients
         )
         return {"coefficients.csv": csv_file(["term", "estimate", "error", "low", "high", "p", *ratios], rows)}
@@ -178,7 +197,7 @@ class GlmResult(_Regression, kw_only=True):
     """The result of `glm`. With two classes, the second of the design's label counts as 1."""
 
     family: Family
-    errors: Literal["model", "robust"]
+    errors: Literal["model", "robust", "noise"]
 
     @property
     def ratio(self) -> str:
@@ -187,7 +206,7 @@ class GlmResult(_Regression, kw_only=True):
 
     def shown(self) -> ShownResult:
         """The table of estimates, and their forest plot."""
-        return self._shown(_MODELS[self.family][0], "Errors are robust (HC0)." * (self.errors == "robust"))
+        return self._shown(_MODELS[self.family][0], _ERRORS[self.errors])
 
     def scores(self, table: SiteTable) -> Numbers:
         """Logits or expected values. The table also needs the column of offsets, if the model has one."""

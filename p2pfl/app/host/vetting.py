@@ -24,6 +24,7 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.app.site.terms_page import terms_page
 from p2pfl.app.status.sent import SentRecord
 from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.questions import can_ask, confirm
 from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
 from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
@@ -63,11 +64,11 @@ class Vetting:
     async def ask_user(self, terms: Terms, site: SiteFacts) -> None:
         """On a terminal, ask before this site joins a course that shows single rows. Raises PolicyError for a no."""
         shown = [breach.sentence for breach in single_rows(self.options, terms, site)]
-        if not shown or site.own_course or self.options.search or not self.display.can_ask:
+        if not shown or site.own_course or self.options.search or not can_ask(self.display):
             return
         for sentence in shown:
             self._warn(sentence)
-        if not await self.display.confirm("Take part all the same?"):
+        if not await confirm(self.display, "Take part all the same?"):
             raise PolicyError("this site has not joined; --single-rows joins without the question", ("single_rows",))
 
     def has_warned(self, note: str) -> bool:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
-import select
 import sys
 import time
 from collections import deque
@@ -31,7 +29,6 @@ __all__ = ["Display", "plain_console", "spread_table", "table", "writing"]
 
 log = logging.getLogger("p2pfl.app")
 _WIDE = 240
-_POLL_SECONDS = 0.05
 _MAX_EARLY = 1000  # lines that wait for the log of a run
 
 
@@ -65,23 +62,6 @@ class Display:
     def is_terminal(self) -> bool:
         """Whether people see the text on a terminal, so that nothing stores it."""
         return self._console.is_terminal and self._human
-
-    @property
-    def can_ask(self) -> bool:
-        """Whether somebody can answer a question: the command runs in the foreground of a terminal."""
-        if not (self.is_terminal and sys.stdin and sys.stdin.isatty()):
-            return False
-        try:
-            return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-        except OSError:  # a terminal without job control has no background
-            return True
-
-    async def confirm(self, question: str) -> bool:
-        """Ask for yes or no; anything else is no. Links and Ctrl-C keep working meanwhile."""
-        self.line(f"{question} Type yes or no, and press Enter.")
-        while not select.select([sys.stdin], [], [], 0)[0]:  # noqa: ASYNC110 - uvloop's readers would unblock the terminal
-            await asyncio.sleep(_POLL_SECONDS)
-        return sys.stdin.readline().strip().lower() in ("y", "yes")
 
     @cached_property
     def _progress(self) -> Progress:

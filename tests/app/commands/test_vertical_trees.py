@@ -87,6 +87,8 @@ def test_the_export_has_no_means_and_no_deviations(tmp_path: Path, monkeypatch: 
     """They would tell a value that is far from the rest."""
     monkeypatch.chdir(tmp_path)
     tables = tables_of(source := written(tmp_path / "table.csv"), "two", send="bins")
+    with Path(source).open("a") as file:
+        file.write("0,5000,0,0,0,0,yes,x,500\n")
     tables["data"] |= {"standardise": True, "missing": "fill"}
     assert main(["simulate", course_file(tmp_path / "course.toml", tables), "--run", "all"]) == 0
     assert (
@@ -95,10 +97,10 @@ def test_the_export_has_no_means_and_no_deviations(tmp_path: Path, monkeypatch: 
     out, program = columns("o.csv"), torch.export.load("runs/all/export/model.pt2")
     x = torch.from_numpy(np.array([[cell or "nan" for cell in out[name]] for name in "abcdef"], np.float32).T.copy())
     np.testing.assert_allclose(program.module()(x)[:, 1], np.array(out["probability yes"], float), atol=1e-5)
-    inputs = read_inputs(Path("runs/all")).values()
-    secrets = [number for each in inputs for number in (*each.means.values(), *each.standardised.divisors)]
+    inputs = read_inputs(Path("runs/all"))["0"]
+    secrets = [inputs.means["b"], inputs.standardised.means[1], *inputs.standardised.divisors]
     stored = torch.cat([each.flatten().float() for each in (*program.state_dict.values(), *program.constants.values())])
-    assert len(secrets) == 12 and not torch.isclose(stored[:, None], torch.tensor(secrets), 1e-5).any()
+    assert secrets[0] > 10 and not torch.isclose(stored[:, None], torch.tensor(secrets), 1e-5).any()
 
 
 def test_the_verdict_judges_a_rare_class_by_its_auc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

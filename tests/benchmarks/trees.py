@@ -50,7 +50,7 @@ def compare(folder: Path, title: str, copies: int) -> None:
     report = simulate(setup)
     seconds, model, course = time.process_time() - began, model_of(report.result), setup.config.course
     design, own, new = model.design, table_of(training), table_of(test)
-    options = {"max_depth": course.depth, "nthread": 1, "tree_method": "hist", "eta": 0.1}
+    options = {"max_depth": course.depth or 6, "nthread": 1, "tree_method": "hist", "eta": 0.1}
     options |= {"objective": "reg:squarederror"} if name == "abalone" else {"objective": "binary:logistic"}
     options |= {"base_score": design.label.mean if name == "abalone" else 0.5}
     rounds = course.rounds

@@ -13,7 +13,7 @@ from typing import Literal
 from p2pfl.algorithms.tables.noisy.trees import NoisyBoost
 from p2pfl.algorithms.tables.preparing import learning_algorithm
 from p2pfl.algorithms.tables.tree_levels import TreeLearner, TreeRules
-from p2pfl.algorithms.tables.tree_sites import TreeSettings
+from p2pfl.algorithms.tables.tree_sites import USUAL_BINS, USUAL_DEPTH, TreeSettings
 from p2pfl.errors import require
 
 __all__ = ["BOOST", "RowBoostSettings"]
@@ -27,6 +27,12 @@ class RowBoostSettings(TreeSettings):
     rounds: int = 100
     """The number of trees; with more than two classes, for each class."""
     _: KW_ONLY
+    depth: int = 0
+    """The most splits from the root of a tree to a leaf. Each takes one sum. 0: up to 8, but only nodes with several
+    rows for each bin are summed; or 6, if `bins` is set."""
+    bins: int = 0
+    """The most bins into which the numbers of a column are sorted. Splits lie between two bins. 0: as many as suit the
+    rows of all sites; or 256, if `depth` is set."""
     lr: float = 0.1
     """The learning rate: the share of each tree that is added. With noise, six times this, and at most 1."""
     l2: float = 1.0
@@ -39,6 +45,9 @@ class RowBoostSettings(TreeSettings):
     """Stop when so many trees have not lowered the loss on the held-out rows, and keep the best number. 0: never."""
 
     def __post_init__(self) -> None:
+        if self.depth or self.bins:  # such a course keeps the hash and the trees that it had in earlier releases
+            object.__setattr__(self, "depth", self.depth or USUAL_DEPTH)
+            object.__setattr__(self, "bins", self.bins or USUAL_BINS)
         TreeSettings.__post_init__(self)
         require(0 < self.lr <= 1, f"course.lr is {self.lr}; it must lie in (0, 1]")
         for name in ("l2", "min_child_weight", "patience"):

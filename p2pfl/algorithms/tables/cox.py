@@ -18,7 +18,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from p2pfl.algorithms.tables.outcomes import check_step, check_survival
+from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, check_step, check_survival
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
 from p2pfl.algorithms.tables.regressing import (
     FitQuestion,
@@ -27,9 +27,11 @@ from p2pfl.algorithms.tables.regressing import (
     RegressionLearner,
     RegressionSettings,
     next_question,
+    published_fit,
 )
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.measuring import concordance_quality, concordance_totals
+from p2pfl.learn.columns.persons import persons_in
 from p2pfl.learn.columns.regression.estimates import CoxResult, coefficients_of
 from p2pfl.learn.columns.regression.newton import Curvature
 from p2pfl.learn.columns.regression.risk_sets import RiskRows, RiskSets, own_curvature
@@ -76,7 +78,7 @@ class CoxLearner(RegressionLearner):
     @property
     def wanted(self) -> Wanted:
         """The time, and whether it ended with the event."""
-        return Wanted(label="classes", time=True)
+        return Wanted(label="classes", time=True, products=True)
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
         """Raise ConfigError if a site's times or labels do not suit."""
@@ -90,12 +92,13 @@ class CoxLearner(RegressionLearner):
         if asked.stage == "census":
             return Summand({"octaves": octave_counts(times)} if self._common else {})
         if asked.stage == "last":
-            return Summand(reals={"quality": concordance_totals(rows.linear, times, rows.labels)})
+            enough = persons_in(rows.persons, rows.labels > 0) >= asked.design.merged_rows  # else they tell few ranks
+            return Summand(reals={"quality": concordance_totals(rows.linear, times, rows.labels) * enough})
         if asked.stage == "step" and not self._common:
             found, overshot = own_curvature(rows.terms, rows.linear, times, rows.labels)
             return Summand({"overshot": [overshot]}, found.reals())
         if self._common and grid and asked.stage == "grid":
-            return Summand({"times": grid.counts(times, rows.labels)})
+            return Summand(grid.totals(times, rows.labels, rows.persons))
         if self._common and grid and intervals:
             places, size = intervals.places(grid.cells(times), rows.labels, least), len(intervals.starts)
             own = RiskRows(rows.terms, rows.linear, rows.labels, places)
@@ -122,7 +125,8 @@ class CoxLearner(RegressionLearner):
                 asked.stage = "grid"
                 asked.grid = TimeGrid.over(total.counts["octaves"], self._settings.step, whole=state.whole_times)
         elif asked.stage == "grid":
-            asked.stage, asked.intervals = "step", TimeIntervals.of(total.counts["times"], asked.design.min_rows)
+            intervals = TimeIntervals.of(total.counts["times"], asked.design.min_rows, total.counts.get("shares"))
+            asked.stage, asked.intervals = "step", intervals
         else:
             found = state.sets.completed(Curvature.of(total)) if state.sets else Curvature.of(total)
             self.take_step(state, replace(found, deviance=math.inf) if total.counts["overshot"][0] else found)
@@ -139,16 +143,18 @@ class CoxLearner(RegressionLearner):
             )
         elif asked.grid and not (state.whole_times and asked.grid.step == 1):
             state.notes.append(f"times are rounded up to multiples of {asked.grid.step:g}; course.step changes that")
+        state.notes += [REPEATS_NOTE] * state.repeats
+        for term in (each for each in asked.terms if each.kind == "number" and state.moments):
+            term.centre = state.moments[term.feature][0]  # risks are relative to it
+        quality = concordance_quality(np.array(total.reals["quality"], np.float64))
         return CoxResult(
-            design=asked.design,
+            **published_fit(state),
             baseline=self._settings.baseline,
             coefficients=coefficients_of(asked.terms, asked.fitted, np.array(state.newton.inverse)),
-            rows=state.rows,
-            dropped=state.dropped,
             events=state.events,
             deviance=state.deviance,
             notes=state.notes,
-            quality=concordance_quality(np.array(total.reals["quality"], np.float64)),
+            quality=quality.of_merged_rows() if quality and quality.rows < state.rows else quality,
         )
 
     def check_result(self, result: bytes) -> None:

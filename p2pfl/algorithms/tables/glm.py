@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from p2pfl.algorithms.tables.noisy.regression import NoisyGlm
-from p2pfl.algorithms.tables.outcomes import check_two_values
+from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, check_two_values
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
 from p2pfl.algorithms.tables.regressing import (
     FitQuestion,
@@ -23,6 +23,7 @@ from p2pfl.algorithms.tables.regressing import (
     RegressionLearner,
     RegressionSettings,
     next_question,
+    published_fit,
 )
 from p2pfl.data.names import listed
 from p2pfl.errors import CourseError, require
@@ -56,7 +57,8 @@ class GlmSettings(RegressionSettings):
     offset: str = ""
     """A column that is added to the linear predictor, such as the logarithm of the time at risk."""
     errors: Literal["model", "robust"] = "model"
-    """The standard errors. `robust`: the sandwich estimate HC0, which holds even if the family's variance is wrong."""
+    """The standard errors. `robust`: the sandwich estimate HC0, which holds even if the family's variance is wrong.
+    With data.person, it also allows for several rows of a person."""
     site_intercepts: bool = False
     """Add a term for each site but the first. It shows that site's sums, so a site allows it in its policy, with
     site_statistics."""
@@ -74,7 +76,10 @@ class GlmLearner(RegressionLearner):
         """The label, read as the family needs it."""
         family, roles = self._settings.family, {"weight": self._settings.weight, "offset": self._settings.offset}
         return Wanted(
-            label="auto" if family == "auto" else "classes" if family == "binomial" else "number", roles=roles
+            label="auto" if family == "auto" else "classes" if family == "binomial" else "number",
+            roles=roles,
+            products=True,
+            by_site=self._settings.site_intercepts,
         )
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
@@ -125,8 +130,12 @@ class GlmLearner(RegressionLearner):
             return Summand(reals=Curvature(math.fsum(weights * deviances), gradient, information).reals())
         scores = portable_exp(linear) if family == "poisson" else centre + scale * linear
         scores = np.stack([0 * scores, scores], 1) if family == "binomial" else scores
-        reals = {"quality": quality_totals(scores, rows.labels)}
-        if self._settings.errors == "robust":
+        reals = {"quality": quality_totals(scores, rows.labels, asked.design.merged_rows, rows.persons)}
+        if self._settings.errors == "robust" and rows.persons is not None:
+            owners = np.unique(rows.persons, return_inverse=True)[1]
+            summed = np.array([np.bincount(owners, each * weights * residuals) for each in rows.terms.T], float).T
+            reals["scores"] = upper_half(gram(summed, np.ones(len(summed))))
+        elif self._settings.errors == "robust":
             reals["scores"] = upper_half(gram(rows.terms, np.square(weights * residuals)))
         elif family == "poisson":
             squares = weights * np.square(residuals) / np.maximum(variances, _LEAST_MEAN)
@@ -177,16 +186,17 @@ class GlmLearner(RegressionLearner):
             covariance *= state.deviance / freedom
         elif family == "poisson":
             state.notes += _dispersion_notes(float(total.reals["pearson"][0]), state.rows - len(asked.terms))
+        if state.repeats and self._settings.errors != "robust":
+            state.notes.append(f'{REPEATS_NOTE}; set course.errors = "robust"')
+        quality = pooled_quality(np.array(total.reals["quality"], np.float64), 2 * (family == "binomial"))
         return GlmResult(
-            design=design,
+            **published_fit(state),
             family=family,
             errors=self._settings.errors,
             coefficients=coefficients_of(asked.terms, asked.fitted, covariance, scaling, freedom),
-            rows=state.rows,
-            dropped=state.dropped,
             deviance=state.deviance * scaling[1] * scaling[1],
             notes=state.notes,
-            quality=pooled_quality(np.array(total.reals["quality"], np.float64), 2 * (family == "binomial")),
+            quality=quality.of_merged_rows() if quality and design.merged_rows and family == "binomial" else quality,
         )
 
     def check_result(self, result: bytes) -> None:

@@ -12,13 +12,22 @@ from dataclasses import dataclass
 import msgspec
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2pfl.algorithms.tables.noisy.survival import NoisyCurves
-from p2pfl.algorithms.tables.outcomes import OutcomeSettings, check_step, check_survival, own_limit, with_event
+from p2pfl.algorithms.tables.outcomes import (
+    REPEATS_NOTE,
+    OutcomeSettings,
+    check_step,
+    check_survival,
+    own_limit,
+    with_event,
+)
 from p2pfl.algorithms.tables.preparing import TableLearner, Wanted, learning_algorithm
 from p2pfl.algorithms.tables.questions import MAX_GROUPS
 from p2pfl.errors import CourseError
-from p2pfl.learn.columns.design import Design
+from p2pfl.learn.columns.design import Design, Feature
+from p2pfl.learn.columns.persons import PERSON, persons_in
 from p2pfl.learn.columns.regression.survival import SurvivalResult, curve_of, log_rank
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, octave_counts
 from p2pfl.learn.columns.site_table import Counts, SiteTable
@@ -45,14 +54,15 @@ class KaplanMeierSettings(OutcomeSettings):
 
 
 class _CurveQuestion(Struct):
-    """A question, which is also the state. Without a grid, it asks for the powers of two."""
+    """The state and, without the number of rows, the question. Without a grid, it asks for the powers of two."""
 
     design: Design
     whole_times: bool
     grid: TimeGrid | None = None
 
     def encoded(self) -> Question:
-        return Question(content := msgspec.msgpack.encode(self), content, same_round=self.grid is None)
+        state, content = map(msgspec.msgpack.encode, (self, replace(self, design=replace(self.design, rows=0))))
+        return Question(state, content, same_round=self.grid is None)
 
 
 def _groups(design: Design) -> list[str]:
@@ -99,15 +109,18 @@ class KaplanMeierLearner(TableLearner):
             return Summand({"octaves": octave_counts(times[used])})
         if grid.step < self.settings.step:
             raise CourseError(f"the question has a finer grid than course.step, which is {self.settings.step:g}")
-        members = (used & (groups == group) for group in range(size))
-        return Summand({"times": np.concatenate([grid.counts(times[rows], events[rows]) for rows in members])})
+        members, persons = [used & (groups == group) for group in range(size)], table.persons
+        found = [grid.totals(times[rows], events[rows], None if persons is None else persons[rows]) for rows in members]
+        counts = {name: np.concatenate([each[name] for each in found]) for name in found[0]}
+        if persons is not None:
+            counts["persons"] = np.array([persons_in(persons, rows) for rows in (*members, ~used & ~np.isnan(events))])
+        return Summand(counts)
 
     def advance(self, state: bytes, total: Total) -> Question | bytes:
         """Settle the grid, or publish."""
         asked = msgspec.msgpack.decode(state, type=_CurveQuestion)
         if asked.grid is not None:
-            counts = total.counts["times"].reshape(-1, 2, asked.grid.size)
-            return msgspec.json.encode(_result(asked.design, asked.grid, counts))
+            return msgspec.json.encode(_result(asked.design, asked.grid, total.counts))
         asked.grid = TimeGrid.over(total.counts["octaves"], self.settings.step, whole=asked.whole_times)
         return asked.encoded()
 
@@ -116,17 +129,22 @@ class KaplanMeierLearner(TableLearner):
         msgspec.json.decode(result, type=SurvivalResult)
 
 
-def _result(design: Design, grid: TimeGrid, counts: Counts) -> SurvivalResult:
+def _result(design: Design, grid: TimeGrid, totals: Mapping[str, Counts]) -> SurvivalResult:
     least, names, notes = max(1, design.min_rows), _groups(design), []
-    kept = np.flatnonzero(counts.sum((1, 2)) >= least).tolist()
+    counts = totals["times"].reshape(-1, 2, grid.size)
+    shares, sizes = totals.get("shares", counts * PERSON).reshape(counts.shape), counts.sum((1, 2))
+    *persons, outside = totals.get("persons", np.append(sizes, design.rows)).tolist()
+    kept = [group for group, count in enumerate(persons) if count >= least]
     if not kept:
         raise CourseError(f"no group has {least} rows with a value in data.time; fill in the times, or add rows")
     if left := design.rows - int(counts[kept].sum()):
-        rows = f"fewer than {least}" if left < least else f"{left:,}"
+        rows = f"{left:,}" if min(left, outside) >= least else "some" if design.by_person else f"fewer than {least}"
         notes.append(f"{rows} rows are left out, as their time is missing, or their group is missing or rare")
-    curves = [curve_of(names[group], counts[group], grid, least) for group in kept]
+    curves = [curve_of(names[group], counts[group], grid, least, shares[group]) for group in kept]
+    notes += [REPEATS_NOTE] * (sum(persons) < int(sizes.sum()))
     notes += [f"{each.name!r} has too few events for a curve" for each in curves if each.events and not each.steps]
     test = log_rank(counts[kept]) if len(kept) > 1 else None
+    design = replace(design.changed(Feature.bare), rows=int(sizes[kept].sum()))
     return SurvivalResult(design=design, step=grid.step, curves=curves, log_rank=test, notes=notes)
 
 

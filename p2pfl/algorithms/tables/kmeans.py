@@ -13,12 +13,14 @@ from dataclasses import dataclass
 import msgspec
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2pfl.algorithms.tables.noisy.clusters import NoisyLloyd
 from p2pfl.algorithms.tables.preparing import TableLearner, Wanted, learning_algorithm
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.clusters import Clusters, first_centres, nearest, points_of
-from p2pfl.learn.columns.design import Design
+from p2pfl.learn.columns.design import Design, Feature
+from p2pfl.learn.columns.persons import persons_at
 from p2pfl.learn.columns.products import exact_squares
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
@@ -82,11 +84,16 @@ class Lloyd(TableLearner):
         starts = [self.settings.clusters] * self.settings.starts
         if [*map(len, asked.centres)] != starts or lengths != {len(asked.design.terms())}:
             raise CourseError("the centres in the question do not fit the course")
-        points = points_of(asked.design, table)[asked.design.kept(table)]
+        table, clusters = table.take(asked.design.kept(table)), self.settings.clusters
+        points = points_of(asked.design, table)
         steps = np.column_stack([np.ones(len(points)), np.rint(points / _UNIT)]).astype(np.int64)
-        chosen = (nearest(points, np.array(start)) for start in asked.centres)
-        sums = [steps[places == at].sum(0) for places in chosen for at in range(self.settings.clusters)]
-        return Summand({"centres": np.concatenate(sums)}, {"squares": [exact_squares(points.ravel(), "squares")]})
+        chosen = [nearest(points, np.array(start)) for start in asked.centres]
+        counts = {
+            "centres": np.concatenate([steps[places == at].sum(0) for places in chosen for at in range(clusters)])
+        }
+        if table.persons is not None:
+            counts["persons"] = np.concatenate([persons_at(table.persons, places, clusters) for places in chosen])
+        return Summand(counts, {"squares": [exact_squares(points.ravel(), "squares")]})
 
     def advance(self, state: bytes, total: Total) -> Question | bytes:
         """Move each centre to the mean of its rows."""
@@ -94,14 +101,16 @@ class Lloyd(TableLearner):
         design, least = known.design, max(1, known.design.min_rows)
         totals = total.counts["centres"].reshape(self.settings.starts, self.settings.clusters, -1)
         sizes, sums = totals[..., :1], totals[..., 1:] * _UNIT
-        moved = np.where(sizes >= least, sums / sizes.clip(1), known.centres)
+        large = total.counts.get("persons", sizes).reshape(sizes.shape) >= least
+        moved = np.where(large, sums / sizes.clip(1), known.centres)
         settled = (moved == known.centres).all((1, 2))
         if not settled.all() and known.round < self.settings.rounds:
             return _Centres(design, moved.tolist(), known.round + 1).question()
         between = [math.fsum(each.ravel()) for each in sums**2 / sizes.clip(1)]
         best = between.index(max(between))
+        design = replace(design.changed(Feature.unbounded), rows=int(sizes[best].sum()))
         of_mean = math.fsum((totals[best, :, 1:].sum(0) * _UNIT) ** 2) / design.rows
-        order = [at for at in np.argsort(-sizes[best, :, 0], kind="stable") if sizes[best, at, 0] >= least]
+        order = [at for at in np.argsort(-sizes[best, :, 0], kind="stable") if large[best, at, 0]]
         if not order:
             raise CourseError(f"no cluster has {least} rows; lower course.clusters")
         notes = [f"the centres still moved in round {known.round}; raise course.rounds"] * (not settled[best])
@@ -114,11 +123,31 @@ class Lloyd(TableLearner):
             explained=(between[best] - of_mean) / (float(total.reals["squares"][0]) - of_mean),
             notes=notes,
         )
-        return msgspec.json.encode(result)
+        return msgspec.json.encode(result if sum(result.sizes) == design.rows else _without_trace(result))
 
     def check_result(self, result: bytes) -> None:
         """Raise msgspec.DecodeError unless these are whole `Clusters`."""
         msgspec.json.decode(result, type=Clusters)
+
+
+def _rough(deviation: float) -> float:
+    """Round to three binary digits."""
+    fraction, power = math.frexp(deviation)
+    return math.ldexp(round(8 * fraction) / 8, power)
+
+
+def _without_trace(result: Clusters) -> Clusters:
+    """The same centres, measured from their own mean. That of all rows would give the rows of hidden clusters away."""
+    centres, features, at, rows = np.array(result.centres), [], 0, sum(result.sizes)
+    for each in result.design.features:
+        if each.values is None:
+            values, scale = each.mean + each.deviation * centres[:, at], _rough(each.deviation)
+            mean = math.fsum(values * result.sizes) / rows
+            centres[:, at] = (values - mean) / scale
+        features.append(each if each.values else replace(each, mean=mean, deviation=scale))
+        at += len(each.terms())
+    design = replace(result.design, features=features, rows=rows)
+    return replace(result, design=design, centres=centres.tolist(), explained=round(result.explained, 2))
 
 
 KMEANS = learning_algorithm("kmeans", KmeansSettings, Lloyd, NoisyLloyd)

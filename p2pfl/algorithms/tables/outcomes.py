@@ -15,7 +15,11 @@ from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.rounds.sums.method import TableSettings
 
-__all__ = ["OutcomeSettings", "check_step", "check_survival", "check_two_values", "own_limit", "with_event"]
+__all__ = [
+    "REPEATS_NOTE", "OutcomeSettings", "check_step", "check_survival", "check_two_values", "own_limit", "with_event",
+]  # fmt: skip
+
+REPEATS_NOTE = "intervals and p-values treat the rows of one person as independent, so they may be too small"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

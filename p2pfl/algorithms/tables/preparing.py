@@ -2,6 +2,8 @@
 
     columns     each site names its columns; only those that all have are used
     names       each site names the categories that `min_rows` of its rows share
+    screening   two sums that find extreme values; see screening.py
+    rare cells  only for a regression with a site that forbids single rows: two sums; see rare_cells.py
     counts      a sum: missing cells, totals, and counts of categories
     products    a sum of squared deviations from the mean
     cells       only for a method that wants bins: a sum of counts in 4,096 cells for each column
@@ -19,16 +21,20 @@ from typing import Any, Literal
 import msgspec
 import numpy as np
 from msgspec import Struct
+from numpy.typing import NDArray
 
-from p2pfl.algorithms.tables.publishing import ColumnTotals
+from p2pfl.algorithms.tables.publishing import ColumnTotals, cells_and_shares
 from p2pfl.algorithms.tables.questions import AskedColumn, Enquiry, names_of, summand_of
+from p2pfl.algorithms.tables.rare_cells import COUNTING, cell_summand, check_own_cells, check_pairs, take_singles
+from p2pfl.algorithms.tables.screening import SCREENING, screening_summand, take_screening
 from p2pfl.algorithms.tables.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
 from p2pfl.data.names import listed, matches, name_key
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.distribution import CELLS, cell_edges, even_cuts
-from p2pfl.learn.columns.site_table import SiteTable
+from p2pfl.learn.columns.persons import PERSON
+from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.sums.engine import table_algorithm
@@ -40,6 +46,10 @@ __all__ = ["PreparedMethod", "TableLearner", "Wanted", "learning_algorithm"]
 _PREPARING, _LEARNING = b"p", b"l"  # the first byte of each question and state
 _MAX_TERMS = 10_000
 _MAX_UNNAMED = 0.5  # the share of rows whose class is too rare to be named
+_UNCOUNTED = (
+    "a site's policy forbids totals of single rows, but a host has an earlier p2pfl, which cannot count rare cells; "
+    "install the same one on all hosts, or let that site allow it with --single-rows"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +66,10 @@ class Wanted:
     features: bool = True
     bins: int = 0
     """The most bins of a feature of numbers; 0: no cuts are needed."""
+    products: bool = False
+    """Whether it adds products of columns over the complete rows, as a regression does."""
+    by_site: bool = False
+    """Whether the site is one of these columns."""
 
 
 class TableLearner(ABC):
@@ -65,6 +79,10 @@ class TableLearner(ABC):
     def wanted(self) -> Wanted:
         """The columns that it needs."""
         return Wanted()
+
+    def most_bins(self, rows: int, least: int) -> int:
+        """The bins of a feature once the rows or persons of all sites and the highest `min_rows` are known."""
+        return self.wanted.bins
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:  # noqa: B027 - most methods need no check
         """Raise ConfigError if a site's table does not suit. `columns`: its names for "label" and the other roles."""
@@ -99,6 +117,7 @@ class _SiteColumns(Struct):
 
     names: list[str]
     classes: bool  # whether its labels can be classes
+    strict: bool = False
 
 
 class _Preparation(Struct, kw_only=True):
@@ -106,6 +125,7 @@ class _Preparation(Struct, kw_only=True):
 
     features: list[str] = []
     classes: bool = False
+    guarded: bool = False  # whether rare cells are counted, and sums keep to the complete rows
     enquiry: Enquiry | None = None
 
 
@@ -114,6 +134,8 @@ class _Prepared(Struct, kw_only=True):
 
     features: list[str] = []
     classes: bool = False
+    strict: bool = False  # whether any site is
+    guarded: bool = False
     known: KnownTotals | None = None
 
 
@@ -170,23 +192,31 @@ class PreparedMethod:
             raise CourseError("this site tells only the names of its columns and categories without masks")
         if asked.enquiry is not None:
             least = max(min_rows, self.settings.min_rows)
-            return msgspec.msgpack.encode(names_of(self._view(asked, table), "", least))
+            usual = asked.guarded and self.learner.wanted.products
+            return msgspec.msgpack.encode(names_of(self._view(asked, table), "", least, usual=usual))
         own = matches([*self._roles.values(), self.data.label, self.data.time], table.columns)
         names = [name for name in table.columns if name not in own.values()] if self.learner.wanted.features else []
         classes = self.learner.wanted.label != "none" and not self._wants_number
         if classes and self.learner.wanted.label == "auto":
             label = table.columns[own[self.data.label]]
             classes = label.values is not None or len(label.as_categories().values or ()) <= 2
-        return msgspec.msgpack.encode(_SiteColumns(names, classes))
+        return msgspec.msgpack.encode(_SiteColumns(names, classes, table.strict))
 
     def answer(self, question: bytes, table: SiteTable) -> Summand:
         """The share of a site in a sum of the first round, or in one of the learner."""
         if question[:1] == _LEARNING:
             return self.learner.answer(question[1:], table)
         asked = msgspec.msgpack.decode(question[1:], type=_Preparation)
-        if asked.enquiry is None or asked.enquiry.groups or asked.enquiry.paired:
+        if (enquiry := asked.enquiry) is None or enquiry.groups or enquiry.paired:
             raise CourseError("this sum is none of those that prepare the columns")
-        return summand_of(asked.enquiry, self._view(asked, table), "")
+        view, wanted = self._view(asked, table), self.learner.wanted
+        if table.strict and table.min_rows > 1 and wanted.products and not asked.guarded:
+            raise CourseError(_UNCOUNTED)
+        if enquiry.stage in COUNTING and wanted.products and (wanted.by_site or not enquiry.sites):
+            if enquiry.stage == "pairs" and table.strict and self.settings.privacy == "plain":
+                check_own_cells(enquiry, view, self._roles.get("time", ""))
+            return cell_summand(enquiry, view)
+        return (screening_summand if enquiry.stage in SCREENING else summand_of)(enquiry, view, "")
 
     def answer_from(self, history: Sequence[bytes], question: bytes, table: SiteTable) -> Summand:
         """The same, with the history of the question."""
@@ -203,11 +233,24 @@ class PreparedMethod:
             raise CourseError("the question is about columns that this site does not have")
         named = {roles.get("by"), roles.get("label") if asked.classes else None}
         columns = {name: table.columns[mine] for name, mine in own.items()}
-        view = SiteTable({name: each.as_categories() if name in named else each for name, each in columns.items()})
+        columns = {name: each.as_categories() if name in named else each for name, each in columns.items()}
         kept = np.ones(len(table), bool)
         for name in (*asked.features * (self.data.missing == "drop"), *filter(None, [roles.get("label")])):
             kept &= ~np.isnan(columns[name].cells)
+        enquiry = asked.enquiry
+        for column in enquiry.columns if enquiry and enquiry.stage not in (*SCREENING, "singles") else ():
+            if column.name in columns and (asked.guarded or column.name == roles.get("label")):
+                kept &= self._usable(column, columns[column.name], complete=asked.guarded)
+        view = replace(table, columns=columns)
         return view if kept.all() else view.take(kept)
+
+    def _usable(self, asked: AskedColumn, column: SiteColumn, *, complete: bool) -> NDArray[np.bool_]:
+        """The rows whose cell is neither missing nor extreme. `complete`: nor an unnamed class, nor a weight of 0."""
+        role = next((role for role, name in self._roles.items() if name == asked.name), "")
+        if role == "label" and complete and asked.values is not None:
+            return column.places(asked.values) < len(asked.values)
+        extreme = asked.is_beyond(column.cells) & (role in ("", "label"))
+        return column.cells > 0 if role == "weight" else ~np.isnan(column.cells) & ~extreme
 
     # -- whoever adds ------------------------------------------------------------------------------------------------
 
@@ -223,13 +266,31 @@ class PreparedMethod:
             return _question(self._with_columns(total))
         if not isinstance(total, Total):
             take_names(known, total)
-        elif known.asked.stage == "counts":
-            take_counts(known, total, max_pairs=0)
-        elif known.asked.stage == "products" and self.learner.wanted.bins:
-            take_products(known, total)
+            prepared.guarded &= known.asked.min_rows > 1
+            if prepared.guarded and known.asked.stage != "spread":
+                raise CourseError(_UNCOUNTED)
+        elif known.asked.stage == ("cells" if self.learner.wanted.bins else "products"):
+            return self._begin(prepared, known, total)
         else:
-            return self._begin(known, total)
+            self._take(prepared, known, total)
         return _question(prepared)
+
+    def _take(self, prepared: _Prepared, known: KnownTotals, total: Total) -> None:
+        asked = known.asked
+        if asked.stage in SCREENING:
+            take_screening(known, total, then="singles" if prepared.guarded else "counts")
+        elif asked.stage == "singles":
+            self._take_singles(prepared, known, total)
+        elif asked.stage == "pairs":
+            check_pairs(asked, total.counts)
+            asked.stage = "counts"
+        elif asked.stage == "counts":
+            take_counts(known, total, max_pairs=0)
+            for column, totals in zip(asked.columns, known.totals, strict=True):
+                if self.learner.wanted.products and None not in (column.mean, totals.centre):
+                    column.mean = totals.centre  # the mean may be over other rows than the result
+        else:
+            take_products(known, total)
 
     def _with_columns(self, told: Sequence[Told]) -> _Prepared:
         sites = [decoded(each, _SiteColumns) for each in told]
@@ -237,29 +298,53 @@ class PreparedMethod:
         features = list(shared_columns([site.names for site in sites], known.notes)[0])
         if not features and self.learner.wanted.features:
             raise CourseError("the sites have no column to learn from in common; give their columns the same names")
-        return _Prepared(features=features, classes=all(site.classes for site in sites), known=known)
+        classes, strict = all(site.classes for site in sites), any(site.strict for site in sites)
+        guarded = strict and self.learner.wanted.products
+        return _Prepared(features=features, classes=classes, strict=strict, guarded=guarded, known=known)
 
-    def _begin(self, known: KnownTotals, total: Total) -> Question:
+    def _take_singles(self, prepared: _Prepared, known: KnownTotals, total: Total) -> None:
+        asked, wanted = known.asked, self.learner.wanted
+        varies = take_singles(asked, total, self._roles.get("time", ""))
+        prepared.features = _varying({name: varies[name] for name in prepared.features}, asked.min_rows, known.notes)
+        kept = [at for at, each in enumerate(asked.columns) if each.name in (*prepared.features, *self._roles.values())]
+        asked.columns, known.totals = [asked.columns[at] for at in kept], [known.totals[at] for at in kept]
+        asked.sites = known.site_count * wanted.by_site
+        if prepared.classes:
+            counts = total.counts[self.data.label].tolist()
+            known.notes += _class_notes(self.data.label, counts, counts[-2], asked.min_rows, wanted.label)
+
+    def _begin(self, prepared: _Prepared, known: KnownTotals, total: Total) -> Question:
         if known.asked.stage == "products":
             take_products(known, total)
             total = Total({}, {})
         least, roles, notes = known.asked.min_rows, self._roles, known.notes
-        found, counts = {}, {}
+        found, counts, rows, wanted = {}, {}, known.rows[0], self.learner.wanted
         for column, totals in zip(known.asked.columns, known.totals, strict=True):
             counts[column.name] = totals.counts[0]
             found[column.name] = feature = _feature(column, totals)
             if column.name in total.counts and column.name not in roles.values():
                 edges, whole = cell_edges(feature.mean, feature.deviation), not totals.counts[0][2]
-                cells = total.counts[column.name][:CELLS]
-                feature.cuts = even_cuts(cells, edges, self.learner.wanted.bins, max(1, least), whole=whole)
+                cells, shares = cells_and_shares(total.counts, column.name)[:, :CELLS]
+                bins = self.learner.most_bins(known.persons or known.rows[0], least)
+                feature.cuts = even_cuts(cells, edges, bins, max(1, least) * PERSON, whole=whole, behind=shares)
+            if column.name == roles.get("label") and column.values is not None:
+                notes += _class_notes(column.name, totals.counts[0], totals.backed(least)[0, -3], least, wanted.label)
+                rows -= totals.counts[0][-2]
         special = {role: found.pop(name) for role, name in roles.items()}
-        if (label := special.pop("label", None)) is not None and label.values is not None:
-            notes += _class_notes(label, counts[label.name], least, self.learner.wanted.label)
+        label = special.pop("label", None)
+        features = list(found.values()) if prepared.guarded else self._features(found, counts, least, notes)
+        if extreme := [each.name for each in (*features, label) if each is not None and each.bounds]:
+            notes.append(
+                f"fewer than {least} rows have values far from all others in {listed(extreme)}; they count as missing, "
+                "since the result would tell them"
+            )
         design = Design(
-            features=_varying(list(found.values()), counts, least, notes) if found else [],
+            features=features,
             label=label,
-            roles=special,
-            rows=known.rows[0],
+            roles={role: each.bare() for role, each in special.items()},
+            rows=rows,
+            by_person=known.persons > 0,
+            strict=prepared.strict,
             site_count=known.site_count,
             min_rows=least,
             complete=self.data.missing == "drop",
@@ -268,6 +353,24 @@ class PreparedMethod:
         )
         return replace(_of_learner(self.learner.begin(design, counts)), same_round=True)
 
+    def _features(
+        self, found: Mapping[str, Feature], counts: Mapping[str, list[int]], least: int, notes: list[str]
+    ) -> list[Feature]:
+        """The features that vary. A regression refuses one that only few rows make vary, and bins need no bounds."""
+        wanted = self.learner.wanted
+        varies = {
+            name: bool(each.values and np.count_nonzero(counts[name]) > 1)
+            if each.values is not None
+            else each.deviation > 0 or bool(each.bounds and (wanted.bins or wanted.products))
+            for name, each in found.items()
+        }
+        kept = [found[name] for name in _varying(varies, least, notes)] if found else []
+        if (terms := sum(len(each.terms()) for each in kept)) > _MAX_TERMS:
+            raise CourseError(
+                f"the columns and categories are {terms:,}, more than {_MAX_TERMS:,}; list some in data.drop"
+            )
+        return [each.unbounded() for each in kept] if wanted.bins else kept
+
     def check_result(self, result: bytes) -> None:
         """Raise msgspec.DecodeError unless this can be a result of the learner."""
         self.learner.check_result(result)
@@ -275,7 +378,7 @@ class PreparedMethod:
 
 def _question(state: _Prepared) -> Question:
     enquiry, encode = None if state.known is None else state.known.asked, msgspec.msgpack.encode
-    asked = _Preparation(features=state.features, classes=state.classes, enquiry=enquiry)
+    asked = _Preparation(features=state.features, classes=state.classes, guarded=state.guarded, enquiry=enquiry)
     summed = enquiry is not None and enquiry.stage != "names"
     return Question(_PREPARING + encode(state), _PREPARING + encode(asked), summed, same_round=enquiry is not None)
 
@@ -290,43 +393,40 @@ def _feature(column: AskedColumn, totals: ColumnTotals) -> Feature:
         values=column.values,
         mean=column.mean or 0.0,
         deviation=column.deviation,
+        bounds=column.bounds,
         date=totals.date,
         has_missing=totals.counts[0][-1] > 0,
     )
 
 
-def _class_notes(label: Feature, counts: Sequence[int], least: int, reading: str) -> list[str]:
-    """A note on rows whose class no site may name. Raises CourseError if too little is left to learn from."""
+def _class_notes(label: str, counts: Sequence[int], behind: int, least: int, reading: str) -> list[str]:
+    """A note on rows whose class no site may name. Raises CourseError if too little is left to learn from.
+
+    `behind`: the number of these rows, or a small one if their persons are few.
+    """
     *named, unnamed, _ = counts
     shared = f"that {max(1, least)} rows of a site share"
     if unnamed > _MAX_UNNAMED * sum(counts) or sum(count > 0 for count in named) < 2:
         fix = "set data.task to 'regression' if it is a quantity"
         fix = "name a column in which two values occur" if reading == "classes" else fix
         raise CourseError(
-            f"data.label is {label.name!r}, which has too few classes {shared}; {fix}, or list its classes in "
-            "data.labels"
+            f"data.label is {label!r}, which has too few classes {shared}; {fix}, or list its classes in data.labels"
         )
-    rows = f"fewer than {least}" if unnamed < least else unnamed
-    note = f"{rows} rows are left out, as {label.name!r} has no class there {shared}; list all classes in data.labels"
+    rows = f"fewer than {least}" if behind < least else unnamed
+    note = f"{rows} rows are left out, as {label!r} has no class there {shared}; list all classes in data.labels"
     return [note] if unnamed else []
 
 
-def _varying(features: list[Feature], counts: Mapping[str, list[int]], least: int, notes: list[str]) -> list[Feature]:
+def _varying(varies: Mapping[str, bool], least: int, notes: list[str]) -> list[str]:
     """The features that tell rows apart. The others get a note."""
-    kept = [
-        each
-        for each in features
-        if (each.deviation > 0 if each.values is None else each.values and np.count_nonzero(counts[each.name]) > 1)
-    ]
-    if left := [each.name for each in features if each not in kept]:
+    kept = [name for name in varies if varies[name]]
+    if left := [name for name in varies if not varies[name]]:
         why = f"they are constant, or have no value that {max(1, least)} rows of a site share"
         notes.append(f"these columns are left out, because {why}: {listed(left)}")
     if not kept:
         raise CourseError(
             "no column varies among the rows of the sites, so there is nothing to learn from; add columns"
         )
-    if (terms := sum(len(each.terms()) for each in kept)) > _MAX_TERMS:
-        raise CourseError(f"the columns and categories are {terms:,}, more than {_MAX_TERMS:,}; list some in data.drop")
     return kept
 
 

@@ -3,20 +3,29 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations
 from statistics import median
 
 import numpy as np
 from msgspec import Struct
 
-from p2pfl.algorithms.tables.questions import AskedColumn
+from p2pfl.algorithms.tables.questions import OF_PERSONS, AskedColumn
 from p2pfl.learn.columns.description import QUANTILES, ColumnPart, ColumnStatistics, SiteFigures, SiteStatistics
 from p2pfl.learn.columns.distribution import CELLS, cell_edges, cells_of, even_bins, merged_bins, quantile, upper_edge
+from p2pfl.learn.columns.persons import PERSON, backed
 from p2pfl.learn.columns.site_table import Counts
-from p2pfl.learn.columns.small_cells import HIDDEN, Count, hidden_cells, is_small, partner_of, shown_count
+from p2pfl.learn.columns.small_cells import HIDDEN, Count, hidden_cells, is_small, outlying, partner_of, shown_count
 
-__all__ = ["ColumnTotals", "column_notes", "compare_groups", "hide_across_sites", "published", "site_notes"]
+__all__ = [
+    "ColumnTotals",
+    "cells_and_shares",
+    "column_notes",
+    "compare_groups",
+    "hide_across_sites",
+    "published",
+    "site_notes",
+]
 
 _FAR, _CHANCE = 1.0, 4.0  # a site's mean is far from the others: by so many deviations, and so many standard errors
 
@@ -29,10 +38,25 @@ class ColumnTotals(Struct, kw_only=True):
     """For each group, as in the stage `counts`."""
     moments: list[tuple[float, float]] = []
     """The mean and the deviation: first of all rows, then of each group."""
+    persons: list[list[int]] = []
+    """With data.person, as in the stage `counts`: first of all rows, then of each group."""
+    centre: float | None = None
+    """A rough one, from the stage `spread`."""
+
+    def backed(self, least: int) -> Counts:
+        """The counts of all rows and of each group, and last those with any value; small if their persons are few."""
+        counts = _with_total(np.array(self.counts, np.int64))
+        counts = np.column_stack([counts, counts[:, :-1].sum(1)])
+        return backed(counts, self.persons or counts, least)
 
 
 def _with_total(counts: Counts) -> Counts:
     return np.vstack([counts.sum(0), counts])
+
+
+def cells_and_shares(counts: Mapping[str, Counts], name: str) -> Counts:
+    """The total of a column in the stage `cells`, and below it the shares of persons in the same cells."""
+    return np.stack([counts[name], counts.get(OF_PERSONS + name, counts[name] * PERSON)])
 
 
 def published(
@@ -40,9 +64,9 @@ def published(
 ) -> ColumnStatistics:
     """A column without its small cells. Its lists have all rows first, and then each group, even if there is only one.
 
-    `cells`: its total in the stage `cells`, if it has a mean. `named`: the number of groups besides the rest.
+    `cells`: its `cells_and_shares`, if it has a mean. `named`: the number of groups besides the rest.
     """
-    counts = _with_total(np.array(totals.counts, np.int64))
+    counts, known = np.hsplit(totals.backed(least), [-1])
     if asked.values is not None:
         parts = [ColumnPart(kind="category", name=value, counts=[]) for value in asked.values]
         parts = _filled([*parts, ColumnPart(kind="other", counts=[])], counts, least)
@@ -50,15 +74,15 @@ def published(
         return ColumnStatistics(name=asked.name, kind="categories", parts=kept)
     column = ColumnStatistics(name=asked.name, kind="date" if totals.date else "number", parts=[])
     if cells is None:
-        few = np.stack([counts[:, :-1].sum(1), counts[:, -1]], 1)
+        few = np.hstack([known, counts[:, -1:]])
         column.parts = _filled([ColumnPart(kind="bin", counts=[])], few, least)
-        column.zeros = [HIDDEN if known else 0 for known in few[:, 0]]
+        column.zeros = [HIDDEN if count else 0 for count in few[:, 0]]
         column.mean, column.deviation = [None] * len(counts), [None] * len(counts)
         column.quantiles = [[None] * len(QUANTILES) for _ in counts]
         return column
-    cells = _with_total(cells.reshape(len(counts) - 1, -1))
-    _add_bins(column, asked, counts, cells, least, named)
-    _add_moments(column, asked, totals, cells[:, :CELLS], least)
+    cells = np.stack([_with_total(each.reshape(len(counts) - 1, -1)) for each in cells])
+    _add_bins(column, asked, totals, cells, least, named)
+    _add_moments(column, asked, totals, cells[..., :CELLS], least)
     return column
 
 
@@ -71,24 +95,27 @@ def _filled(parts: Sequence[ColumnPart], counts: Counts, least: int) -> list[Col
 
 
 def _add_bins(
-    column: ColumnStatistics, asked: AskedColumn, counts: Counts, cells: Counts, least: int, named: int
+    column: ColumnStatistics, asked: AskedColumn, totals: ColumnTotals, cells: Counts, least: int, named: int
 ) -> None:
     edges, judged = cell_edges(asked.mean or 0.0, asked.deviation), slice(1, 3) if named == 2 else slice(1)
-    fine = cells[:, CELLS:] if asked.cuts else cells[:, :CELLS]
-    starts = merged_bins(fine[judged], range(fine.shape[1]) if asked.cuts else even_bins(fine[0]), max(1, least))
+    counts, (fine, shares) = totals.backed(least)[:, :-1], cells[..., CELLS:] if asked.cuts else cells[..., :CELLS]
+    starts = list(range(fine.shape[1])) if asked.cuts else even_bins(fine[0])
+    starts = merged_bins(shares[judged], starts, max(1, least) * PERSON)
     if asked.cuts:
         uppers, zero = [asked.cuts[start - 1] for start in starts[1:]], int(np.searchsorted(asked.cuts, 0.0))
     else:
         uppers = [upper_edge(fine[0], edges, start, whole=not counts[0, 2]) for start in starts[1:]]
         zero = int(cells_of(np.zeros(1), edges)[0])
-    bins = np.add.reduceat(fine, starts, 1)
+    bins, persons = np.add.reduceat(fine, starts, 1), np.add.reduceat(shares, starts, 1) // PERSON
     parts = [ColumnPart(kind="bin", upper=upper, counts=[]) for upper in (*uppers, None)]
-    column.parts = _filled(parts, np.hstack([bins, counts[:, -1:]]), least)
+    column.parts = _filled(parts, np.hstack([backed(bins, persons, least), counts[:, -1:]]), least)
     place = int(np.searchsorted(starts, zero, side="right")) - 1
     zeros: list[int] = counts[:, 0].tolist()
+    with_zero = np.array(totals.persons)[:, 0] if totals.persons else counts[:, 0]
+    others: list[int] = backed(bins[:, place] - counts[:, 0], persons[:, place] - with_zero, least).tolist()
     unshown = [  # the bin with the zeros would give away the few other values in it, and the zeros a hidden bin
-        count > 0 and (count < least or is_small(held - count, least) or (held == count and shown != held))
-        for count, held, shown in zip(zeros, bins[:, place].tolist(), column.parts[place].counts, strict=True)
+        count > 0 and (count < least or is_small(other, least) or (not other and shown != count))
+        for count, other, shown in zip(zeros, others, column.parts[place].counts, strict=True)
     ]
     if (partner := partner_of(unshown, zeros)) is not None:
         unshown[partner] = True
@@ -97,24 +124,31 @@ def _add_bins(
 
 def _add_moments(column: ColumnStatistics, asked: AskedColumn, totals: ColumnTotals, cells: Counts, least: int) -> None:
     """A mean is hidden if few rows decide it, and if it would give away a hidden count of a column with two values."""
-    known: list[int] = cells.sum(1).tolist()
-    apart: list[int] = (cells.sum(1) - cells.max(1)).tolist()
-    is_flag = np.count_nonzero(cells[0]) == 2
+    (cells, shares), edges = cells, cell_edges(asked.mean or 0.0, asked.deviation)
+    known: list[int] = totals.backed(least)[:, -1].tolist()
+    elsewhere = (shares.sum(1) - shares[range(len(cells)), cells.argmax(1)]) // PERSON
+    apart: list[int] = backed(cells.sum(1) - cells.max(1), elsewhere, least).tolist()
+    is_flag, is_divided = np.count_nonzero(cells[0]) == 2, len(cells) > 2
     unshown = [
-        is_small(known[row], least)
+        asked.bounds is not None
+        or is_small(known[row], least)
         or is_small(apart[row], least)
+        or (is_divided and row > 0 and bool(outlying(edges[1:].repeat(cells[row]), None, least).any()))
         or (is_flag and apart[row] > 0 and any(isinstance(part.counts[row], str) for part in column.parts[:-1]))
         for row in range(len(cells))
     ]
     if (partner := partner_of(unshown, known)) is not None:
         unshown[partner] = True
-    edges = cell_edges(asked.mean or 0.0, asked.deviation)
     for row, (mean, deviation) in enumerate(totals.moments):
         shown = known[row] > 0 and not unshown[row]
         column.mean.append(mean if shown else None)
         column.deviation.append(deviation if shown and known[row] > 1 else None)
+        places = np.searchsorted(cells[row].cumsum(), np.multiply(QUANTILES, cells[row].sum()) - 1e-9).tolist()
         inner = [
-            min(share, 1 - share) * known[row] + 1e-9 >= least and not is_small(apart[0], least) for share in QUANTILES
+            min(share, 1 - share) * known[row] + 1e-9 >= least
+            and min(shares[row, : at + 1].sum(), shares[row, at:].sum()) >= least * PERSON
+            and not is_small(apart[0], least)
+            for share, at in zip(QUANTILES, places, strict=True)
         ]
         column.quantiles.append(
             [

@@ -13,30 +13,43 @@ import math
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from itertools import compress
+from typing import Any, Literal
 
 import msgspec
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2pfl.algorithms.tables.outcomes import OutcomeSettings, own_limit, with_event
 from p2pfl.algorithms.tables.preparing import TableLearner
+from p2pfl.algorithms.tables.questions import OF_PERSONS
 from p2pfl.data.names import listed
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design, Feature
+from p2pfl.learn.columns.persons import Persons, backed, persons_in
 from p2pfl.learn.columns.portable import combined
 from p2pfl.learn.columns.regression.estimates import Term, check_terms, term_matrix
 from p2pfl.learn.columns.regression.newton import Curvature, Newton, aliases
 from p2pfl.learn.columns.regression.risk_sets import Hazards, RiskSets
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, TimeIntervals
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
-from p2pfl.learn.columns.small_cells import is_small
+from p2pfl.learn.columns.small_cells import coarse, is_small
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question
 
-__all__ = ["FitQuestion", "FitRows", "FitState", "RegressionLearner", "RegressionSettings", "next_question"]
+__all__ = [
+    "FitQuestion",
+    "FitRows",
+    "FitState",
+    "RegressionLearner",
+    "RegressionSettings",
+    "next_question",
+    "published_fit",
+]
 
 _ROWS_PER_TERM, _MAX_TERMS = 3, 500
+_LOWER = "lower course.min_rows, which each site's min_rows must allow"
 _NAMED_SHARE = 0.25  # a term is named as separating if its step is at least this share of the largest
 
 
@@ -74,9 +87,14 @@ class FitState(Struct, kw_only=True):
     """All that whoever adds knows so far."""
 
     asked: FitQuestion
+    moments: list[tuple[float, float]] = []
+    """The mean and the deviation of each feature. Sites get coarse ones, as these may include incomplete rows."""
     whole_times: bool = False
     rows: int = 0
     dropped: int = 0
+    few_dropped: bool = False
+    repeats: bool = False
+    """Whether a person has several complete rows."""
     events: int = 0
     newton: Newton | None = None
     sets: RiskSets | None = None
@@ -94,6 +112,7 @@ class FitRows:
     """Standardised."""
     linear: Numbers
     site: int
+    persons: Persons = None
 
 
 def next_question(state: FitState) -> Question:
@@ -119,9 +138,12 @@ class RegressionLearner(TableLearner):
 
     def begin(self, design: Design, counts: Mapping[str, list[int]]) -> Question:
         """Ask for the census."""
-        asked = FitQuestion(stage="census", design=with_event(design, self._shared))
+        if flags := [each.name for each in design.features if each.bounds and not each.deviation]:
+            raise _singling_out(flags[0], design.min_rows, "at all sites together")
+        moments = [(each.mean, each.deviation) for each in design.features]
+        asked = FitQuestion(stage="census", design=replace(with_event(design, self._shared).changed(_coarse), rows=0))
         whole = "time" in design.roles and not counts[design.roles["time"].name][2]
-        return next_question(FitState(asked=asked, whole_times=whole))
+        return next_question(FitState(asked=asked, moments=moments, whole_times=whole))
 
     def answer(self, question: bytes, table: SiteTable) -> Summand:
         """The share of a site. Without masks, its own rows must meet the limits of the whole model."""
@@ -132,16 +154,21 @@ class RegressionLearner(TableLearner):
         missing = np.isnan([*cells, *roles.values(), labels])
         used = ~missing.any(0) & (roles.get("weight", 1.0) > 0)
         cells, labels = [each[used] for each in cells], labels[used]
-        census = _census(design, cells, labels)
+        persons = None if table.persons is None else table.persons[used]
+        checks = asked.stage == "census" or self._shared.privacy == "plain"
+        census = _census(design, cells, labels, persons) if checks else {}
         if self._shared.privacy == "plain":
             size = len(asked.terms) or len(design.terms(reference=True))
             _refuse_few(design, census, size, least, "at this site, whose sums are not masked", asked.terms)
         centres, scales = np.array([(term.centre, term.scale) for term in asked.terms]).reshape(-1, 2).T
         terms = (term_matrix(asked.terms, cells, table.place) - centres) / scales
         roles = {role: column[used] for role, column in roles.items()}
-        own = self.share(asked, FitRows(labels, roles, terms, combined(terms, asked.fitted), table.place), least)
+        rows = FitRows(labels, roles, terms, combined(terms, asked.fitted), table.place, persons)
+        own = self.share(asked, rows, least)
         if asked.stage != "census":
             return own
+        if persons is not None:
+            census[OF_PERSONS] = np.array([persons_in(table.persons, np.asarray(~used))])
         return Summand({**own.counts, **census, "missing": [*missing.sum(1)[:-1], (~used).sum()]}, own.reals)
 
     def advance(self, state: bytes, total: Total) -> Question | bytes:
@@ -155,9 +182,12 @@ class RegressionLearner(TableLearner):
         """Start Newton's method for the terms of the state. `unit`: the mean weight of a row."""
         asked = state.asked
         _refuse_size(state.rows, len(asked.terms), "at all sites together")
-        free = [term.kind == "intercept" for term in asked.terms]
-        asked.stage, asked.fitted = "step", [intercept * each for each in free]
-        state.newton = Newton(trial=asked.fitted, penalties=[self._shared.l2 * (not each) for each in free], unit=unit)
+        asked.stage, asked.fitted = "step", [intercept * (term.kind == "intercept") for term in asked.terms]
+        widths = [
+            state.moments[term.feature][1] / term.scale if term.kind == "number" else term.kind != "intercept"
+            for term in asked.terms
+        ]
+        state.newton = Newton(trial=asked.fitted, penalties=[self._shared.l2 * each**2 for each in widths], unit=unit)
 
     def take_step(self, state: FitState, found: Curvature) -> None:
         """Make a step, and set the next stage: `step` or `last`. Raises CourseError if the estimates do not exist."""
@@ -179,15 +209,44 @@ class RegressionLearner(TableLearner):
             state.notes.append("course.l2 shrinks the estimates towards 0, so intervals and p-values are only a guide")
 
 
-def _census(design: Design, cells: Sequence[Numbers], labels: Numbers) -> dict[str, Counts]:
-    """The rows and their labels of 1; for each feature, the rows of each category or of the values of a usual flag."""
-    found = {"rows": np.array([len(labels), (labels == 1).sum()])}
+def published_fit(state: FitState) -> dict[str, Any]:
+    """The fields that the results of `glm` and `cox` share."""
+    design = state.asked.design
+    dropped = design.min_rows - 1 if state.few_dropped else state.dropped
+    design = replace(design.changed(Feature.bare), rows=state.rows)
+    return {"design": design, "rows": state.rows, "dropped": dropped, "few_dropped": state.few_dropped}
+
+
+def _coarse(feature: Feature) -> Feature:
+    mean, deviation = coarse(feature.mean, feature.deviation)
+    return replace(feature, mean=mean, deviation=deviation)
+
+
+def _census(design: Design, cells: Sequence[Numbers], labels: Numbers, persons: Persons) -> dict[str, Counts]:
+    """The rows and their labels of 1; for each feature, the rows of each category or of the values of a usual flag.
+
+    With `persons`, each vector has a second one: the persons of these rows, and then those of all other rows.
+    """
+    chosen = {"rows": [np.ones(len(labels), bool), labels == 1]}
     for place, (feature, own) in enumerate(zip(design.features, cells, strict=True)):
-        if feature.values is None:
-            found[str(place)] = (own[:, None] == [0, feature.mean // 1, feature.mean // 1 + 1]).sum(0)
-        else:
-            found[str(place)] = np.bincount(own.astype(np.int64), minlength=len(feature.values) + 1)
+        usual = [0, feature.mean // 1, feature.mean // 1 + 1]
+        chosen[str(place)] = [own == at for at in (usual if feature.values is None else range(len(feature.values) + 1))]
+    found = {name: np.sum(rows, 1) for name, rows in chosen.items()}
+    for name, rows in chosen.items() if persons is not None else ():
+        found[OF_PERSONS + name] = np.array([persons_in(persons, each ^ out) for out in (False, True) for each in rows])
     return found
+
+
+def _sides(census: Mapping[str, Counts], name: str, least: int) -> list[list[int]]:
+    """The counts of a vector of the census, and those of all other rows. Each is small if its persons are few."""
+    rows = np.concatenate([census[name], census["rows"][0] - census[name]])
+    sides: list[list[int]] = backed(rows, census.get(OF_PERSONS + name, rows), least).reshape(2, -1).tolist()
+    return sides
+
+
+def _singling_out(name: str, least: int, where: str) -> CourseError:
+    rare = f"column {name!r} singles out fewer than {least} complete rows or persons {where}"
+    return CourseError(f"{rare}; list it in data.drop, merge its rare values, or {_LOWER}")
 
 
 def _refuse_size(rows: int, terms: int, where: str) -> None:
@@ -204,29 +263,29 @@ def _refuse_few(
     design: Design, census: Mapping[str, Counts], size: int, least: int, where: str, terms: Sequence[Term] = ()
 ) -> None:
     """Raise CourseError if the sums of a model with `size` terms would show single rows."""
-    rows, ones = census["rows"].tolist()
-    lower = "lower course.min_rows, which each site's min_rows must allow"
+    (rows, ones), (_, zeros) = _sides(census, "rows", least)
     if is_small(rows, least):
         raise CourseError(
-            f"fewer than {least} rows have no missing cell {where}; list columns in data.drop, or {lower}"
+            f"fewer than {least} rows or persons have no missing cell {where}; list columns in data.drop, or {_LOWER}"
         )
     if rows:
         _refuse_size(rows, size, where)
-    if design.label and design.label.values and (is_small(ones, least) or is_small(rows - ones, least)):
+    if design.label and design.label.values and (is_small(ones, least) or is_small(zeros, least)):
         rare = f"data.label is {design.label.name!r}, and one of its values has fewer than {least} complete rows"
-        raise CourseError(f"{rare} {where}; add rows, or {lower}")
+        raise CourseError(f"{rare} or persons {where}; add rows, or {_LOWER}")
     flags = {(term.feature, term.value) for term in terms if term.kind == "flag"}
     for place, feature in enumerate(design.features):
-        counts = census[str(place)].tolist()
+        counts, others = _sides(census, str(place), least)
         own = [] if feature.values is None else counts if (place, len(counts) - 1) in flags else counts[:-1]
-        if any(is_small(count, least) for count in (*own, *(rows - count for count in counts if count))):
-            rare = f"column {feature.name!r} singles out fewer than {least} complete rows {where}"
-            raise CourseError(f"{rare}; list it in data.drop, merge its rare values, or {lower}")
+        if any(is_small(count, least) for count in (*own, *compress(others, counts))):
+            raise _singling_out(feature.name, least, where)
 
 
 def _take_census(state: FitState, counts: Mapping[str, Counts]) -> None:
     design, least = state.asked.design, state.asked.design.min_rows
     (state.rows, state.events), (*missing, state.dropped) = counts["rows"].tolist(), counts["missing"].tolist()
+    state.few_dropped = is_small(int(counts.get(OF_PERSONS, [state.dropped])[0]), least)
+    state.repeats = bool(counts.get(OF_PERSONS + "rows", [state.rows])[0] < state.rows)
     columns = [each.name for each in (*design.features, *design.roles.values())]
     gaps = listed([name for count, name in sorted(zip(missing, columns, strict=True), reverse=True) if count])
     size = len(design.terms(reference=True))
@@ -242,12 +301,13 @@ def _take_census(state: FitState, counts: Mapping[str, Counts]) -> None:
     if gaps:
         state.notes.append(f"rows with a missing cell are dropped; cells are missing most often in {gaps}")
     for place, feature in enumerate(design.features):
-        state.asked.terms += _terms_of(state, place, feature, counts[str(place)].tolist())
+        state.asked.terms += _terms_of(state, place, feature, _sides(counts, str(place), least)[0])
 
 
 def _terms_of(state: FitState, place: int, feature: Feature, counts: list[int]) -> list[Term]:
     if feature.values is None:
-        return [Term(name=feature.name, kind="number", feature=place, centre=feature.mean, scale=feature.deviation)]
+        scale = feature.deviation or 1.0
+        return [Term(name=feature.name, kind="number", feature=place, centre=feature.mean, scale=scale)]
     names, least = feature.terms(), state.asked.design.min_rows
     if counts[-1] >= max(1, least):
         names.append(f"{feature.name}=(other)")

@@ -1,6 +1,7 @@
 """Statistics of the columns of all sites, before anybody trains. It asks these questions:
 
-    names       each site names its columns, and the categories that `min_rows` of its rows share
+    names       each site names its columns; then, in those that all have, the categories that `min_rows` rows share
+    screening   two sums that find extreme values; see screening.py
     counts      a sum: rows, missing cells, zeros, totals, and counts of categories
     products    a sum of products of deviations from the mean: variances and correlations
     cells       a sum of counts in 4,096 cells for each column: quantiles and bins
@@ -20,6 +21,7 @@ import msgspec
 
 from p2pfl.algorithms.tables.noisy.statistics import NoisyStatistics
 from p2pfl.algorithms.tables.publishing import (
+    cells_and_shares,
     column_notes,
     compare_groups,
     hide_across_sites,
@@ -29,11 +31,13 @@ from p2pfl.algorithms.tables.publishing import (
 from p2pfl.algorithms.tables.questions import (
     MAX_CATEGORIES,
     Enquiry,
+    SiteNames,
     names_of,
     own_statistics,
     summand_of,
 )
-from p2pfl.algorithms.tables.totals import KnownTotals, decoded, take_counts, take_names, take_products
+from p2pfl.algorithms.tables.screening import SCREENING, screening_summand, take_screening
+from p2pfl.algorithms.tables.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
 from p2pfl.data.names import matches
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.learn.columns.description import ColumnStatistics, SiteStatistics, Statistics
@@ -75,6 +79,7 @@ class StatisticsSettings(TableSettings):
 
 
 class _State(KnownTotals, kw_only=True):
+    agreed: bool = False  # on the columns
     result: Statistics | None = None
 
 
@@ -95,19 +100,20 @@ class Describing:
                 raise ConfigError(f"course.cuts has {name!r}, which is a column of categories; leave it out")
 
     def start(self) -> Question:
-        """Ask for the names."""
-        return _question(_State(asked=Enquiry(stage="names", min_rows=self.settings.min_rows)))
+        """Ask for the names of the columns."""
+        return _question(_State(asked=Enquiry(stage="names", min_rows=self.settings.min_rows, named=[])))
 
     def answer(self, question: bytes, table: SiteTable) -> Summand:
-        """The share of a site in one of the three sums."""
-        return summand_of(msgspec.msgpack.decode(question, type=Enquiry), table, self.settings.by)
+        """The share of a site in one of the sums."""
+        asked = msgspec.msgpack.decode(question, type=Enquiry)
+        return (screening_summand if asked.stage in SCREENING else summand_of)(asked, table, self.settings.by)
 
     def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
         """The names of a site, or its own statistics if the course has them."""
         asked = msgspec.msgpack.decode(question, type=Enquiry)
         least = max(min_rows, self.settings.min_rows, asked.min_rows)
         if asked.stage == "names":
-            return msgspec.msgpack.encode(names_of(table, self.settings.by, least))
+            return msgspec.msgpack.encode(names_of(table, self.settings.by, least, asked.named))
         if asked.stage != "sites" or not self.settings.sites:
             raise CourseError("this site tells its own statistics only in a course with course.sites")
         return msgspec.msgpack.encode(own_statistics(asked, table, self.settings.by, least))
@@ -119,7 +125,13 @@ class Describing:
         if not isinstance(total, Total):
             if known.result is not None:
                 return msgspec.json.encode(_with_sites(known.result, total))
-            take_names(known, total, self.settings.by, self.settings.cuts)
+            if known.agreed:
+                take_names(known, total, self.settings.by, self.settings.cuts)
+            else:
+                sites = [[column.name for column in decoded(each, SiteNames).columns] for each in total]
+                asked.named, known.agreed = list(shared_columns(sites, [])[0]), True
+        elif asked.stage in SCREENING:
+            take_screening(known, total)
         elif asked.stage == "counts":
             take_counts(known, total, self.settings.by, max_pairs=_MAX_PAIRS)
         elif asked.stage == "products":
@@ -137,14 +149,16 @@ class Describing:
 
 def _question(state: _State) -> Question:
     stage, encode = state.asked.stage, msgspec.msgpack.encode
-    return Question(encode(state), encode(state.asked), stage not in ("names", "sites"), same_round=stage == "sites")
+    begins = stage in ("counts", "products", "cells")
+    return Question(encode(state), encode(state.asked), stage not in ("names", "sites"), same_round=not begins)
 
 
 def _result(state: _State, total: Total, by: str) -> Statistics:
     asked, least = state.asked, state.asked.min_rows
     groups = [*asked.groups, *[_REST] * asked.rest] if by else []
+    cells = {column.name: cells_and_shares(total.counts, column.name) for column in asked.measured}
     columns = [
-        published(column, totals, total.counts.get(column.name), least, len(asked.groups))
+        published(column, totals, cells.get(column.name), least, len(asked.groups))
         for column, totals in zip(asked.columns, state.totals, strict=True)
     ]
     for column in columns:
@@ -158,6 +172,7 @@ def _result(state: _State, total: Total, by: str) -> Statistics:
                 line[place] = matrix[place][other] = None
     return Statistics(
         min_rows=least,
+        by_person=state.persons > 0,
         site_count=state.site_count,
         by=by,
         groups=groups,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from fractions import Fraction
 from itertools import combinations_with_replacement
 from typing import TypeVar
@@ -13,13 +14,23 @@ import numpy as np
 from msgspec import Struct
 
 from p2pfl.algorithms.tables.publishing import ColumnTotals
-from p2pfl.algorithms.tables.questions import MAX_CATEGORIES, MAX_GROUPS, AskedColumn, Enquiry, NamedColumn, SiteNames
+from p2pfl.algorithms.tables.questions import (
+    MAX_CATEGORIES,
+    MAX_GROUPS,
+    OF_PERSONS,
+    AskedColumn,
+    Enquiry,
+    NamedColumn,
+    SiteNames,
+)
 from p2pfl.data.names import in_order, listed, matches, value_key
 from p2pfl.errors import CourseError
+from p2pfl.learn.columns.persons import PERSON
+from p2pfl.learn.columns.site_table import Counts, SiteTable
 from p2pfl.privacy.protocols.exact import Total
-from p2pfl.rounds.sums.method import Told
+from p2pfl.rounds.sums.method import Question, TableMethod, Told
 
-__all__ = ["KnownTotals", "decoded", "shared_columns", "take_counts", "take_names", "take_products"]
+__all__ = ["KnownTotals", "decoded", "named_values", "shared_columns", "take_counts", "take_names", "take_products"]
 
 ToldT = TypeVar("ToldT")
 _UNIT_BITS = 32
@@ -32,6 +43,8 @@ class KnownTotals(Struct, kw_only=True):
     asked: Enquiry
     site_count: int = 0
     rows: list[int] = []
+    persons: int = 0
+    """0 without data.person."""
     totals: list[ColumnTotals] = []
     correlations: list[list[list[float | None]]] = []
     notes: list[str] = []
@@ -43,6 +56,18 @@ def decoded(told: Told, kind: type[ToldT]) -> ToldT:
         return msgspec.msgpack.decode(told.content, type=kind)
     except msgspec.DecodeError as error:
         raise CourseError(f"{told.site} has sent a malformed answer: {error}") from error
+
+
+def named_values(method: TableMethod, table: SiteTable, min_rows: int) -> list[tuple[str, str]]:
+    """Each value that a site may tell in the stage `names`, with its column. That stage is the second question."""
+    table, first = replace(table, strict=True), method.start()  # another site may be strict
+    try:
+        second = method.advance(first.state, [Told("", method.tell(first.content, table, min_rows))])
+    except CourseError:  # the course would end before any value is named
+        return []
+    assert isinstance(second, Question), "no method ends with the names of columns"
+    columns = decoded(Told("", method.tell(second.content, table, min_rows)), SiteNames).columns
+    return [(each.name, str(value)) for each in columns for value in (*each.values, *each.usual)]
 
 
 def shared_columns(sites: Sequence[Collection[str]], notes: list[str]) -> list[dict[str, str]]:
@@ -64,6 +89,10 @@ def take_names(
     if (least := max(site.min_rows for site in sites)) > max(1, asked.min_rows):
         asked.min_rows = least
         state.notes.append(f"the policy of a site raises min_rows to {least}")
+    if asked.min_rows > 1 and all(site.screens for site in sites):
+        asked.stage = "spread"
+    elif asked.min_rows > 1:
+        state.notes.append("a site has an earlier p2pfl, so the result may tell extreme values; install the same one")
     tables = [{column.name: column for column in site.columns} for site in sites]
     found = shared_columns(tables, state.notes)
     common = list(found[0])
@@ -97,7 +126,8 @@ def _add_column(state: KnownTotals, name: str, versions: Sequence[NamedColumn], 
     if len(values) > MAX_CATEGORIES:
         state.notes.append(f"column {name!r} has more than {MAX_CATEGORIES} categories; the later ones count as other")
     categories = values[:MAX_CATEGORIES] if "categories" in kinds else None
-    state.asked.columns.append(AskedColumn(name=name, values=categories, cuts=list(cuts)))
+    usual = sorted({0.0, 1.0, *(each for column in versions for each in column.usual)})[:MAX_CATEGORIES]
+    state.asked.columns.append(AskedColumn(name=name, values=categories, cuts=list(cuts), usual=usual))
     state.totals.append(ColumnTotals(date="date" in kinds))
 
 
@@ -105,9 +135,11 @@ def take_counts(state: KnownTotals, total: Total, by: str = "", *, max_pairs: in
     """Settle the groups, and find the means. A small group would show as the difference to all rows, so none stays."""
     asked, size, least = state.asked, state.asked.size, max(1, state.asked.min_rows)
     rows: list[int] = total.counts[asked.columns[0].name].reshape(size, -1).sum(1).tolist()
-    members = [[group] for group in range(size - 1) if rows[group] >= least]
+    persons = total.counts.get(OF_PERSONS, np.array([sum(rows), *rows]))
+    state.persons = int(persons[0]) * (OF_PERSONS in total.counts)
+    members = [[group] for group in range(size - 1) if persons[1 + group] >= least]
     rest = [group for group in range(size) if [group] not in members]
-    asked.groups, left = [asked.groups[group] for (group,) in members], sum(rows[group] for group in rest)
+    asked.groups, left = [asked.groups[group] for (group,) in members], int(_in_groups(persons, rest))
     asked.rest = left >= least
     if 0 < left < least:
         state.notes.append(f"fewer than {least} rows have a rare or missing value of {by!r}; they are left out")
@@ -119,7 +151,12 @@ def take_counts(state: KnownTotals, total: Total, by: str = "", *, max_pairs: in
     for column, totals in zip(asked.columns, state.totals, strict=True):
         counts = total.counts[column.name].reshape(size, -1)
         totals.counts = [counts[groups].sum(0).tolist() for groups in members]
-        if column.values is None and (known := int(counts[kept, :-1].sum())) >= least:
+        known = behind = int(counts[kept, :-1].sum())
+        if state.persons:
+            persons = total.counts[OF_PERSONS + column.name].reshape(1 + size, -1)
+            totals.persons = [_in_groups(persons, groups).tolist() for groups in (kept, *members)]
+            behind = totals.persons[0][-1]
+        if column.values is None and behind >= least:
             mean, magnitude = (sum(total.reals[column.name][2 * group + at] for group in kept) / known for at in (0, 1))
             column.mean = float(mean)
             column.unit = 2.0 ** (math.frexp(max(float(magnitude), 2.0**-64))[1] - _UNIT_BITS)
@@ -127,6 +164,12 @@ def take_counts(state: KnownTotals, total: Total, by: str = "", *, max_pairs: in
     asked.stage, asked.paired = "products", [column.name for column in asked.measured[:most]]
     if len(asked.measured) > most > 0:
         state.notes.append(f"correlations are those of the first {most} columns of numbers")
+
+
+def _in_groups(persons: Counts, groups: Sequence[int]) -> Counts:
+    """The fewest persons that some groups can have together. `persons`: those of all groups, and then of each."""
+    inside = np.isin(range(len(persons) - 1), groups)
+    return np.asarray(np.maximum(persons[0] - persons[1:][~inside].sum(0), persons[1:][inside].max(0, initial=0)))
 
 
 def take_products(state: KnownTotals, total: Total) -> None:
@@ -141,13 +184,16 @@ def take_products(state: KnownTotals, total: Total) -> None:
             totals.moments = [_moments(count, own[:3], column.unit) for count, own in groups]
             column.mean, column.deviation = totals.moments[0]
     width = len(asked.paired)
+    shares = total.counts.get(OF_PERSONS, np.full(asked.size * width * width, asked.min_rows * PERSON))
+    shares = shares.reshape(asked.size, width, width)
     for row in range(asked.size + 1):
+        persons = (shares[row - 1] if row else shares.sum(0)) // PERSON
         counts = [total.counts[name].reshape(asked.size, width) for name in asked.paired]
         both = [(each[row - 1] if row else each.sum(0)).tolist() for each in counts]
         pairs = [sums[name][row, 3:].reshape(3, width).T.tolist() for name in asked.paired]
         matrix: list[list[float | None]] = [[None] * width for _ in range(width)]
         for one, other in combinations_with_replacement(range(width), 2):
-            if both[one][other] >= max(2, asked.min_rows):
+            if both[one][other] >= max(2, asked.min_rows) and persons[one, other] >= asked.min_rows:
                 value = _correlation(both[one][other], pairs[one][other], pairs[other][one])
                 matrix[one][other] = matrix[other][one] = value
         state.correlations.append(matrix)

@@ -15,14 +15,27 @@ from functools import lru_cache
 import msgspec
 import numpy as np
 from msgspec import Struct
+from numpy.typing import NDArray
 
 from p2pfl.algorithms.tables.preparing import TableLearner, Wanted
-from p2pfl.algorithms.tables.tree_sites import MAX_BATCH, MAX_CELLS, TreeQuestion, TreeSettings, TreeSite, channels_of
+from p2pfl.algorithms.tables.tree_sites import (
+    DEEPEST,
+    MAX_BATCH,
+    MAX_CELLS,
+    USUAL_BINS,
+    USUAL_DEPTH,
+    TreeQuestion,
+    TreeSettings,
+    TreeSite,
+    channels_of,
+)
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.binned_rows import layout_of
-from p2pfl.learn.columns.design import Design
+from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.measuring import pooled_quality
+from p2pfl.learn.columns.persons import PERSON
 from p2pfl.learn.columns.site_table import Counts, SiteTable
+from p2pfl.learn.columns.small_cells import is_small
 from p2pfl.learn.columns.tree_growing import BinLayout, LevelSplits, SplitRules, best_splits, drawn_columns, leaf_values
 from p2pfl.learn.columns.tree_model import MAX_DEPTH, GrownTrees, TreeEnsemble, TreeTask
 from p2pfl.learn.columns.tree_objectives import ONE
@@ -35,6 +48,8 @@ __all__ = ["TreeLearner", "TreeRules"]
 _LEAF_STEP, _LARGEST_LEAF = 2.0**-30, 4096.0  # multiples of this step add up exactly in float64
 _BATCH_CELLS = 1 << 22  # a forest grows as many trees at once as keep a level below this
 _FEW_KINDS = 1000  # of different rows
+_FEWEST_BINS, _ROWS_PER_BIN = 8, 4
+_WORTH_GOING_ON = 0.5  # of the best gain: a split with so much is preferred if its sides can be summed
 _encode = msgspec.msgpack.encode
 
 
@@ -87,7 +102,19 @@ class TreeLearner(TableLearner):
     @property
     def wanted(self) -> Wanted:
         """Features in bins."""
-        return Wanted(bins=self._settings.bins)
+        return Wanted(bins=self._settings.bins or USUAL_BINS)
+
+    def most_bins(self, rows: int, least: int) -> int:
+        """Those of the course or, if it leaves them open and has a `min_rows`, half the root of the rows."""
+        if self._settings.bins or least <= 1:
+            return self.wanted.bins
+        return min(max(_FEWEST_BINS, math.isqrt(rows) // 2), USUAL_BINS)
+
+    def _limits(self, design: Design) -> tuple[int, int]:
+        """The depth of the trees, and the fewest rows or persons of a node that is summed."""
+        if self._settings.depth or design.min_rows <= 1:
+            return self._settings.depth or USUAL_DEPTH, 0
+        return DEEPEST, _ROWS_PER_BIN * max(_FEWEST_BINS, *(len(each.cuts) + 1 for each in design.features))
 
     def answer(self, question: bytes, table: SiteTable) -> Summand:
         """Refuse, since each question has a history."""
@@ -114,9 +141,10 @@ class TreeLearner(TableLearner):
                 f"course.loss is 'absolute', but {design.label.name!r} has classes; remove it, or set data.task to "
                 "'regression'"
             )
-        if holdout and _kinds(design, counts) < min(design.rows, _FEW_KINDS):
+        if holdout and not design.by_person and _kinds(design, counts) < min(design.rows, _FEW_KINDS):
             note = "no rows are held out: the columns have so few values that whole groups of equal rows would be lost"
             design, holdout = msgspec.structs.replace(design, notes=[*design.notes, note]), 0.0
+        design = msgspec.structs.replace(design, features=[each.bare() for each in design.features])
         task = TreeTask(design=design, averaged=rules.averaged, absolute=rules.absolute, holdout=holdout)
         return self._roots(_Growth(history=[_encode(task)]))
 
@@ -147,7 +175,7 @@ class TreeLearner(TableLearner):
     def _batch(self, growth: _Growth) -> int:
         """The trees of the present round, for each output."""
         task, layout = _task_of(growth.history[0])
-        fitting = _BATCH_CELLS // (task.objective.outputs * layout.cells << self._settings.depth - 1)
+        fitting = _BATCH_CELLS // (task.objective.outputs * layout.cells << self._limits(task.design)[0] - 1)
         return max(1, min(MAX_BATCH, fitting, self._settings.rounds - growth.grown)) if task.averaged else 1
 
     def _roots(self, growth: _Growth) -> Question:
@@ -186,7 +214,8 @@ class TreeLearner(TableLearner):
         """Split the asked nodes and their siblings, and choose the nodes to ask for next."""
         task, layout = _task_of(growth.history[0])
         nodes, sums = _with_siblings(growth, total.reshape(channels_of(task), len(growth.asked), layout.cells))
-        least, counted = task.design.min_rows, len(sums) == 3
+        counted, (depth, summed) = len(sums) == 3, self._limits(task.design)
+        least = task.design.min_rows * (PERSON if task.design.by_person else 1)
         weight = self._rules.min_child_weight if counted else max(self._rules.min_child_weight, least)
         rules, names = SplitRules(self._rules.l2, weight, least * counted), np.array(growth.names, np.int64)
         allowed = None
@@ -194,6 +223,9 @@ class TreeLearner(TableLearner):
         if (share := self._settings.share_of_columns(classes=classes)) < 1:
             allowed = drawn_columns(names, len(layout.columns), share, task.design.seed)
         found = best_splits(sums.transpose(1, 2, 0), layout, rules, allowed)
+        summed *= 1 if counted and not task.design.by_person else ONE
+        if summed and growth.level + 1 < depth:
+            found = _with_large_sides(found, sums, layout, rules, allowed, summed)
         parted = np.flatnonzero(found.split >= 0)
         children = np.stack([found.left[parted], found.right[parted]], 1)
         pairs = len(trees.splits) + np.arange(2 * len(parted)).reshape(-1, 2)
@@ -202,7 +234,7 @@ class TreeLearner(TableLearner):
         large = children[..., 1] >= 2 * weight * ONE
         if counted:
             large &= children[..., 2] >= 2 * least
-        further = large.any(1) & (growth.level < self._settings.depth)
+        further = large.any(1) & (children[..., -1] >= summed).all(1) & (growth.level < depth)
         smaller = children[further, :, -1].argmin(1)
         growth.asked = (pairs[further, 0] + smaller).tolist()
         above = names[parted[further], None]
@@ -225,8 +257,9 @@ class TreeLearner(TableLearner):
     def _result(self, growth: _Growth, total: Total) -> bytes:
         task, _ = _task_of(growth.history[0])
         rounds = [msgspec.msgpack.decode(each, type=GrownTrees) for each in growth.finished]
+        design = task.design.changed(Feature.bare)
         model = TreeEnsemble(
-            design=task.design,
+            design=msgspec.structs.replace(design, label=task.label.unbounded()),
             averaged=task.averaged,
             absolute=task.absolute,
             holdout=task.holdout,
@@ -235,6 +268,17 @@ class TreeLearner(TableLearner):
             quality=_quality(task, total),
         )
         return msgspec.json.encode(model)
+
+
+def _with_large_sides(
+    best: LevelSplits, sums: Counts, layout: BinLayout, rules: SplitRules, allowed: NDArray[np.bool_] | None, size: int
+) -> LevelSplits:
+    """Prefer splits whose sides have this size in the last channel, since a tree ends at any other."""
+    large = replace(rules, min_child_weight=max(rules.min_child_weight, size / ONE))
+    large = replace(rules, min_rows=max(rules.min_rows, size)) if len(sums) == 3 else large
+    other = best_splits(sums.transpose(1, 2, 0), layout, large, allowed)
+    taken = other.gain >= _WORTH_GOING_ON * best.gain
+    return LevelSplits(*(np.where(taken, theirs.T, ours.T).T for ours, theirs in zip(best, other, strict=True)))
 
 
 def _with_siblings(growth: _Growth, sums: Counts) -> tuple[Counts, Counts]:
@@ -251,14 +295,33 @@ def _with_siblings(growth: _Growth, sums: Counts) -> tuple[Counts, Counts]:
 
 
 def _quality(task: TreeTask, total: Total) -> Quality | None:
-    """The metrics, unless fewer than `min_rows` rows are behind them."""
+    """The metrics, unless fewer than `min_rows` rows are behind them, without those that count a small class."""
     if task.label.values is not None:
         found = pooled_quality(total.counts["metrics"].astype(np.float64), len(task.label.values))
     else:
         step = task.units[1]
         scales = (1, 1, step, step * step, step * step, step)
         found = pooled_quality([float(each) * by for each, by in zip(total.reals["metrics"], scales, strict=True)], 0)
-    return found if found is not None and found.rows >= task.design.min_rows else None
+    if found is None:
+        return None
+    rows = total.counts.get("metrics", np.zeros(0, np.int64))[2:][: len(task.label.values or ())].tolist()
+    least, (persons, *classes) = (
+        task.design.min_rows,
+        total.counts.get("persons", np.array([found.rows, *rows])).tolist(),
+    )
+    found = found.of_merged_rows() if task.design.merged_rows and classes else found
+    if persons < least or (is_small(others := sum(sorted(classes)[:-1]), least) and found.by != "auc"):
+        return None
+    if not any(is_small(count, least) for count in classes):
+        return found
+    shown = ["auc", *["accuracy"] * (others >= least)]
+    return replace(
+        found,
+        metrics={name: round(value, 2) for name, value in found.metrics.items() if name in shown},
+        guessing={name: round(value, 2) for name, value in found.guessing.items() if name in shown},
+        chance=math.ceil(10 * found.chance) / 10,
+        rare=None,
+    )
 
 
 def _kinds(design: Design, counts: Mapping[str, list[int]]) -> float:

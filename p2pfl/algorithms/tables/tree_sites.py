@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.binned_rows import TreeNodes, binned_cells, held_rows, keys_of, layout_of
 from p2pfl.learn.columns.measuring import quality_totals
+from p2pfl.learn.columns.persons import persons_in, row_shares
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
 from p2pfl.learn.columns.tree_growing import drawn_rows, histograms
 from p2pfl.learn.columns.tree_model import MAX_DEPTH, GrownTrees, TreeTask
@@ -26,12 +27,25 @@ from p2pfl.learn.columns.tree_objectives import FRACTION_BITS, TreeObjective
 from p2pfl.privacy.protocols.exact import Summand, exact_sum
 from p2pfl.rounds.sums.method import TableSettings
 
-__all__ = ["MAX_BATCH", "MAX_CELLS", "TreeQuestion", "TreeSettings", "TreeSite", "channels_of"]
+__all__ = [
+    "DEEPEST",
+    "MAX_BATCH",
+    "MAX_CELLS",
+    "USUAL_BINS",
+    "USUAL_DEPTH",
+    "TreeQuestion",
+    "TreeSettings",
+    "TreeSite",
+    "channels_of",
+]
 
 MAX_CELLS = 1 << 24
 """The most cells of all nodes in one sum. They take up to 400 MB."""
 MAX_BATCH = 10
 """The most trees of a forest that grow in the same sums, for each output."""
+DEEPEST = 8
+"""The most levels of trees whose depth and bins are both 0, and so follow from the rows."""
+USUAL_DEPTH, USUAL_BINS = 6, 256
 _MAX_BINS = 4096
 _ROW_BITS = 19  # sums have one width for up to half a million rows
 
@@ -41,9 +55,9 @@ class TreeSettings(TableSettings):
     """The settings that `boost` and `forest` share (table [course])."""
 
     _: KW_ONLY
-    depth: int = 6
+    depth: int = USUAL_DEPTH
     """The most splits from the root of a tree to a leaf. Each takes one sum."""
-    bins: int = 256
+    bins: int = USUAL_BINS
     """The most bins into which the numbers of a column are sorted. Splits lie between two bins."""
     row_share: float = 1.0
     """The share of the training rows that is drawn for each tree."""
@@ -54,8 +68,9 @@ class TreeSettings(TableSettings):
 
     def __post_init__(self) -> None:
         TableSettings.__post_init__(self)
-        require(1 <= self.depth <= MAX_DEPTH, f"course.depth is {self.depth}; it must be 1 to {MAX_DEPTH}")
-        require(2 <= self.bins <= _MAX_BINS, f"course.bins is {self.bins}; it must be 2 to {_MAX_BINS}")
+        if self.depth or self.bins:
+            require(1 <= self.depth <= MAX_DEPTH, f"course.depth is {self.depth}; it must be 1 to {MAX_DEPTH}")
+            require(2 <= self.bins <= _MAX_BINS, f"course.bins is {self.bins}; it must be 2 to {_MAX_BINS}")
         require(0 <= self.holdout < 1, f"course.holdout is {self.holdout}; it must lie in [0, 1)")
         for name, share in (("row_share", self.row_share), ("column_share", self.share_of_columns(classes=True))):
             require(0 < share <= 1, f"course.{name} is {share}; it must lie in (0, 1]")
@@ -77,7 +92,12 @@ class TreeQuestion(Struct):
 
 
 def channels_of(task: TreeTask) -> int:
-    """The numbers that a site sends for a cell. Rows need no count where each has the second derivative 1."""
+    """The numbers that a site sends for a cell. Rows need no count where each has the second derivative 1.
+
+    With persons, the third has the `row_shares` in place of a count.
+    """
+    if task.design.by_person:
+        return 3
     return 2 if task.averaged or task.objective.loss == "squared" or task.design.min_rows == 0 else 3
 
 
@@ -150,7 +170,7 @@ class TreeSite:
     def _histograms(self, rounds: Sequence[bytes], asked: TreeQuestion) -> Counts:
         nodes, outputs = TreeNodes(np.array(asked.splits, np.int64), self.layout), self.task.objective.outputs
         many, trees = len(asked.nodes), nodes.roots // outputs
-        if nodes.depth >= self._settings.depth or trees > MAX_BATCH or nodes.roots % outputs:
+        if nodes.depth >= (self._settings.depth or DEEPEST) or trees > MAX_BATCH or nodes.roots % outputs:
             raise ValueError("its trees are deeper than course.depth, or too many")
         if many * self.layout.cells > MAX_CELLS or not 0 <= min(asked.nodes) <= max(asked.nodes) < len(nodes.splits):
             raise ValueError("it asks for too many nodes, or for some that its trees do not have")
@@ -173,7 +193,8 @@ class TreeSite:
                 both = [TreeObjective("squared").derivatives(0 * scores[:, :1], each)[0] for each in targets]
             else:
                 both = list(objective.derivatives(scores, rows.labels))
-            counted = [np.ones((len(scores), 1), np.int64)] * (channels_of(self.task) - 2)
+            shares = row_shares(rows.keys) if self.task.design.by_person else np.ones(len(scores), np.int64)
+            counted = [shares[:, None]] * (channels_of(self.task) - 2)
             drawn = [drawn_rows(rows.keys, self._settings.row_share, self.task.design.seed, tree) for tree in trees]
             self._derived = (rounds, trees), [np.hstack([each, *counted]) for each in both], drawn
         return self._derived[1:]
@@ -185,8 +206,13 @@ class TreeSite:
     def _metrics(self, rounds: Sequence[bytes], loss: dict[str, list[Fraction]]) -> Summand:
         """The `quality_totals` of the held-out rows. Those of a regression are exact, and in standardised units."""
         scores, labels, name = self._held.scores(rounds), self._held.labels, self.task.label.name
-        if self.task.label.values is not None:
-            return Summand({"metrics": quality_totals(self.task.logits(scores), labels).astype(np.int64)}, loss)
+        design, classes = self.task.design, self.task.label.values or ()
+        persons = self._held.keys if design.by_person else None
+        members = [np.ones(len(labels), bool), *(labels == at for at in range(len(classes)))]
+        counts = {} if persons is None else {"persons": [persons_in(persons, rows) for rows in members]}
+        if classes:
+            metrics = quality_totals(self.task.logits(scores), labels, design.merged_rows, persons)
+            return Summand({"metrics": metrics.astype(np.int64), **counts}, loss)
         errors = np.abs(scores[:, 0] - labels)
         sums = [exact_sum(each, name) for each in (errors, errors * errors, labels * labels, labels)]
-        return Summand({}, {"metrics": [len(labels), 0, *sums], **loss})
+        return Summand(counts, {"metrics": [len(labels), 0, *sums], **loss})

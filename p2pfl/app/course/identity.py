@@ -80,6 +80,7 @@ MixingSettings, GossipSettings or VerticalSettings. Such an entry covers all alg
 """
 FORMER: Mapping[str, Mapping[str, Any]] = {
     "apfl": {"adapt": True},
+    "boost": {"bins": 256, "depth": 6},
     "choco": {"gamma": 0.2},
     "deepsqueeze": {"gamma": 0.5},
     "dpsgd": {"secagg": {"window": 1}},

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from p2pfl.app.course.build import Setup, build_topology, prepare
-from p2pfl.app.course.catalogue import ALGORITHMS, has_label
+from p2pfl.app.course.catalogue import ALGORITHMS, entry_of, has_label
 from p2pfl.app.course.config import Config, config_of, seat_tables, to_mapping
 from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.permission import NEEDS_DATA, NO_FILE
@@ -160,7 +160,19 @@ class SiteData:
         names = self.export(setup.config, None).names
         columns = [names.get(name, name) for name in table.columns]
         facts = self._known(setup.config.data, seat, trains=True, columns=(*columns, *self._person(setup.config.data)))
-        return replace(facts, rows=table.units, doubtful_names=self._has_doubtful_names(setup.config, seat, columns))
+        values = tuple(f"{names.get(column, column)}={value}" for column, value in self._named_values(setup, seat))
+        doubtful = self._has_doubtful_names(setup.config, seat, columns)
+        return replace(facts, rows=table.units, values=values, doubtful_names=doubtful)
+
+    def _named_values(self, setup: Setup, seat: int) -> list[tuple[str, str]]:
+        """The values that a built-in method on tables would name, if all sites had the columns of this one."""
+        from p2pfl.algorithms.tables.totals import named_values  # noqa: PLC0415 - only methods on tables need it
+        from p2pfl.rounds.sums.engine import TableNode  # noqa: PLC0415 - as above
+
+        if entry_of(setup.config.course.name).kind != "tables" or not setup.config.privacy.plain:
+            return []
+        method = next(role.method for role in setup.roles(seat, Inline()) if isinstance(role, TableNode))
+        return named_values(method, setup.tables[seat], self.options.rows)
 
     def _has_doubtful_names(self, config: Config[Any], seat: int, read: Sequence[str]) -> bool:
         """Whether a peer's course has made this host take another row for the header than its table suggests."""

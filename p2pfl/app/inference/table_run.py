@@ -113,7 +113,8 @@ def _described(feature: Feature) -> dict[str, object]:
     if feature.values is not None:
         return {"name": feature.name, "kind": "categories", "values": feature.values}
     kind = "date" if feature.date else "number"
-    return {"name": feature.name, "kind": kind, "mean": feature.mean, "deviation": feature.deviation}
+    mean, deviation = (feature.mean, feature.deviation) if feature.deviation else (None, None)  # only kmeans needs them
+    return {"name": feature.name, "kind": kind, "mean": mean, "deviation": deviation}
 
 
 def open_table_run(folder: Path, seat: int | None = None, dates: str | None = None) -> TableRun:

@@ -45,8 +45,9 @@ _TREES = RowExposure(
     "for boost with noise, which p2pfl init --epsilon writes",
 )
 _RARE_PAIRS = RowExposure(
-    "differences",
-    "whoever adds the sums can work out single rows in which two rare values meet, unless a site's policy forbids it",
+    "totals",
+    "whoever adds the sums can work out single rows that lack a value or in which two rare values meet, and sees the "
+    "class and the score of single rows, unless a site's policy forbids it",
     guarded=True,
 )
 _COMMON_BASELINE = RowExposure(
@@ -79,7 +80,7 @@ DECLARED: Mapping[str, RowExposure] = {
     "kmeans": RowExposure(
         "totals",
         "whoever adds the sums sees single rows, in spite of masks: those that are alone in a cluster, or alone in "
-        "changing it",
+        "changing it; the other sites can work out the latter from the centres",
         _NOISE,
     ),
     "glm": _RARE_PAIRS,
@@ -133,9 +134,8 @@ def method_exposure(terms: Terms) -> RowExposure | None:
     if terms.is_noisy:
         return None
     common = terms.algorithm == "cox" and terms.setting("baseline", "") == "common"
-    return replace(
-        _COMMON_BASELINE if common else DECLARED.get(terms.algorithm, _UNKNOWN), spares_hub=not terms.all_add
-    )
+    spares_hub = not terms.all_add and terms.algorithm != "kmeans"
+    return replace(_COMMON_BASELINE if common else DECLARED.get(terms.algorithm, _UNKNOWN), spares_hub=spares_hub)
 
 
 def exposures(terms: Terms, *, strict: bool = False) -> list[RowExposure]:

@@ -217,8 +217,10 @@ def _table_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
     sums = terms.setting("rounds", 0)
     if not terms.noise.plain:  # a sum for each tree, and four more; no other method has more than twelve
         sums = sums + 4 if terms.algorithm == "boost" else 12
-    elif terms.algorithm in ("boost", "forest"):  # a sum for each level, three to prepare, and two for the metrics
-        sums = sums * terms.setting("depth", 1) + 5
+    elif terms.algorithm in ("boost", "forest"):  # a sum for each level, five to prepare, and two for the metrics
+        sums = sums * (terms.setting("depth", 1) or 8) + 7
+    elif terms.algorithm == "statistics":  # its first round has two
+        sums += 1
     if terms.sums and 0 < policy.sessions_per_hour < sums:
         yield Breach(
             "sessions_per_hour",

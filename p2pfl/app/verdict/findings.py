@@ -20,6 +20,10 @@ FORCE = "--compare-alone always does it"
 
 _NAMES = {"auc": "AUC", "rmse": "RMSE", "mae": "MAE", "f1": "F1"}
 _OUTCOMES = {1: "gains", -1: "does better alone", 0: "shows no clear difference"}
+_MERGED = (
+    "the metrics are approximate: a site's policy forbids totals of single rows, so rows of similar scores were "
+    "merged, or extreme ones left out"
+)
 _MAX_LISTED = 4  # sites with a line each
 _MANY_REPEATS = 0.05  # of the held-out rows; real tables have a few equal rows by chance
 _LOW_RECALL = 0.1
@@ -69,7 +73,8 @@ class Verdict:
     def figures(self, classes: Sequence[str], seat: int | None = None) -> dict[str, Any]:
         """The entry `verdict` of report.json. `seat`: that of this host; None in a simulation."""
         lines = [*self._headline(classes), *self._comparison(seat), *self._warnings(classes)]
-        return {**asdict(self), "lines": [*lines, *(f"note: {note}" for note in self.notes)]}
+        notes = (*self.notes, *[_MERGED] * bool(self.quality and self.quality.merged))
+        return {**asdict(self), "lines": [*lines, *(f"note: {note}" for note in notes)]}
 
     def _headline(self, classes: Sequence[str]) -> Iterator[str]:
         quality = self.quality

@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
@@ -87,6 +88,12 @@ class Judge:
     def distinct_rows(self) -> int:
         """The number of different held-out rows on this host, or of their persons if the data name them."""
         return sum(replace(rows, indices=torch.unique(rows.indices)).units for _, rows in self._measured)
+
+    @property
+    def person_keys(self) -> npt.NDArray[np.int64]:
+        """A key for each row of `predictions`. Copies of a row share it, and so do the rows of a person."""
+        parts = [(rows.dataset.persons, rows.indices) for _, rows in self._measured]
+        return torch.cat([rows if persons is None else persons[rows] for persons, rows in parts]).numpy()
 
     async def verdict(self, pooled: Pooled | None = None) -> dict[str, Any]:
         """The entry `verdict` of report.json. `pooled`: what a host has learned from the others."""

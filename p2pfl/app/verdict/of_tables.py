@@ -80,7 +80,7 @@ class _TableJudge:
             return Verdict(scope=f"the noise drowns the measured rows; {_LESS_NOISE}{self._more_held_out}")
         if quality is None:
             mend = "raise course.holdout" if hasattr(self.model, "holdout") else "add rows"
-            return Verdict(scope=f"the sites have no rows to measure the model on; {mend}")
+            return Verdict(scope=f"the sites have too few rows to measure the model on; {mend}")
         if not quality.is_sound(classes, risks=self.model.predicts == "risk"):
             return Verdict(scope="the metrics in the result are malformed")
         comparison, notes = self._compared(quality)

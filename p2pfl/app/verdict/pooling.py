@@ -23,6 +23,8 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.errors import ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.columns.small_cells import outlying
+from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality, quality_from, totals_of, totals_size
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
@@ -38,6 +40,19 @@ log = logging.getLogger("p2pfl.app")
 _TOPIC, _ADDER = "verdict", 0
 _LIMIT_SECONDS = 60.0  # for the whole exchange
 _AWAY_SECONDS = 5.0  # a node without a link for so long has gone
+_INEXACT = 2.0**-20  # added to the number of rows, it tells the adder so; earlier releases round it away
+
+
+def _guarded_totals(found: Predictions, persons: npt.NDArray[np.int64], least: int) -> npt.NDArray[np.float64]:
+    """The totals of a site that forbids those of single rows; none if it has too few rows for them."""
+    kept = np.ones(len(persons), bool)
+    for column in () if found.of_classes or not found.finite else (*found.targets.T, *found.outputs.T):
+        kept &= ~outlying(column, persons.astype(np.uint64), least)
+    if len(np.unique(persons[kept])) < least:
+        return np.zeros(0)
+    totals = totals_of(Predictions(found.outputs[kept], found.targets[kept]), least, persons[kept])
+    totals[0] += _INEXACT * (found.of_classes or not kept.all())
+    return totals
 
 
 class PooledTaken(Message, reveals=Reveals.NOTHING):
@@ -106,6 +121,9 @@ class MetricsPool:
         elif judge.distinct_rows < (least := self._floors.min_rows):
             unit = "persons" if self._setup.config.data.person else "rows"
             refusal = f"this site holds out fewer {unit} than its min_rows, {least}; raise data.test_share"
+        elif self._floors.forbids_single_rows and least > 1:
+            totals = await asyncio.to_thread(_guarded_totals, found, judge.person_keys, least)
+            refusal = "" if len(totals) else f"this site holds out fewer than {least} rows without extreme values"
         else:
             totals = await asyncio.to_thread(totals_of, found)
 
@@ -182,7 +200,7 @@ class MetricsPool:
         if len(totals) == totals_size(len(dataset.classes), dataset.y[:1].numel()) and 1 <= totals[0] < 2**53:
             quality = quality_from(totals, len(dataset.classes), self._setup.config.metrics.own)
             if self._is_sound(quality):
-                return quality
+                return quality.of_merged_rows() if totals[0] % 1 else quality
         raise CourseError("the totals of the sites are malformed")
 
     # -- both --------------------------------------------------------------------------------------------------------

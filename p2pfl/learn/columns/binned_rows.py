@@ -42,7 +42,9 @@ def _bins(feature: Feature, cells: Numbers) -> NDArray[np.number]:
 
 
 def keys_of(design: Design, table: SiteTable) -> NDArray[np.uint64]:
-    """The key of each row for draws, from its features and its label."""
+    """The key of each row for draws, from its features and its label. The rows of a person share theirs."""
+    if table.persons is not None:
+        return table.persons
     return row_keys([*design.cells(table), design.labels(table)], len(table))
 
 

@@ -26,7 +26,8 @@ class DescribedColumns(Statistics, MethodResult):
 def _shown(result: Statistics) -> ShownResult:
     rows, sites = result.rows[0], result.site_count
     least, by = result.min_rows, f", by {result.by}" * bool(result.by)
-    legend = f"<{least} stands for 1 to {least - 1} rows. A value is hidden if it would give such a count away."
+    few = f"rows that may be those of fewer than {least} persons" if result.by_person else f"1 to {least - 1} rows"
+    legend = f"<{least} stands for {few}. A value is hidden if it would give such a count away."
     if result.margin is not None:
         legend = (
             f"Noise moves the count of a category by up to {result.margin:,.0f}, and a mean by its margin, in 95 % "

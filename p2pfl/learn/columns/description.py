@@ -79,6 +79,8 @@ class Statistics(Struct, kw_only=True):
     """The columns of all sites."""
 
     min_rows: int
+    by_person: bool = False
+    """Whether `min_rows` counts persons. All counts are of rows."""
     site_count: int
     by: str
     groups: list[str]

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2pfl.data.names import matches
 from p2pfl.errors import ConfigError
@@ -20,6 +23,9 @@ class Feature(Struct, kw_only=True, omit_defaults=True):
     """Its categories; None for a column of numbers."""
     mean: float = 0.0
     deviation: float = 0.0
+    """It and the mean are 0 in a result that does not need them."""
+    bounds: tuple[float, float] | None = None
+    """While a method learns: the few values beyond these count as missing, since its result would tell them."""
     date: bool = False
     """Whether the numbers are days since 1970."""
     has_missing: bool = False
@@ -37,7 +43,16 @@ class Feature(Struct, kw_only=True, omit_defaults=True):
             return np.where(places > len(self.values), np.nan, places)
         if column.values is not None:
             raise ConfigError(f"column {self.name!r} has texts here, but numbers in the course; correct its cells")
-        return column.cells
+        low, high = self.bounds or (-np.inf, np.inf)
+        return np.where((column.cells < low) | (column.cells > high), np.nan, column.cells)
+
+    def unbounded(self) -> Feature:
+        """The column as a model reads it in new rows."""
+        return replace(self, bounds=None)
+
+    def bare(self) -> Feature:
+        """The same without a mean and a deviation."""
+        return replace(self, mean=0.0, deviation=0.0, bounds=None)
 
 
 class Design(Struct, kw_only=True):
@@ -48,7 +63,11 @@ class Design(Struct, kw_only=True):
     roles: dict[str, Feature] = {}
     """The columns that are neither features nor the label, by their role, such as "time"."""
     rows: int = 0
-    """The rows of all sites that have a label, or all rows if the method has none."""
+    """The rows of all sites that the method uses. 0 in a question that comes before some more are left out."""
+    by_person: bool = False
+    """Whether `data.person` is set, so that `min_rows` counts persons."""
+    strict: bool = False
+    """Whether the policy of a site forbids totals of single rows."""
     site_count: int = 0
     min_rows: int = 0
     """The highest limit of the course and of the sites' policies."""
@@ -56,6 +75,16 @@ class Design(Struct, kw_only=True):
     """Whether rows with a missing feature are left out, as `data.missing = "drop"` demands."""
     seed: int = 0
     notes: list[str] = []
+
+    @property
+    def merged_rows(self) -> int:
+        """The fewest rows or persons behind a number that a site adds to the metrics; 0: there is no such limit."""
+        return self.min_rows if self.strict and self.min_rows > 1 else 0
+
+    def changed(self, change: Callable[[Feature], Feature]) -> Design:
+        """The design with this change to each column."""
+        label, roles = self.label and change(self.label), {role: change(each) for role, each in self.roles.items()}
+        return replace(self, features=[*map(change, self.features)], label=label, roles=roles)
 
     def terms(self, *, reference: bool = False) -> list[str]:
         """The names of the columns of `matrix`, such as "age" and "sex=f"."""

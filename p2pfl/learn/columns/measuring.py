@@ -9,6 +9,7 @@ import numpy as np
 
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.design import Design
+from p2pfl.learn.columns.persons import Persons, persons_in
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality, quality_from, totals_of, totals_size
@@ -25,11 +26,16 @@ def label_predictions(scores: Numbers, labels: Numbers) -> Predictions:
     return Predictions(outputs[known], labels[known].astype(np.int64) if scores.ndim == 2 else labels[known, None])
 
 
-def quality_totals(scores: Numbers, labels: Numbers) -> Numbers:
-    """A site's share of the totals for `pooled_quality`, as reals. It may have no rows."""
-    found = label_predictions(scores, labels)
+def quality_totals(scores: Numbers, labels: Numbers, least: int = 0, persons: Persons = None) -> Numbers:
+    """A site's share of the totals for `pooled_quality`, as reals. It may have no rows.
+
+    `least`: the fewest persons behind a count of classes; see `totals_of`. A site with fewer adds nothing.
+    """
+    found, known = label_predictions(scores, labels), np.asarray(~np.isnan(np.column_stack([scores, labels])).any(1))
     classes = scores.shape[1] if scores.ndim == 2 else 0
-    return totals_of(found) if len(found.targets) else np.zeros(totals_size(classes, 1))
+    if persons_in(persons, known) < max(1, least * bool(classes)):
+        return np.zeros(totals_size(classes, 1))
+    return totals_of(found, least, None if persons is None else persons[known])
 
 
 def pooled_quality(totals: Sequence[float] | Numbers, classes: int) -> Quality | None:

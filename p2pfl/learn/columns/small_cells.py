@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from itertools import product
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.learn.columns.site_table import Counts
+from p2pfl.learn.columns.persons import Persons
+from p2pfl.learn.columns.site_table import Counts, Numbers
 
-__all__ = ["HIDDEN", "Count", "hidden_cells", "is_small", "partner_of", "shown_count"]
+__all__ = ["FAR", "HIDDEN", "Count", "coarse", "hidden_cells", "is_small", "outlying", "partner_of", "shown_count"]
 
 Count = int | str
 """A published count: the number, `<10` for one from 1 to 9, or `hidden` for one that would give such a count away."""
 HIDDEN = "hidden"
+FAR = 5
+"""A value is extreme if its distance from the centre is so many times the root of the squares of all usual ones."""
 _CANDIDATES = 8  # the smallest cells of a row that are tried as partners
 
 
@@ -30,6 +34,31 @@ def shown_count(count: int, least: int, *, hidden: bool = False) -> Count:
     ([0, '<10', 10], 'hidden')
     """
     return f"<{least}" if is_small(count, least) else HIDDEN if hidden else int(count)
+
+
+def outlying(values: Numbers, persons: Persons, least: int) -> NDArray[np.bool_]:
+    """The rows of fewer than `least` persons whose values are so extreme that a mean and a deviation would tell them.
+
+    >>> outlying(np.array([4.0, 900, 5, 7, 6]), None, 10).tolist()
+    [False, True, False, False, False]
+    """
+    apart = np.abs(values - np.median(values)) if len(values) else values
+    owners = np.arange(len(values)) if persons is None else np.unique(persons, return_inverse=True)[1]
+    squares = np.bincount(owners, np.square(apart / (apart.max(initial=0.0) or 1.0)))
+    rising = np.sort(squares)
+    gaps = np.flatnonzero(rising[1:] > FAR * FAR * rising.cumsum()[:-1]) + 1
+    gaps = gaps[(len(rising) - gaps < least) & (2 * gaps > len(rising))]
+    return np.asarray(squares[owners] >= rising[gaps].min(initial=np.inf))
+
+
+def coarse(mean: float, deviation: float) -> tuple[float, float]:
+    """A centre and a scale that one more ordinary row hardly ever changes. The scale is a power of two.
+
+    >>> coarse(53.1, 9.3), coarse(2.3, 0.0)
+    ((54.0, 8.0), (2.3, 0.0))
+    """
+    scale = math.ldexp(0.5, math.frexp(deviation * math.sqrt(2))[1])
+    return (round(4 * mean / scale) * scale / 4, scale) if deviation else (mean, 0.0)
 
 
 def hidden_cells(counts: Counts, least: int) -> NDArray[np.bool_]:

@@ -17,6 +17,7 @@ from p2pfl.learn.evaluation.predictions import Predictions
 __all__ = ["METRICS", "Quality", "quality_from", "quality_of", "totals_of", "totals_size"]
 
 Floats = npt.NDArray[np.float64]
+Keys = npt.NDArray[np.integer]
 
 METRICS = frozenset(("accuracy", "auc", "f1", "mae", "precision", "rare_recall", "recall", "rmse"))
 """All that can follow from totals."""
@@ -45,6 +46,8 @@ class Quality:
     """The rarest class, if it is rare."""
     interval: tuple[float, float] | None = None
     """The 95 % interval of the metric `by`, if it is known."""
+    merged: bool = False
+    """Whether a site has merged rows of similar scores, or left out extreme ones, so that the metrics are not exact."""
 
     @property
     def lead(self) -> float:
@@ -53,6 +56,11 @@ class Quality:
             return -math.inf
         difference = self.metrics[self.by] - self.guessing[self.by]
         return -difference if self.by in ("rmse", "loss") else difference
+
+    def of_merged_rows(self) -> Quality:
+        """The same after a site has merged rows. It may then have hidden its few predictions of a rare class."""
+        metrics = {name: value for name, value in self.metrics.items() if name != "rare_recall"}
+        return replace(self, metrics=metrics, rare=None, merged=True)
 
     def is_sound(self, classes: int, *, risks: bool = False) -> bool:
         """Whether metrics from a peer can be those of a model with so many classes, or of one that predicts `risks`."""
@@ -69,12 +77,15 @@ def totals_size(classes: int, outputs: int) -> int:
     return 2 + (3 * classes + 2 * _BINS * ranked if classes else 3 + outputs)
 
 
-def totals_of(found: Predictions) -> Floats:
+def totals_of(found: Predictions, least: int = 0, persons: Keys | None = None) -> Floats:
     """Sums over the rows. The totals of several sites add up to those of all their rows.
 
     They are the rows, and whether a prediction failed. For numbers, there follow the absolute errors, the squared
     errors, the squared targets and the targets. For classes: the rows, the predictions and the correct predictions of
     each class, and then histograms of the log-odds of rows with and without it.
+
+    `least`: rows are merged until each of these counts is taken among so many persons, which the rows must have.
+    `persons`: a key for each row; by default, each is one.
     """
     rows, width = found.outputs.shape
     failed = not found.finite or np.abs(found.outputs).max() > _LARGEST
@@ -83,12 +94,29 @@ def totals_of(found: Predictions) -> Floats:
     if not found.of_classes:
         errors = np.abs(found.outputs - y)
         return np.array([rows, failed, errors.sum(), np.square(errors).sum(), np.square(y).sum(), *y.sum(axis=0)])
-    said = found.outputs.argmax(axis=1)
+    said, keys = found.outputs.argmax(axis=1), np.arange(rows) if persons is None else persons
+    if least > 1:
+        behind = np.array([len(np.unique(keys[said == each])) for each in range(width)])
+        said = np.where(behind[said] < least, behind.argmax(), said)
     counts = [np.bincount(each.astype(np.int64), minlength=width) for each in (y, said, said[said == y])]
-    for scores, has in found.rankings() if width <= _MAX_RANKED else ():
-        bins = np.clip((np.arcsinh(scores) / _REACH + 1) * _BINS / 2, 0, _BINS - 1).astype(np.int64)
-        counts += [np.bincount(bins[which], minlength=_BINS) for which in (has, ~has)]
+    for each, (scores, has) in enumerate(found.rankings() if width <= _MAX_RANKED else (), width == 2):
+        bins = np.clip((np.arcsinh(scores) / _REACH + 1) * _BINS / 2, 0, _BINS - 1)
+        for side in (said == each, said != each) if least > 1 else ():  # a group across them would show as a difference
+            bins[side] = _merged(bins[side], keys[side], least)
+        counts += [np.bincount(bins[which].astype(np.int64), minlength=_BINS) for which in (has, ~has)]
     return np.concatenate([[rows, failed], *counts], dtype=np.float64)
+
+
+def _merged(scores: Floats, persons: Keys, least: int) -> Floats:
+    """The mean score of each row's group. Groups are the shortest runs of `least` persons; the last takes the rest."""
+    order, groups, full, seen = np.argsort(scores, kind="stable"), np.zeros(len(scores), np.int64), 0, set()
+    for row, person in zip(order.tolist(), persons[order].tolist(), strict=True):
+        groups[row] = full
+        seen.add(person)
+        if len(seen) == least:
+            full, seen = full + 1, set()
+    groups = groups.clip(max=max(0, full - 1))
+    return np.asarray((np.bincount(groups, scores) / np.bincount(groups))[groups])
 
 
 def quality_of(found: Predictions, wanted: Collection[str] = ()) -> Quality:

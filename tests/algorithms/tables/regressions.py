@@ -12,6 +12,7 @@ import pandas as pd
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
+from p2pfl.app.runs.method_results import result_figures, result_of
 from p2pfl.app.simulation.run import simulate
 from p2pfl.learn.columns.regression.estimates import CoxResult, GlmResult
 from p2pfl.learn.columns.regression.survival import SurvivalResult
@@ -44,6 +45,11 @@ def setup_of(name, frames, data, topology="star", **settings):
 
 def fitted(name, frames, data, **settings):
     return msgspec.json.decode(simulate(setup_of(name, frames, data, **settings)).result, type=RESULTS[name])
+
+
+def decoded(name, result):
+    """The result of any method on tables."""
+    return result_of({"config": {"course": {"name": name}}, **result_figures(name, result)})
 
 
 def column(result, field):

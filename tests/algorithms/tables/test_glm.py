@@ -102,7 +102,7 @@ def test_each_site_but_the_first_gets_an_intercept():
 def test_intercepts_of_sites_need_the_consent_of_each():
     terms = terms_of(setup_of("glm", hospitals(), HEART, site_intercepts=True).config)
     found = [breaches(Policy(site_statistics=allowed), terms, SiteFacts()) for allowed in (False, True)]
-    assert [[breach.rule for breach in each] for each in found] == [["site_statistics"], []]
+    assert [[breach.rule for breach in each if breach.binding] for each in found] == [["site_statistics"], []]
 
 
 def test_a_collinear_term_is_named_and_left_out_as_in_r():
@@ -127,6 +127,7 @@ def test_a_separating_column_is_named_and_the_penalty_that_is_advised_works(fami
         glm(frame, family=family)
     result, used = glm(frame, family=family, l2=1.0), frame.dropna()
     matrix, estimates, scales = matrix_of(used, result), column(result, "estimate"), column(result, "scale")
+    scales.update(frame[["year", "dose", "leak"]].std())
     gradient = sm.GLM(used["y"], matrix, FAMILIES[family]()).score(estimates.to_numpy()) / scales
     np.testing.assert_allclose(gradient, estimates * scales * (estimates.index != "(intercept)"), atol=1e-7)
 

@@ -48,10 +48,13 @@ def test_the_centres_are_the_same_bits_among_more_sites_without_a_server():
 
 def test_a_cluster_of_few_rows_is_not_published():
     rng = np.random.default_rng(0)
-    frame = pd.DataFrame({"salary": [*rng.normal(50, 1, 97), 900, 900, 900]})
+    frame = pd.DataFrame({"salary": [*rng.normal(50, 1, 97), 70, 70, 70]})
     assert clustered(frame, clusters=2, min_rows=0).sizes == [97, 3]
     result = clustered(frame, clusters=2)
     assert (result.sizes, len(result.notes)) == ([97], 1)
+    (salary,), mean = result.design.features, frame["salary"][:97].mean()
+    assert (result.design.rows, salary.mean, result.centres) == (97, pytest.approx(mean), [[pytest.approx(0)]])
+    assert salary.deviation == 3.5 != frame["salary"].std()
 
 
 def test_a_run_that_is_too_short_says_so():

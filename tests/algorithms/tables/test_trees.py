@@ -262,7 +262,7 @@ def test_no_rows_are_held_out_if_most_have_equals():
 @pytest.mark.parametrize(
     "settings",
     [
-        {"depth": 0},
+        {"depth": -1},
         {"bins": 1},
         {"lr": 0.0},
         {"l2": -1.0},
@@ -300,9 +300,9 @@ def test_a_limit_on_sums_that_the_policy_accepts_lasts_for_the_whole_run(family)
     setup = setup_of([*frame("two").iter_slices(225)], family=family, rounds=4, depth=3, bins=16, patience=4)
 
     def roles(seat, compute):
-        return setup.roles(seat, compute, floors=Floors(sessions_per_hour=17, record=SumRecord()))
+        return setup.roles(seat, compute, floors=Floors(sessions_per_hour=19, record=SumRecord()))
 
-    for limit, rules in [(16, ["sessions_per_hour"]), (17, [])]:
+    for limit, rules in [(18, ["sessions_per_hour"]), (19, [])]:
         found = breaches(Policy(sessions_per_hour=limit), terms_of(setup.config), SiteFacts())
         assert [breach.rule for breach in found if breach.rule == "sessions_per_hour"] == rules
     assert model_of(played(world_of(setup, roles))[0]).grown == 4

@@ -123,9 +123,12 @@ async def test_hosts_get_the_bytes_of_the_simulation_and_list_each_answer(tmp_pa
     sent = [orjson.loads(line) for line in (tmp_path / "1/runs/run/sent.jsonl").read_bytes().splitlines()]
     answers = [(line["round"], line["what"]) for line in sent if line["what"] != Reveals.POOLED.value]
     if family == "star":
-        assert answers == [(1, Reveals.SITE_NOTE.value), *((round, Reveals.MASKED_SUMS.value) for round in (2, 3, 4))]
+        assert answers == [
+            *[(1, Reveals.SITE_NOTE.value)] * 2,
+            *((at, Reveals.MASKED_SUMS.value) for at in (1, 1, 2, 3, 4)),
+        ]
     else:
-        assert [what for _, what in answers].count(Reveals.MASKED_SUMS.value) == 9
+        assert [what for _, what in answers].count(Reveals.MASKED_SUMS.value) == 15
 
 
 def terms_with(n=4, family="", **settings):

@@ -7,6 +7,7 @@ import json
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
+import numpy as np
 import orjson
 import pytest
 
@@ -19,10 +20,11 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.app.site.disclosures import barred, leaving
 from p2pfl.app.verdict.judge import Judge
 from p2pfl.app.verdict.pooling import MetricsPool, TakePooled
+from p2pfl.app.verdict.pooling import _guarded_totals as guarded_totals
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import CourseError, RemoteError
 from p2pfl.learn.evaluation.predictions import Predictions
-from p2pfl.learn.evaluation.totals import Quality, quality_of
+from p2pfl.learn.evaluation.totals import Quality, quality_from, quality_of, totals_of
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.sums.adder import SumAdder
@@ -59,7 +61,7 @@ class Host:
 
 
 @asynccontextmanager
-async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), **settings):
+async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, **settings):
     files = [patients(tmp_path / f"{name}.csv", 100) for name in names]
     sites, found = Sites(tmp_path, pooled_course(files[0], len(names), **settings)), []
     async with AsyncExitStack() as stack:
@@ -68,7 +70,8 @@ async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), **settings):
             enrolled = await sites.enrol(node, "" if name == "hub" else file)
             setup, journal = enrolled.setup, enrolled.kept.journal
             judge = Judge(setup, Inline(), setup.model.initial, {}, "never", node.seat)
-            found.append(Host(node, MetricsPool(node, setup, journal, least), judge, journal.run))
+            floors = Policy(min_rows=least).floors if strict else None
+            found.append(Host(node, MetricsPool(node, setup, journal, least, floors), judge, journal.run))
             node.dispatch.tap, node.dispatch.expecting = found[-1], False
         await until(lambda: all(host.node.members.at(seat) for host in found for seat in range(len(names))))
         yield found
@@ -215,3 +218,46 @@ async def test_a_host_warns_if_training_has_diverged(tmp_path, capsys, lr, diver
     (report,) = (tmp_path / "0").rglob("report.json")
     assert bool(json.loads(report.read_text())["verdict"].get("divergence")) == diverges
     assert ("training has diverged" in capsys.readouterr().out) == diverges
+
+
+async def test_a_site_that_forbids_single_rows_merges_its_rows_and_the_verdict_says_so(tmp_path, monkeypatch):
+    heard, total = [], SumAdder.total
+
+    async def listening(self, question):
+        heard.append(await total(self, question))
+        return heard[-1]
+
+    monkeypatch.setattr(SumAdder, "total", listening)
+    async with hosts(tmp_path, strict=True) as found:
+        results = await ends(found)
+        lines = (await found[1].judge.verdict(results[1]))["lines"]
+    rows = np.array(heard[0].reals["verdict"][-1024:], float).reshape(2, -1).sum(0)
+    assert (
+        rows[rows > 0].min() >= 10
+        and [(each.quality.rows, each.quality.merged) for each in results] == [(60, True)] * 3
+    )
+    assert any("approximate" in line for line in lines)
+
+
+@pytest.mark.parametrize(("classes", "visits"), [(2, 1), (2, 4), (4, 1)])
+def test_merged_totals_have_enough_persons_behind_each_number_and_nearly_the_same_metrics(classes, visits):
+    rng, totals, parts = np.random.default_rng(0), [], []
+    for _ in range(3):
+        logits = rng.normal(0, 2, (300, classes)).repeat(visits, 0) - 3 * (np.arange(classes) == 3)
+        parts.append(Predictions(logits, (logits + rng.gumbel(size=logits.shape)).argmax(1)))
+        totals.append(totals_of(parts[-1], 10, np.arange(300).repeat(visits)))
+        said, by_bin = totals[-1][2 + classes :][:classes], totals[-1][2 + 3 * classes :].reshape(-1, 2, 512).sum(1)
+        assert min(said[said > 0].min(), by_bin[by_bin > 0].min()) >= 8 * visits + 2  # two may be split
+        assert classes > 2 or said[1] in by_bin[0, ::-1].cumsum()
+    exact = quality_of(Predictions.joined(parts), ["auc"]).metrics
+    merged = quality_from(sum(totals), classes, ["auc"]).of_merged_rows().metrics
+    assert merged == pytest.approx({name: exact[name] for name in ("auc", "accuracy")}, abs=0.02)
+
+
+def test_a_site_that_forbids_single_rows_leaves_an_extreme_label_out():
+    labels = np.sin(np.arange(40.0))[:, None]
+    usual = guarded_totals(Predictions(0 * labels, labels), np.arange(40), 10)
+    labels[0] = 1e6
+    extreme = guarded_totals(Predictions(0 * labels, labels), np.arange(40), 10)
+    assert (usual[0], int(extreme[0]), extreme[0] % 1 > 0) == (40, 39, True) and extreme[1:] == pytest.approx(usual[1:])
+    assert not len(guarded_totals(Predictions(0 * labels[:10], labels[:10]), np.arange(10), 10))

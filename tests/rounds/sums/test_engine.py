@@ -72,13 +72,13 @@ def test_every_node_gets_the_same_bytes_with_a_server_and_among_peers(settings):
 
 
 def test_a_sum_takes_one_round_trip_once_keys_are_agreed():
-    """The first sum also fetches the keys, so the second takes half as long."""
+    """The first round asks twice for names, fetches the keys and has two sums. Each later one has one sum."""
     setup = setup_of()
     fast = replace(setup.config.network, latency_ms=1000.0)
     ends = [
         done.virtual_seconds for done in simulate(replace(setup, config=replace(setup.config, network=fast))).rounds
     ]
-    assert np.diff(ends) == pytest.approx([4, 2, 2], rel=0.2)
+    assert np.diff(ends) == pytest.approx([2, 2, 2], rel=0.2)
 
 
 def crashing(setup, seat, event, roles):
@@ -142,7 +142,7 @@ def test_a_wiretap_sees_only_random_words(privacy, kind):
     world = world_of(setup_of(privacy=privacy))
     world.memory.watch = tap = Wiretap(world.peer_id(0), MaskedSummand, PlainSummand)
     played(world)
-    assert [type(heard.message) for heard in tap.heard] == [kind] * 9
+    assert [type(heard.message) for heard in tap.heard] == [kind] * 15
     for heard in tap.heard:
         bits = np.unpackbits(np.frombuffer(bytes_of(heard.message.words), np.uint8))
         assert (abs(bits.mean() - 0.5) < 2.5 / np.sqrt(len(bits))) == (privacy == "masked")
@@ -179,7 +179,7 @@ def test_whoever_adds_sees_the_small_cells_that_the_result_hides():
         ["<10"],
         [0],
     ]
-    assert curious.totals[0].counts["town"].tolist() == [35, 60, 1, 0]
+    assert curious.totals[2].counts["town"].tolist() == [35, 60, 1, 0]
 
 
 def test_an_adder_that_cheats_can_steer_its_questions_towards_a_single_row():

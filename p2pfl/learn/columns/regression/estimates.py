@@ -118,6 +118,8 @@ class _Regression(TableModel, kw_only=True):
     rows: int
     dropped: int | None
     """The rows with a missing cell, or with a weight of 0. A course with noise has neither this nor the deviance."""
+    few_dropped: bool = False
+    """Whether they are too few to tell. `dropped` is then `min_rows` - 1."""
     deviance: float | None
     """For `cox`, -2 times the logarithm of the partial likelihood."""
     notes: list[str]
@@ -161,7 +163,8 @@ class _Regression(TableModel, kw_only=True):
             legend = f"{legend} Categories are compared with {', '.join(references)}.".strip()
         rows = f"{self.rows:,} rows of {self.design.site_count} sites"
         if self.dropped is not None and self.deviance is not None:
-            rows += f", {self.dropped:,} dropped; deviance {worded(self.deviance, self.deviance / 1e5)}"
+            dropped = f"<{self.design.min_rows}" if self.few_dropped else f"{self.dropped:,}"
+            rows += f", {dropped} dropped; deviance {worded(self.deviance, self.deviance / 1e5)}"
         axis = self.ratio or f"change of {event_of(self.design)}"
         return ShownResult(
             f"{model} of {event_of(self.design)}: {rows}",
@@ -206,7 +209,8 @@ class GlmResult(_Regression, kw_only=True):
 
     def shown(self) -> ShownResult:
         """The table of estimates, and their forest plot."""
-        return self._shown(_MODELS[self.family][0], _ERRORS[self.errors])
+        clusters = " Each person is a cluster." * (self.errors == "robust" and self.design.by_person)
+        return self._shown(_MODELS[self.family][0], _ERRORS[self.errors] + clusters)
 
     def scores(self, table: SiteTable) -> Numbers:
         """Logits or expected values. The table also needs the column of offsets, if the model has one."""

@@ -11,6 +11,7 @@ import numpy as np
 from msgspec import Struct
 
 from p2pfl.learn.columns.design import Design
+from p2pfl.learn.columns.persons import PERSON, backed
 from p2pfl.learn.columns.portable import combined, gram, portable_exp, portable_log, swept
 from p2pfl.learn.columns.regression.estimates import event_of, worded_p
 from p2pfl.learn.columns.regression.tails import NORMAL_95, chi_squared_tail
@@ -72,27 +73,28 @@ def _with_band(events: Counts, at_risk: Counts) -> Numbers:
     return np.stack([curve, low, high])
 
 
-def curve_of(name: str, counts: Counts, grid: TimeGrid, least: int) -> SurvivalCurve:
+def curve_of(name: str, counts: Counts, grid: TimeGrid, least: int, shares: Counts | None = None) -> SurvivalCurve:
     """The curve for (2, cells) censorings and events of at least `least` rows. Steps have at least `least` events.
 
-    Merging leaves out steps, and does not change the values of those that stay.
+    Merging leaves out steps, and does not change the values of those that stay. With the `shares` of persons in
+    the same cells, `least` counts persons.
     """
-    at_risk = _at_risk(counts)
-    seen = int((at_risk >= max(1, least)).sum())
+    at_risk, shares = _at_risk(counts), counts * PERSON if shares is None or least <= 1 else shares
+    seen = int((_at_risk(shares) >= max(1, least) * PERSON).sum())
     cells = np.flatnonzero(counts[1, :seen])
     events = counts[1, cells]
-    values, so_far = _with_band(events, at_risk[cells]), np.cumsum(events)
+    values, so_far = _with_band(events, at_risk[cells]), np.cumsum(shares[1, cells]) // PERSON
     steps = []
-    if events.sum() >= max(1, least):
-        starts = merged_cells(events, least)
+    if so_far.max(initial=0) >= max(1, least):
+        starts = merged_cells(shares[1, cells], least * PERSON)
         for after, size in zip([*starts[1:], len(cells)], np.add.reduceat(events, starts).tolist(), strict=True):
             steps.append(SurvivalStep(grid.time(cells[after - 1]), size, *values[:, after - 1].tolist()))
     firsts = [int((line > 0.5 + _ROUNDING).cumprod().sum()) for line in values]
     median, low, high = (grid.time(cells[at]) if at < len(cells) and so_far[at] >= least else None for at in firsts)
-    censored, happened = counts.sum(1).tolist()
+    censored, happened = backed(counts.sum(1), shares.sum(1) // PERSON, least).tolist()
     return SurvivalCurve(
         name=name,
-        rows=censored + happened,
+        rows=int(counts.sum()),
         events=shown_count(happened, least, hidden=is_small(censored, least)),
         steps=steps,
         end=grid.time(seen - 1),

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.distribution import merged_bins
+from p2pfl.learn.columns.persons import PERSON, Persons, shares_at
 from p2pfl.learn.columns.site_table import Counts, Numbers
 
 __all__ = ["TimeGrid", "TimeIntervals", "merged_cells", "octave_counts"]
@@ -63,15 +64,20 @@ class TimeGrid(Struct, frozen=True):
         """The censorings in each cell, followed by the events."""
         return np.bincount(self.cells(times) + self.size * (events > 0), minlength=2 * self.size)
 
+    def totals(self, times: Numbers, events: Numbers, persons: Persons) -> dict[str, Counts]:
+        """The `counts` as "times" and, with `persons`, their "shares" in the same cells."""
+        places, found = self.cells(times) + self.size * (events > 0), {"times": self.counts(times, events)}
+        return found if persons is None else found | {"shares": shares_at(persons, places, 2 * self.size)}
+
 
 def merged_cells(counts: Counts, least: int) -> list[int]:
     """The first cell of each of the shortest runs of cells that have a count of `least`. The last takes the rest."""
     return merged_bins(counts[None], [0, *np.flatnonzero(counts)[1:].tolist()], max(1, least))
 
 
-def _runs(counts: Counts, least: int) -> tuple[list[int], list[int], list[int]]:
-    """The first cell, the median cell and the count of each run of `merged_cells`."""
-    starts = merged_cells(counts, least)
+def _runs(counts: Counts, shares: Counts, least: int) -> tuple[list[int], list[int], list[int]]:
+    """The first cell, the median cell and the count of each run of `merged_cells` that has `least` persons."""
+    starts = merged_cells(shares, least * PERSON * (least > 1))
     sizes = np.add.reduceat(counts, starts)
     middles = np.searchsorted(np.cumsum(counts), np.cumsum(sizes) - sizes // 2)
     return starts, middles.tolist(), sizes.tolist()
@@ -101,11 +107,14 @@ class TimeIntervals(Struct, frozen=True):
             raise ValueError("a batch ends in no interval")
 
     @classmethod
-    def of(cls, counts: Counts, least: int) -> Self:
-        """Merge the total of `TimeGrid.counts`. With `least` up to 1, the risk sets are those of the grid's times."""
-        censored, events = counts.reshape(2, -1)
-        starts, middles, sizes = _runs(events, least)
-        batch_starts, batch_middles, batch_rows = _runs(censored, least)
+    def of(cls, counts: Counts, least: int, shares: Counts | None = None) -> Self:
+        """Merge the total of `TimeGrid.totals`. With `least` up to 1, the risk sets are those of the grid's times."""
+        (censored, events), behind = (
+            counts.reshape(2, -1),
+            (counts * PERSON if shares is None else shares).reshape(2, -1),
+        )
+        starts, middles, sizes = _runs(events, behind[1], least)
+        batch_starts, batch_middles, batch_rows = _runs(censored, behind[0], least)
         ends = np.searchsorted(middles, batch_middles, side="right") - 1
         return cls(starts, sizes, batch_starts, ends.tolist(), batch_rows)
 

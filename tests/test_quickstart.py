@@ -135,3 +135,18 @@ def test_three_machines_end_with_the_same_model(tmp_path: Path) -> None:
     assert abs(found - table.filter(like="probability").to_numpy()).max() < 1e-5
     kept = [path.read_bytes() for path in tmp_path.glob("*/runs/**/*") if path.is_file()]
     assert kept and not any(invitation.encode() in content for content in kept)
+
+
+@pytest.mark.sockets
+def test_a_site_that_says_no_to_single_rows_sends_nothing(tmp_path: Path) -> None:
+    hub, site = (Terminal(tmp_path / name) for name in ("hub", "site"))
+    for terminal, table in zip((hub, site), commands(1), strict=False):
+        terminal.type(table)
+    hub.type(commands(2)[0])
+    with running(hub, f"p2pfl host --listen :{free_port()}"), running(site, hub.see(r"(p2pfl join p2pfl1.*)")) as asked:
+        site.see(r"Take part all the same\?.*")
+        assert "single rows" in " ".join(site.text.split())
+        site.answer("no")
+        assert asked.wait(_SECONDS) == 2
+    sent = [orjson.loads(line) for path in site.folder.rglob("sent.jsonl") for line in path.read_bytes().splitlines()]
+    assert {each["type"] for each in sent} <= {"Decline"} and not list(site.folder.glob("runs/*/"))

@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from fractions import Fraction
 from random import Random
 
@@ -15,7 +16,9 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.node import Node
+from p2pfl.privacy.floors import Floors
 from p2pfl.privacy.protocols.exact import Summand
+from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.sums.adder import SumAdder
 from p2pfl.rounds.sums.contributor import Contributor, SumRules
 from p2pfl.sim.disk import SimulatedDisk
@@ -216,3 +219,29 @@ async def test_a_history_travels_once_and_again_to_a_site_that_has_forgotten_it(
             assert sum(sent) // 300_000 == entries
         with pytest.raises(AggregationAborted, match="history"):
             await sites.adder(masked=masked).total(b"q", history[::-1])
+
+
+@pytest.mark.parametrize(
+    ("floors", "rows", "masked", "refusal"),
+    [
+        (Floors(needs_masks=True), 50, False, "masked"),
+        (Floors(min_cohort=5), 50, True, "asks for 5"),
+        (Floors(min_cohort=4, counts_server=False), 50, True, "asks for 4"),
+        (Floors(min_rows=10, forbids_single_rows=True), 9, False, "min_rows"),
+        (Floors(sessions_per_hour=1), 50, True, "sessions_per_hour"),
+    ],
+)
+async def test_a_sum_of_any_topic_passes_the_gate_of_the_site(floors, rows, masked, refusal):
+    async def answer(question):
+        return Summand({"n": [1]})
+
+    async with started() as sites:
+        sites.serve(*IDS)
+        node = sites.nodes[IDS[1]]
+        rules = SumRules(HUB.__eq__, floors=replace(floors, record=SumRecord()), rows=rows)
+        Contributor("run", "t", node.transport.signer, rules, answer).serve(node)
+        adder = sites.adder(masked=masked)
+        if floors.sessions_per_hour:
+            rules.floors.record.begin(0)
+        with pytest.raises(CourseError, match=refusal):
+            await adder.total(b"q")

@@ -149,4 +149,4 @@ def test_a_site_that_says_no_to_single_rows_sends_nothing(tmp_path: Path) -> Non
         site.answer("no")
         assert asked.wait(_SECONDS) == 2
     sent = [orjson.loads(line) for path in site.folder.rglob("sent.jsonl") for line in path.read_bytes().splitlines()]
-    assert {each["type"] for each in sent} <= {"Decline"} and not list(site.folder.glob("runs/*/"))
+    assert {each["kind"] for each in sent} <= {"refusal"} and not list(site.folder.glob("runs/*/"))

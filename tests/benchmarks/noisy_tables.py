@@ -1,8 +1,9 @@
 """Measures `boost` and `glm` with noise at three sites.
 
-FOLDER has the public tables that TABLES names, as .csv or .csv.gz. A quarter of each is held back, and the rest is dealt
-to the sites. The course is the one that `p2pfl init --epsilon` writes from the first site's rows. Each figure is the
-mean of five runs. It exits with 1 if one misses its target by 0.015 AUC or 6 % RMSE, or if intervals cover too little.
+FOLDER has the public tables that TABLES names, as .csv or .csv.gz. A quarter of each is held back, and the rest is
+dealt to the sites. The course is the one that `p2pfl init --epsilon` writes from the first site's rows. Each figure is
+the mean of five runs. It exits with 1 if one misses its target by 0.015 AUC or 6 % RMSE, or if intervals cover too
+little.
 """
 
 from __future__ import annotations

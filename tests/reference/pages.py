@@ -21,6 +21,8 @@ from p2pfl.app.catalogue import MODULES
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import Config
 from p2pfl.app.site.disclosures import DISCLOSURES
+from p2pfl.app.site.exposure import DECLARED, OTHER_PARTS, RowExposure
+from p2pfl.app.site.readers import as_sentence
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.status import NodeStatus
 from p2pfl.privacy.policy import Policy
@@ -90,7 +92,12 @@ def tables() -> dict[str, Callable[[], str]]:
     found["what goes together"] = lambda: compatibility_table(ALGORITHMS.values())
     found["course without a server"] = lambda: titled(each for each in options(MixingSettings) if each.name != "name")
     found |= {"api": api, "commands": commands, "deviations": deviations, "profiles": profiles, "status": status}
-    return found | {"own code": own_code_table, "policy": policy_rules, "what leaves": what_leaves}
+    return found | {
+        "own code": own_code_table,
+        "policy": policy_rules,
+        "what leaves": what_leaves,
+        "single rows": single_rows,
+    }
 
 
 def profiles() -> str:
@@ -136,6 +143,16 @@ def status() -> str:
 def policy_rules() -> str:
     """The rules of a site's policy."""
     return "\n".join(["| rule | meaning |", "|---|---|", *(f"| `{k}` | {v} |" for k, v in documents(Policy).items())])
+
+
+def single_rows() -> str:
+    """The declarations of all methods, and of the other parts of a course."""
+    names: dict[RowExposure, list[str]] = {}
+    for name, each in DECLARED.items():
+        names.setdefault(each, []).append(f"`{name}`")
+    rows = [(", ".join(own), each) for each, own in names.items()] + [*OTHER_PARTS.items()]
+    lines = (f"| {name} | {each.by} | {as_sentence(each.sentence)} |" for name, each in rows)
+    return "\n".join(["| Method | By | What shows |", "|---|---|---|", *lines])
 
 
 def what_leaves() -> str:

@@ -12,7 +12,7 @@ from typing import Literal
 
 from p2pfl.app.site.terms import Terms
 
-__all__ = ["DECLARED", "RowExposure", "exposure_notes", "exposures", "method_exposure"]
+__all__ = ["DECLARED", "OTHER_PARTS", "RowExposure", "exposure_notes", "exposures", "method_exposure"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +125,14 @@ _NEIGHBOUR_SUMS = RowExposure(
     "to remove partition.edges",
     fewest_rows=2,
 )
+OTHER_PARTS: Mapping[str, RowExposure] = {
+    "`cox` with a common baseline": _COMMON_BASELINE,
+    "a method of one's own on tables": _UNKNOWN,
+    "the preparation of the data": _PREPARATION,
+    "`metrics.pooled`": _VERDICT,
+    "`partition.edges`": _NEIGHBOUR_SUMS,
+}
+"""All other declarations, by their names in the manual."""
 
 
 def method_exposure(terms: Terms) -> RowExposure | None:

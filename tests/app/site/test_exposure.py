@@ -12,19 +12,21 @@ from p2pfl.app.site.disclosures import UPDATES, barred, leaving
 from p2pfl.app.site.exposure import DECLARED, exposure_notes
 from p2pfl.app.site.readers import as_sentence, who_can_read
 from p2pfl.app.site.rules import SiteFacts
+from p2pfl.app.site.terms import Terms
 from p2pfl.app.site.terms_page import terms_page
 from p2pfl.privacy.policy import Policy
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import patients
 from tests.app.site.test_rules import SUM, VERTICAL, broken, terms
 
-BOOST = {"course": {"name": "boost"}}
+WHOLE = {"data": {"subsample": 1.0}}
+BOOST = {"course": {"name": "boost"}, **WHOLE}
 NOISE = {"privacy": {"mode": "ddp", "unit": "example", "epsilon": 1.0}}
 POOLED = {"partition": {"scheme": "own"}, "metrics": {"pooled": True}}
 STRICT = [{"min_rows": 10}, {"require": "secure-sum"}]
 SHOWING = [
-    *({"course": {"name": name}} for name in ("boost", "forest", "kmeans", "statistics", "kaplan-meier")),
-    {"course": {"name": "cox", "baseline": "common"}},
+    *({"course": {"name": name}, **WHOLE} for name in ("boost", "forest", "kmeans", "statistics", "kaplan-meier")),
+    {"course": {"name": "cox", "baseline": "common"}, **WHOLE},
 ]
 
 
@@ -48,7 +50,9 @@ def test_noise_needs_no_permission_and_lets_no_name_leave(policy):
     assert "single_rows?" in broken({}, BOOST, NOISE, {"privacy": {"epsilon": 1e4}}, seat=1)
 
 
-@pytest.mark.parametrize("parts", [[{"course": {"name": "glm"}}], [{"course": {"name": "cox"}}], [SUM, POOLED]])
+@pytest.mark.parametrize(
+    "parts", [[BOOST, {"course": {"name": "glm"}}], [BOOST, {"course": {"name": "cox"}}], [SUM, POOLED]]
+)
 def test_a_guarded_course_keeps_to_the_policy_and_warns_other_sites(parts):
     assert not broken({"min_rows": 10}, *parts, seat=1)
     assert broken({}, *parts, seat=1) == ["single_rows?"]
@@ -62,7 +66,7 @@ def test_a_hub_need_not_fear_what_only_it_sees():
 
 @pytest.mark.parametrize("name", [name for name, each in DECLARED.items() if each.is_honest])
 def test_terms_notes_and_the_live_page_have_the_declared_sentence(name):
-    course = type(terms({}))({"course": {"name": name, "privacy": "masked", "rounds": 1}, "data": {"source": "t.csv"}})
+    course = Terms({"course": {"name": name, "privacy": "masked", "rounds": 1}, "data": {"source": "t.csv"}})
     sentence = DECLARED[name].sentence
     answer = who_can_read(course.tables, "client")
     assert as_sentence(sentence) in answer.detail and "Nobody" not in answer.answer
@@ -90,11 +94,8 @@ def test_the_page_lists_all_that_leaves_in_the_course_of_init(tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     assert main(["init", "--data", patients(tmp_path / "t.csv", 300), "--label", "diagnosis", *options]) == 0
     page = (Path(__file__).parents[3] / "docs" / "privacy.md").read_text("utf-8")
-    head, _, *lines = re.search(r"<!-- table: what leaves -->\s*(.*?)\s*<!-- end", page, re.DOTALL)[1].splitlines()
-    at = head.split(" | ").index(column)
-    listed = {
-        (line.split(" | ")[0][2:].partition(" (a ")[0].removesuffix(" (the hub)"), line.split(" | ")[at])
-        for line in lines
-    }
+    table = re.search(r"<!-- table: what leaves -->(.*?)<!-- end", page, re.DOTALL)[1]
+    head, _, *rows = (line.strip("| ").split(" | ") for line in table.strip().splitlines())
+    listed = {(re.sub(r" \((a |the hub).*", "", row[0]), row[head.index(column)]) for row in rows}
     left = {(each.what, how) for each, how in leaving(terms_of(load_config("course.toml"))) if each not in UPDATES}
     assert left <= listed

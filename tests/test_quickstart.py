@@ -18,6 +18,7 @@ import pandas
 import pytest
 import xgboost
 
+from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
 
 ROOT = Path(__file__).parents[1]
@@ -149,4 +150,4 @@ def test_a_site_that_says_no_to_single_rows_sends_nothing(tmp_path: Path) -> Non
         site.answer("no")
         assert asked.wait(_SECONDS) == 2
     sent = [orjson.loads(line) for path in site.folder.rglob("sent.jsonl") for line in path.read_bytes().splitlines()]
-    assert {each["kind"] for each in sent} <= {"refusal"} and not list(site.folder.glob("runs/*/"))
+    assert [each["what"] for each in sent] == [Reveals.REFUSAL.value] and not list(site.folder.glob("runs/*/"))

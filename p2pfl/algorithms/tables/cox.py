@@ -144,8 +144,8 @@ class CoxLearner(RegressionLearner):
         elif asked.grid and not (state.whole_times and asked.grid.step == 1):
             state.notes.append(f"times are rounded up to multiples of {asked.grid.step:g}; course.step changes that")
         state.notes += [REPEATS_NOTE] * state.repeats
-        for term in (each for each in asked.terms if each.kind == "number" and state.moments):
-            term.centre = state.moments[term.feature][0]  # risks are relative to it
+        for term in asked.terms if state.moments and not state.few_dropped else ():  # else a mean would count those
+            term.centre = state.moments[term.feature][0] if term.kind == "number" else term.centre
         quality = concordance_quality(np.array(total.reals["quality"], np.float64))
         return CoxResult(
             **published_fit(state),

@@ -18,14 +18,9 @@ from p2pfl.learn.columns.site_table import Counts
 from p2pfl.learn.columns.small_cells import HIDDEN, Count, hidden_cells, is_small, outlying, partner_of, shown_count
 
 __all__ = [
-    "ColumnTotals",
-    "cells_and_shares",
-    "column_notes",
-    "compare_groups",
-    "hide_across_sites",
-    "published",
+    "ColumnTotals", "cells_and_shares", "column_notes", "compare_groups", "hide_across_sites", "published",
     "site_notes",
-]
+]  # fmt: skip
 
 _FAR, _CHANCE = 1.0, 4.0  # a site's mean is far from the others: by so many deviations, and so many standard errors
 

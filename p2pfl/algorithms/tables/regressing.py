@@ -39,14 +39,8 @@ from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question
 
 __all__ = [
-    "FitQuestion",
-    "FitRows",
-    "FitState",
-    "RegressionLearner",
-    "RegressionSettings",
-    "next_question",
-    "published_fit",
-]
+    "FitQuestion", "FitRows", "FitState", "RegressionLearner", "RegressionSettings", "next_question", "published_fit",
+]  # fmt: skip
 
 _ROWS_PER_TERM, _MAX_TERMS = 3, 500
 _LOWER = "lower course.min_rows, which each site's min_rows must allow"

@@ -28,16 +28,9 @@ from p2pfl.privacy.protocols.exact import Summand, exact_sum
 from p2pfl.rounds.sums.method import TableSettings
 
 __all__ = [
-    "DEEPEST",
-    "MAX_BATCH",
-    "MAX_CELLS",
-    "USUAL_BINS",
-    "USUAL_DEPTH",
-    "TreeQuestion",
-    "TreeSettings",
-    "TreeSite",
+    "DEEPEST", "MAX_BATCH", "MAX_CELLS", "USUAL_BINS", "USUAL_DEPTH", "TreeQuestion", "TreeSettings", "TreeSite",
     "channels_of",
-]
+]  # fmt: skip
 
 MAX_CELLS = 1 << 24
 """The most cells of all nodes in one sum. They take up to 400 MB."""

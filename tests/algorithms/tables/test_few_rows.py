@@ -15,6 +15,9 @@ from p2pfl.algorithms.tables.preparing import PreparedMethod
 from p2pfl.algorithms.tables.questions import SiteNames
 from p2pfl.algorithms.tables.totals import named_values
 from p2pfl.app.course.config import course_hash, from_mapping
+from p2pfl.app.host.options import LocalData, NodeOptions
+from p2pfl.app.host.site_data import SiteData
+from p2pfl.app.terminal.console import Display
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.binned_rows import binned_cells, layout_of
@@ -63,6 +66,13 @@ def test_a_site_names_values_only_of_columns_that_all_have_and_its_terms_list_th
     monkeypatch.setattr(type(method), "tell", lambda *given: told.append(tell(*given)) or told[-1])
     run_alone(method, tables)
     assert (b"Ulm" in b"".join(told), b"Oncology" in b"".join(told)) == (True, False)
+
+
+def test_the_facts_for_the_terms_have_the_values_that_may_be_named():
+    frame = patients().assign(town=patients()["town"].mask(ROW < 9, "Tiny"), fever=36.6 + THIRD * ROW)
+    setup = setup_of("glm", [frame] * 3, {"label": "y"})
+    facts = SiteData(NodeOptions(), LocalData(), Display(as_json=False, total=0), own_course=True).facts(setup, 1)
+    assert facts.values == ("town=Bonn", "town=Ulm", "fever=36.6", "y=0", "y=1")
 
 
 def test_with_a_site_of_an_earlier_release_nothing_new_is_asked(monkeypatch):
@@ -132,7 +142,7 @@ def test_a_result_is_the_same_whether_one_row_or_two_are_incomplete(name, data):
         sites = setup_of(name, [frame[:200], frame[200:400], frame[400:]], {"label": "y", **data}).tables.values()
         result = decoded(name, run_alone(method, list(sites)))
         assert result.design.rows == ROWS - 2
-        texts.append(result.shown() if name == "cox" else result)  # its risks are relative to the mean of all rows
+        texts.append(result)
     assert texts[0] == texts[1]
 
 

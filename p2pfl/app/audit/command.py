@@ -11,8 +11,10 @@ import tyro
 
 from p2pfl.app.audit.eavesdropping import Eavesdropper
 from p2pfl.app.audit.findings import Audit
+from p2pfl.app.audit.parties import PartyAudit
 from p2pfl.app.audit.pictures import audit_page, headline
 from p2pfl.app.audit.protection import audited_protection
+from p2pfl.app.audit.rows import RowAudit, TableAudit
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import Config, check_end
 from p2pfl.app.course.options import parse_options
@@ -27,6 +29,7 @@ from p2pfl.learn.arithmetic import make_reproducible
 __all__ = ["AuditOptions", "audit_command"]
 
 SettingsT = TypeVar("SettingsT")
+_ROUNDS = 30
 _HELP = HelpPage("seat to rounds seconds property train.batch-size privacy.mode privacy.epsilon json")
 
 
@@ -35,7 +38,8 @@ class AuditOptions(Generic[SettingsT]):
     """Simulate a course, and attack what its server, or a neighbour, receives of one seat.
 
     The attacks try to recover examples, to tell which examples were trained on, to infer a property of the site, and to
-    draw its classes. Each is compared with guessing. An attack that fails does not show that the course is safe.
+    draw its classes. In a course on tables or a vertical one, they try to recover single rows. Each is compared with
+    guessing. An attack that fails does not show that the course is safe.
     """
 
     config: Annotated[Config[SettingsT], tyro.conf.arg(name="")]
@@ -43,8 +47,8 @@ class AuditOptions(Generic[SettingsT]):
     """The seat whose examples are attacked."""
     to: Path = Path("audit.html")
     """The page with the pictures. It shows true examples."""
-    rounds: int = 30
-    """The most rounds that are simulated. The noise is still that of all course.rounds."""
+    rounds: int | None = None
+    """The most rounds that are simulated: by default 30, and on tables all. The noise is that of all course.rounds."""
     seconds: float = 60.0
     """The most time for the simulation, and for each attack."""
     property: str = ""
@@ -55,7 +59,7 @@ class AuditOptions(Generic[SettingsT]):
     """Code that a course file from elsewhere may run, such as my_model:Net."""
 
     def __post_init__(self) -> None:
-        require(self.rounds > 0, f"--rounds is {self.rounds}; it must be at least 1")
+        require(self.rounds is None or self.rounds > 0, f"--rounds is {self.rounds}; it must be at least 1")
         require(0 < self.seconds < math.inf, f"--seconds is {self.seconds}; it must be above 0, and finite")
         require(self.to.suffix == ".html", f"--to is {self.to}; name a file that ends in .html")
         require(self.to.parent.is_dir(), f"--to is {self.to}, but there is no folder {self.to.parent}; make it first")
@@ -67,26 +71,33 @@ def audit_command(arguments: list[str]) -> int:
     make_reproducible()
     check_end(options.config)
     setup = prepare(options.config)
-    node = Eavesdropper(setup, options.seat)
-    audit = Audit(node, options.rounds, options.seconds, options.property)
-    protection, results = audited_protection(node), []
+    audit: Audit | RowAudit
+    if setup.algorithm.of_tables or setup.parts:
+        require(not options.property, f"--property has no effect on {options.config.course.name}; leave it out")
+        audit = (PartyAudit if setup.parts else TableAudit)(
+            setup, options.seat, options.rounds or math.inf, options.seconds
+        )
+    else:
+        audit = Audit(Eavesdropper(setup, options.seat), options.rounds or _ROUNDS, options.seconds, options.property)
+    protection, results = audited_protection(audit.node if isinstance(audit, Audit) else audit), []
     with Display(as_json=options.json, total=1 + len(audit.attacks)) as display:
         for note in code_notes(options.config):
             display.line(f"note: {note}")
         display.step(0, "simulation")
         audit.simulate()
-        got = "secure sums with the update" if node.summed else "updates"
-        seen = f"{len(audit.glimpses)}, up to round {audit.glimpses[-1].round + 1} of {options.config.course.rounds}"
-        about = f"{got} of seat {node.seat} that {node} received: {seen}"
-        display.line(about)
+        display.line(audit.about)
         for done, name in enumerate(audit.attacks, 1):
             display.step(done, name)
             results.append(found := audit.run(name))
             display.line(f"{name} {found.outcome}: {found.sentence}")
-            display.row("finding", **{key: value for key, value in found._asdict().items() if key != "pairs"})
+            display.row(
+                "finding", **{key: value for key, value in found._asdict().items() if key not in ("pairs", "rows")}
+            )
         display.step(1 + len(results), "done")
-        title = f"Audit of {options.config.course.name} on {setup.dataset.name}"
-        page = audit_page(title, about, results, setup.shards[node.seat].dataset, protection)
+        dataset = setup.shards[options.seat].dataset if options.seat in setup.shards else setup.dataset
+        source = Path(options.config.data.source).name if setup.algorithm.of_tables else setup.dataset.name
+        title = f"Audit of {options.config.course.name} on {source}"
+        page = audit_page(title, audit.about, results, dataset, protection)
         with writing("--to", options.to), whole_file(options.to, durable=False) as file:
             file.write_text(page, encoding="utf-8")
         display.line(f"{headline(results, protection)}. {protection.caveat}")

@@ -63,6 +63,8 @@ class AttackResult(NamedTuple):
     guessing: float | None = None
     """The score of an attacker who has received nothing."""
     pairs: Likenesses | None = None
+    rows: Sequence[str] = ()
+    """Some rows of a table that were recovered, in words."""
 
 
 class _Inapplicable(Exception):
@@ -103,6 +105,13 @@ class Audit:
             "property": self._property,
             "class representatives": self._representatives,
         }
+
+    @property
+    def about(self) -> str:
+        """A sentence on who has received what, after `simulate`."""
+        node, got = self.node, "secure sums with the update" if self.node.summed else "updates"
+        seen = f"{len(self.glimpses)}, up to round {self.glimpses[-1].round + 1} of {node.setup.config.course.rounds}"
+        return f"{got} of seat {node.seat} that {node} received: {seen}"
 
     def simulate(self) -> None:
         """Run the course. Raises ConfigError if the curious node gets no usable update of the seat."""

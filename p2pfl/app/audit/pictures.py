@@ -43,6 +43,7 @@ def audit_page(
     for each in results:
         kind = ' class="succeeded"' if each.outcome == "succeeded" else ""
         shown = "" if each.pairs is None else (_images if each.pairs.true.dim() == 4 else _rows)(each.pairs, dataset)
+        shown += "".join(f'<p class="note">{escape(row)}</p>' for row in each.rows)
         sections.append(
             f"<section{kind}><h2>{escape(each.attack.capitalize())} <span>{each.outcome}</span></h2>"
             f"<p>{escape(each.sentence[0].upper() + each.sentence[1:])}.</p>{shown}</section>"

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from p2pfl.app.audit.eavesdropping import Eavesdropper
+from p2pfl.app.audit.rows import RowAudit
 
 __all__ = ["AuditedProtection", "audited_protection"]
 
+_OF_PARTIES = ("label_epsilon", "column_epsilon")
 _UNPROVEN = (
     "An attack that fails does not show that the course is safe: better attacks exist, and a node may also cheat."
 )
@@ -21,26 +23,32 @@ class AuditedProtection(NamedTuple):
     caveat: str
 
 
-def audited_protection(node: Eavesdropper) -> AuditedProtection:
+def audited_protection(node: Eavesdropper | RowAudit) -> AuditedProtection:
     """The protection of the seat that `node` watches. Its epsilon is that of all rounds of the course."""
     config, budgets = node.setup.config, node.setup.budgets
-    spec = config.privacy
+    spec, summed = config.privacy, getattr(config.course, "privacy", "plain") != "plain"
+    if node.setup.parts:
+        noises = [f"course.{name} = {value:g}" for name in _OF_PARTIES if (value := getattr(config.course, name, 0))]
+        return AuditedProtection(f"With {' and '.join(noises) or 'no epsilon'}", _UNPROVEN)
     if budgets is None:
-        name = "With a secure sum and no noise" if node.summed else "Without noise or a secure sum"
+        name = "With a secure sum and no noise" if summed else "Without noise or a secure sum"
         return AuditedProtection(name, f"{_UNPROVEN} Only an epsilon limits all of them, and this course has none.")
     plan = budgets.plan(node.seat)
     epsilon = spec.epsilon or plan.total.epsilon(plan.delta)
+    trains = not node.setup.algorithm.of_tables
     unit = ("person" if config.data.person else "example") if spec.per_example else "site"
-    noise = f"{'DP-SGD' if spec.per_example else 'noise'} ({spec.mode}, epsilon {epsilon:.3g} for each {unit})"
+    noise = (
+        f"{'DP-SGD' if spec.per_example and trains else 'noise'} ({spec.mode}, epsilon {epsilon:.3g} for each {unit})"
+    )
     if spec.mode == "cdp":
         limit = "The server adds the noise itself, so this epsilon does not limit the server's attacks."
     elif spec.deterministic_noise:
         limit = "This epsilon is not valid, because the noise follows from the seed."
-    elif spec.per_example:
+    elif spec.per_example and trains:
         limit = (
             f"This epsilon limits what any attack learns about one {unit}. It does not hide a property of a whole "
             "site, or what a class looks like, so these two attacks are expected to succeed."
         )
     else:
-        limit = "This epsilon limits what any attack learns about a site."
-    return AuditedProtection(f"With {'a secure sum and ' if node.summed else ''}{noise}", f"{limit} {_UNPROVEN}")
+        limit = f"This epsilon limits what any attack learns about {'one' if spec.per_example else 'a'} {unit}."
+    return AuditedProtection(f"With {'a secure sum and ' if summed else ''}{noise}", f"{limit} {_UNPROVEN}")

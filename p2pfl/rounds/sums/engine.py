@@ -66,6 +66,8 @@ class TableNode(SumDesk):
         self._table, self._floors = context.table, context.floors or Floors()
         self._store, self._account, self._seed = RoundStore(context.journal), context.account, context.learner.seed
         self.method = method
+        self.watch: Callable[[Question, Total], None] = lambda question, total: None
+        """Gets each sum that this node adds, for an audit."""
         self._round, self._question = 0, method.start()
         self.result = b""
         """The result of the method as a JSON object; empty until the end."""
@@ -198,6 +200,7 @@ class TableNode(SumDesk):
         total: Total | list[Told]
         if question.summed:
             total = await adder.total(asked, question.history)
+            self.watch(question, total)
         else:
             notes = await adder.collect(asked)
             total = [Told(name, notes[site]) for site, name in names.items()]

@@ -36,7 +36,7 @@ from p2pfl.rounds.vertical.tree_passive import (
 )
 from p2pfl.rounds.vertical.tree_settings import VerticalTreeSettings
 
-__all__ = ["TreeActiveParty"]
+__all__ = ["Sums", "TreeActiveParty"]
 
 Sums = dict[int, Integers]
 """By seat: the sums of both derivatives, of shape (nodes, cells, 2)."""

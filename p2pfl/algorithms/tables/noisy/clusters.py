@@ -25,7 +25,7 @@ __all__ = ["NoisyLloyd"]
 
 _SURVEY, _SEARCH, _LAST = 0.1, 0.5, 0.25  # shares of the budget; the rest is for the steps between
 _SEARCH_STEPS, _OWN_STEPS = 6, 3  # of all starts, and then of the best one
-_FACTORS = np.sqrt([0.1, 0.1, 0.8])  # of a row's count, its squared distance and its distance
+FACTORS = np.sqrt([0.1, 0.1, 0.8])  # of a row's count, its squared distance and its distance
 
 
 class SumClusters(RowQuestion):
@@ -43,7 +43,7 @@ class SumClusters(RowQuestion):
             apart = (points - centres[places]) / self.radius
             squares = np.square(apart).sum(1, keepdims=True)
             parts = (np.ones_like(squares), np.minimum(squares, 1), apart / np.sqrt(np.maximum(squares, 1)))
-            values = np.hstack([factor * part for factor, part in zip(_FACTORS, parts, strict=True)])
+            values = np.hstack([factor * part for factor, part in zip(FACTORS, parts, strict=True)])
             found[str(start)] = CellTerms(len(centres), places, values * rows.used[:, None] / len(self.centres) ** 0.5)
         return found
 
@@ -54,11 +54,11 @@ class _Clustering:
     def __init__(self, asked: SumClusters, total: NoisyTotal, start: int) -> None:
         centres, factor = np.array(asked.centres[start]), math.sqrt(len(asked.centres))
         sums = total.sums[str(start)].reshape(len(centres), -1) * factor
-        self.sizes = sums[:, 0] / _FACTORS[0]
-        self.clear = self.sizes > max(1.0, CLEAR * total.deviation * factor / _FACTORS[0])
-        moves = sums[:, 2:] * (asked.radius / _FACTORS[2]) / np.maximum(self.sizes, 1)[:, None]
+        self.sizes = sums[:, 0] / FACTORS[0]
+        self.clear = self.sizes > max(1.0, CLEAR * total.deviation * factor / FACTORS[0])
+        moves = sums[:, 2:] * (asked.radius / FACTORS[2]) / np.maximum(self.sizes, 1)[:, None]
         self.centres: Numbers = centres + moves * self.clear[:, None]
-        self.squares = math.fsum(sums[:, 1]) * asked.radius * asked.radius / float(_FACTORS[1])
+        self.squares = math.fsum(sums[:, 1]) * asked.radius * asked.radius / float(FACTORS[1])
         self.between = math.fsum((np.square(self.centres) * (self.sizes * self.clear)[:, None]).ravel())
         """The larger, the better the centres fit."""
 

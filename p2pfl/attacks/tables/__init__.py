@@ -1,0 +1,1 @@
+"""Attacks on the totals of methods on tables, by an adder that keeps to the protocol."""

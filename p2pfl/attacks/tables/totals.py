@@ -1,0 +1,177 @@
+"""Reads single rows from the exact totals of a method on tables: cells with one row, and sums that differ by one.
+
+rows = dict(checked(guesses_of(heard), tables))  # `heard`: each question with its total; see TableNode.watch
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import pairwise
+
+import msgspec
+import numpy as np
+
+from p2pfl.algorithms.tables.questions import Enquiry
+from p2pfl.algorithms.tables.tree_sites import TreeQuestion
+from p2pfl.attacks.tables.guesses import Guess, alone, near, row_of, spans_of
+from p2pfl.attacks.tables.trees import HeardLevel, HistogramReader
+from p2pfl.learn.columns.design import Design, Feature
+from p2pfl.learn.columns.distribution import CELLS, cell_edges
+from p2pfl.learn.columns.regression.estimates import Term
+from p2pfl.learn.columns.regression.newton import Curvature
+from p2pfl.learn.columns.regression.time_grid import TimeGrid, TimeIntervals
+from p2pfl.learn.columns.site_table import Numbers
+from p2pfl.privacy.protocols.exact import Total
+from p2pfl.rounds.sums.method import Question
+
+__all__ = ["HeardTotal", "cluster_guesses", "guesses_of", "regression_guesses"]
+
+HeardTotal = tuple[Question, Total]
+_EXACT = 1e-5  # the tolerance for a number, in deviations
+_STEP, _RISK = 2.0**-32, 2.0**40  # the units of the sums of kmeans, and of risks
+
+
+class _Asked(msgspec.Struct):
+    """The fields that the attacks read, of all questions that follow or belong to the preparation."""
+
+    enquiry: Enquiry | None = None
+    design: Design = msgspec.field(default_factory=lambda: Design(features=[]))
+    terms: list[Term] = []
+    fitted: list[float] = []
+    grid: TimeGrid | None = None
+    intervals: TimeIntervals | None = None
+
+
+def guesses_of(heard: Sequence[HeardTotal], by: str = "") -> Iterator[Guess]:
+    """The guesses from the totals of one run. `by`: the setting of `statistics`."""
+    levels, clusters, is_first = list[HeardLevel](), list[Numbers](), True
+    for question, total in heard:
+        with suppress(msgspec.DecodeError):  # the questions of `statistics` have no first byte for their stage
+            yield from _described(msgspec.msgpack.decode(question.content, type=Enquiry), total, by)
+            continue
+        asked = msgspec.msgpack.decode(question.content[1:], type=_Asked)
+        design, counts = asked.design, total.counts
+        if asked.enquiry is not None:
+            yield from _described(asked.enquiry, total, "")
+        elif "histograms" in counts:
+            level = msgspec.msgpack.decode(question.content[1:], type=TreeQuestion)
+            levels.append((level, question.history, counts["histograms"]))
+        elif "centres" in counts:
+            steps = np.r_[1, np.full(len(design.terms()), _STEP)]
+            clusters = [*clusters[-1:], counts["centres"].reshape(-1, len(steps)) * steps]
+            yield from cluster_guesses(design, clusters, 1, _EXACT)
+        elif "times" in counts and design.label:
+            groups = spans_of(design.roles["by"])[:-2] if "by" in design.roles else []
+            axes = groups, spans_of(design.label)[:2], spans_of(design.roles["time"], _ends(asked.grid))[:-1]
+            yield from alone(counts["times"], axes, whole=not design.features)
+        elif "risks" in total.reals and not any(asked.fitted):
+            yield from _leaving(asked, np.array(total.reals["risks"], np.float64) / _RISK)
+        elif "information" in total.reals and asked.terms[0].kind == "intercept" and is_first:
+            found, is_first = Curvature.of(total), False  # all rows weigh the same in the first step
+            rows = next(
+                int(each.counts["rows"][0]) for _, each in reversed(heard) if {"rows", "missing"} <= {*each.counts}
+            )
+            weight = found.information[0, 0] / rows
+            yield from regression_guesses(design, asked.terms, found.information / weight, found.gradient, 1, _EXACT)
+    yield from HistogramReader(levels).guesses() if levels else ()
+
+
+def _ends(grid: TimeGrid | None) -> list[float]:
+    return [grid.time(cell) for cell in range(grid.size - 1)] if grid else []
+
+
+def _described(asked: Enquiry, total: Total, by: str) -> Iterator[Guess]:
+    """Categories and fine cells with one row, and the rows that stand out in the products of columns."""
+    groups = spans_of(Feature(name=by, values=asked.groups)) if by else []
+    groups = [*groups[:-2], *(each._replace(high=np.inf) for each in groups[-2:-1] if asked.rest)]
+    columns = {each.name: Feature(name=each.name, values=each.values, mean=each.mean or 0.0) for each in asked.columns}
+    for each in asked.columns:
+        counts = total.counts.get(each.name, np.zeros(0, np.int64)).reshape(asked.size, -1)
+        if asked.stage == "counts" and each.values is not None:
+            yield from alone(counts[:, :-2], (groups, spans_of(columns[each.name])[:-2]))
+        elif asked.stage == "cells" and counts.size:
+            edges = cell_edges(each.mean or 0.0, each.deviation)[1:-1].tolist()
+            yield from alone(counts[:, :CELLS], (groups, spans_of(columns[each.name], edges)[:-1]))
+    if asked.stage != "products" or not asked.paired:
+        return
+    size, units = len(asked.paired), np.array([each.unit for each in asked.measured[: len(asked.paired)]])
+    features = [columns[name] for name in asked.paired]
+    reals = np.array([total.reals[name] for name in asked.paired], np.float64).reshape(size, asked.size, -1)
+    both = np.array([total.counts[name] for name in asked.paired]).reshape(size, asked.size, size)
+    for group in range(asked.size):  # the terms: whether each column is there, and its distance from the mean
+        products, sums = (reals[:, group, 3 + at * size :][:, :size] * units[:, None] for at in (0, 1))
+        gram = np.block([[both[:, group], sums.T], [sums, products * units]])
+        for feature, squares, rows in zip(features, gram.diagonal()[size:], gram.diagonal().clip(1), strict=False):
+            feature.deviation = float(np.sqrt(squares / rows))
+        means = np.eye(2 * size) + np.diag([each.mean for each in features], -size)
+        for x, _ in _lone_rows(means @ gram @ means.T, int(gram.diagonal()[:size].argmax()), 1):
+            known = zip(features, x[:size], x[size:], strict=True)
+            spans = (near(each, value, _EXACT) if has > 0.5 else spans_of(each)[-1] for each, has, value in known)
+            yield Guess((*groups[group : group + 1], *spans), size == len(columns))
+
+
+def _lone_rows(gram: Numbers, constant: int, one: int) -> Iterator[tuple[Numbers, Numbers]]:
+    """The rows in which alone a term is not 0, or two terms differ, by 1; each with the weights that single it out.
+
+    `gram`: the sums of the products of all pairs of terms. The term at `constant` is 1 in all rows.
+    """
+    padded, units = np.pad(gram, (0, 1)), np.eye(len(gram) + 1, len(gram))
+    squares = padded.diagonal()[:, None] + padded.diagonal() - 2 * padded
+    for first, second in np.argwhere(
+        (np.rint(squares) == one) & (np.rint(padded[constant, :, None] - padded[constant]) == one)
+    ):
+        yield gram @ (units[first] - units[second]), units[first] - units[second]
+
+
+def regression_guesses(
+    design: Design, terms: Sequence[Term], gram: Numbers, gradient: Numbers, one: int, tolerance: float
+) -> Iterator[Guess]:
+    """The guesses from the first step of `glm`: the sums of products of its standardised terms, and its gradient."""
+    label, raw = design.label, np.diag([term.scale for term in terms])
+    assert label is not None, "a regression has one"
+    raw[:, 0] += [term.centre for term in terms]
+    products = raw @ gram @ raw.T
+    for x, weights in _lone_rows(products, 0, one):
+        spans, residual = row_of(design, terms, x, tolerance, unflagged=0), float(weights @ raw @ gradient)
+        for value in [residual > 0] if label.values else [label.mean + residual * by for by in (1, label.deviation)]:
+            yield Guess((*spans, near(label, value, tolerance)), True)
+    flags = [
+        at for at, term in enumerate(terms) if term.kind != "site" and abs(products[at, at] - products[0, at]) < 0.5
+    ]
+    for pair in np.argwhere(np.triu(np.rint(products[np.ix_(flags, flags)]) == one, 1)[1:, 1:]) + 1:  # two flags meet
+        own = (terms[flags[at]] for at in pair)
+        yield Guess(
+            tuple(
+                near(design.features[each.feature], each.value if each.kind == "flag" else 1, tolerance) for each in own
+            ),
+            False,
+        )
+
+
+def cluster_guesses(design: Design, rounds: Sequence[Numbers], one: int, tolerance: float) -> Iterator[Guess]:
+    """The guesses from the size and the standardised sums of each cluster, in the last of one or two rounds."""
+    terms = [
+        Term(name=name, kind="flag" if each.values else "number", feature=at, value=value)
+        for at, each in enumerate(design.features)
+        for value, name in enumerate(each.terms())
+    ]
+    means, scales = np.array(
+        [(design.features[each.feature].mean, design.features[each.feature].deviation or 1.0) for each in terms]
+    ).T
+    changes = [sign * (after - before) for before, after in pairwise(rounds) for sign in (1, -1)]
+    for _, *x in (sums for each in (rounds[-1], *changes) for sums in each[np.rint(each[:, 0]) == one]):
+        spans = row_of(design, terms, means + scales * x, tolerance, unflagged=-2)
+        yield Guess(tuple(spans), True)
+
+
+def _leaving(asked: _Asked, risks: Numbers) -> Iterator[Guess]:
+    """The rows that leave the risk set of `cox` alone. In the first step, each has the risk 1."""
+    design, intervals, ends = asked.design, asked.intervals, _ends(asked.grid)
+    assert intervals is not None and design.label is not None, "they come before the risks"
+    times = spans_of(design.roles["time"], [ends[start - 1] for start in intervals.starts[1:]])
+    centres, scales = np.array([(term.centre, term.scale) for term in asked.terms]).T
+    sums = risks.reshape(len(intervals.starts), 2, -1)
+    for at, event in np.argwhere(np.rint(sums[..., 0]) == 1).tolist():
+        spans = row_of(design, asked.terms, centres + scales * sums[at, event, 1:], _EXACT, unflagged=0)
+        yield Guess((*spans, times[at], near(design.label, event, 0)), True)

@@ -28,7 +28,6 @@ __all__ = ["open_joined"]
 _LARGEST_BITS = 0x7F7FFFFF  # of the largest float32
 
 
-@torch.no_grad()
 def open_joined(folder: Path, code: Collection[str] = ()) -> TrainedModel:
     """The whole model of a vertical run. Raises ConfigError if the folder lacks parts, or they cannot be joined."""
     mend = "use p2pfl predict"
@@ -62,7 +61,7 @@ def _unscale(trees: Trees, scalings: Sequence[Scaling]) -> None:
     for bit in reversed(range(32)):
         tried = (found + (1 << bit)).clamp(max=_LARGEST_BITS)
         found = torch.where((_number(tried) - means) / divisors <= trees.threshold, tried, found)
-    trees.threshold.copy_(_number(found) * (trees.column != 0))
+    trees.threshold.detach().copy_(_number(found) * (trees.column != 0))
 
 
 def _number(places: Tensor) -> Tensor:
@@ -72,6 +71,6 @@ def _number(places: Tensor) -> Tensor:
 
 def _fill(trees: Trees, place: int, mean: float) -> float:
     """A number that every split of a column sends the way of its mean."""
-    cuts = trees.threshold[trees.column.abs() == place + 1].sort().values
+    cuts = trees.threshold.detach()[trees.column.abs() == place + 1].sort().values
     ends = torch.cat([cuts, cuts[-1:].nextafter(torch.tensor(torch.inf)) if len(cuts) else torch.zeros(1)])
     return float(ends[(cuts < mean).sum()])

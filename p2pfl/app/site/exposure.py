@@ -57,11 +57,10 @@ _COMMON_BASELINE = RowExposure(
     'for course.baseline = "site"',
 )
 _UNKNOWN = RowExposure("totals", "the method is code of the course's authors, and its totals may show single rows")
-_SPLITS = RowExposure(
-    "totals",
-    "seat 0 learns the range in which each value of single rows lies, which for a column with few values is the value; "
-    "the other parties learn which rows mostly have the same label",
+_RANGES = (
+    "seat 0 learns the range in which each value of single rows lies, which for a column with few values is the value"
 )
+_SPLITS = RowExposure("totals", f"{_RANGES}; the other parties learn which rows mostly have the same label")
 DECLARED: Mapping[str, RowExposure] = {
     "boost": _TREES,
     "forest": _TREES,
@@ -137,6 +136,8 @@ OTHER_PARTS: Mapping[str, RowExposure] = {
 
 def method_exposure(terms: Terms) -> RowExposure | None:
     """The declaration of the course's method. None: it sends only trained models, or noise protects each row."""
+    if terms.sends_bins:  # the other parties see no nodes
+        return RowExposure("totals", _RANGES, spares_hub=True)
     if terms.family != "tables":
         return DECLARED.get(terms.algorithm)
     if terms.is_noisy:

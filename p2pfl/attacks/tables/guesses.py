@@ -55,19 +55,22 @@ def spans_of(column: Feature, cuts: Iterable[float] = ()) -> list[Span]:
 
 
 def near(column: Feature, value: float, tolerance: float) -> Span:
-    """The span of a category, or that of the numbers within so many deviations of a value."""
+    """The span of a category, or that of the numbers within `tolerance` of a value."""
     if column.values is not None:
         return spans_of(column)[int(value)]
-    return Span(column.name, None, *(float(value + side * tolerance * column.deviation) for side in (-1, 1)))
+    return Span(column.name, None, float(value - tolerance), float(value + tolerance))
 
 
 def row_of(design: Design, terms: Sequence[Term], x: Numbers, tolerance: float, *, unflagged: int) -> list[Span]:
-    """The spans of a row with these values of terms. `unflagged`: the place of a category without a raised flag."""
+    """The spans of a row with these values of terms, within so many of their scales.
+
+    `unflagged`: the place of the category of a column without a raised flag.
+    """
     found = {at: near(each, unflagged, 0) for at, each in enumerate(design.features) if each.values is not None}
     for term, value in zip(terms, x.tolist(), strict=True):
         if term.kind == "number" or (term.kind == "flag" and value > 0.5):
             cell = term.value if term.kind == "flag" else value
-            found[term.feature] = near(design.features[term.feature], cell, tolerance)
+            found[term.feature] = near(design.features[term.feature], cell, tolerance * term.scale)
     return [found[at] for at in sorted(found)]
 
 

@@ -8,10 +8,11 @@ from itertools import product
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from p2pfl.algorithms.tables.noisy.clusters import FACTORS, SumClusters
 from p2pfl.algorithms.tables.noisy.public import ListedMethod
-from p2pfl.algorithms.tables.noisy.regression import SumStep
+from p2pfl.algorithms.tables.noisy.regression import PARTS, SumStep
 from p2pfl.algorithms.tables.noisy.survey import CountColumns, grid_of
 from p2pfl.algorithms.tables.noisy.survival import CountTimes
 from p2pfl.algorithms.tables.noisy.trees import SumLeaves
@@ -19,6 +20,7 @@ from p2pfl.attacks.tables.guesses import Guess, Span, alone, spans_of
 from p2pfl.attacks.tables.totals import HeardTotal, cluster_guesses, regression_guesses
 from p2pfl.attacks.tables.trees import cell_spans
 from p2pfl.learn.columns.binned_rows import layout_of
+from p2pfl.learn.columns.regression.newton import Curvature
 from p2pfl.learn.columns.site_table import Numbers
 from p2pfl.learn.columns.tree_model import TreeTask
 from p2pfl.rounds.sums.noisy import NoisyMethod
@@ -56,9 +58,12 @@ def noisy_guesses(heard: Sequence[HeardTotal], method: NoisyMethod, one: int = 1
                 clusters = [*(each for each in clusters[-1:] if each.shape == sums.shape), sums]
                 yield from cluster_guesses(asked.design, clusters, one, _TOLERANCE)
             case SumStep() if np.array_equal(asked.whitening, np.eye(len(asked.model))):
-                gram = noisy.products("information")
-                gradient = noisy.sums["gradient"] * asked.longest[0]
-                yield from regression_guesses(design, asked.model, gram * rows / gram[0, 0], gradient, one, _TOLERANCE)
+                by_gradient, by_information = asked.longest / np.sqrt(PARTS[:2])
+                step = Curvature(
+                    0, noisy.sums["gradient"] * by_gradient, noisy.products("information") * by_information
+                )
+                label = design.label and replace(design.label, mean=asked.label[0], deviation=asked.label[1])
+                yield from regression_guesses(replace(design, label=label), asked.model, step, rows, one, _TOLERANCE)
             case SumLeaves():
                 sums = noisy.sums["leaves"].reshape(1 << len(asked.levels), 2, -1)[:, 1].sum(1)
                 leaves = _leaves(msgspec.msgpack.decode(question.history[0], type=TreeTask), asked.levels)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import pairwise
+from itertools import combinations, pairwise
 
 import msgspec
 import numpy as np
@@ -36,7 +36,7 @@ class _Asked(msgspec.Struct):
     """The fields that the attacks read, of all questions that follow or belong to the preparation."""
 
     enquiry: Enquiry | None = None
-    design: Design = msgspec.field(default_factory=lambda: Design(features=[]))
+    design: Design | None = None
     terms: list[Term] = []
     fitted: list[float] = []
     grid: TimeGrid | None = None
@@ -45,18 +45,17 @@ class _Asked(msgspec.Struct):
 
 def guesses_of(heard: Sequence[HeardTotal], by: str = "") -> Iterator[Guess]:
     """The guesses from the totals of one run. `by`: the setting of `statistics`."""
-    levels, clusters, is_first = list[HeardLevel](), list[Numbers](), True
+    levels, clusters, rows = list[HeardLevel](), list[Numbers](), 0
     for question, total in heard:
         with suppress(msgspec.DecodeError):  # the questions of `statistics` have no first byte for their stage
             yield from _described(msgspec.msgpack.decode(question.content, type=Enquiry), total, by)
             continue
-        asked = msgspec.msgpack.decode(question.content[1:], type=_Asked)
-        design, counts = asked.design, total.counts
+        asked, counts = msgspec.msgpack.decode(question.content[1:], type=_Asked), total.counts
         if asked.enquiry is not None:
             yield from _described(asked.enquiry, total, "")
-        elif "histograms" in counts:
+        elif (design := asked.design) is None:
             level = msgspec.msgpack.decode(question.content[1:], type=TreeQuestion)
-            levels.append((level, question.history, counts["histograms"]))
+            levels += [(level, question.history, counts["histograms"])] if level.nodes else []
         elif "centres" in counts:
             steps = np.r_[1, np.full(len(design.terms()), _STEP)]
             clusters = [*clusters[-1:], counts["centres"].reshape(-1, len(steps)) * steps]
@@ -67,13 +66,10 @@ def guesses_of(heard: Sequence[HeardTotal], by: str = "") -> Iterator[Guess]:
             yield from alone(counts["times"], axes, whole=not design.features)
         elif "risks" in total.reals and not any(asked.fitted):
             yield from _leaving(asked, np.array(total.reals["risks"], np.float64) / _RISK)
-        elif "information" in total.reals and asked.terms[0].kind == "intercept" and is_first:
-            found, is_first = Curvature.of(total), False  # all rows weigh the same in the first step
-            rows = next(
-                int(each.counts["rows"][0]) for _, each in reversed(heard) if {"rows", "missing"} <= {*each.counts}
-            )
-            weight = found.information[0, 0] / rows
-            yield from regression_guesses(design, asked.terms, found.information / weight, found.gradient, 1, _EXACT)
+        elif "rows" in counts:
+            rows = int(counts["rows"][0])
+        elif "information" in total.reals and asked.terms[0].kind == "intercept" and not any(asked.fitted[1:]):
+            yield from regression_guesses(design, asked.terms, Curvature.of(total), rows, 1, _EXACT)
     yield from HistogramReader(levels).guesses() if levels else ()
 
 
@@ -87,12 +83,13 @@ def _described(asked: Enquiry, total: Total, by: str) -> Iterator[Guess]:
     groups = [*groups[:-2], *(each._replace(high=np.inf) for each in groups[-2:-1] if asked.rest)]
     columns = {each.name: Feature(name=each.name, values=each.values, mean=each.mean or 0.0) for each in asked.columns}
     for each in asked.columns:
-        counts = total.counts.get(each.name, np.zeros(0, np.int64)).reshape(asked.size, -1)
         if asked.stage == "counts" and each.values is not None:
-            yield from alone(counts[:, :-2], (groups, spans_of(columns[each.name])[:-2]))
-        elif asked.stage == "cells" and counts.size:
-            edges = cell_edges(each.mean or 0.0, each.deviation)[1:-1].tolist()
-            yield from alone(counts[:, :CELLS], (groups, spans_of(columns[each.name], edges)[:-1]))
+            counts = total.counts[each.name].reshape(asked.size, -1)[:, :-2]
+            yield from alone(counts, (groups, spans_of(columns[each.name])[:-2]))
+        elif asked.stage == "cells" and each.mean is not None:
+            counts = total.counts[each.name].reshape(asked.size, -1)[:, :CELLS]
+            edges = cell_edges(each.mean, each.deviation)[1:-1].tolist()
+            yield from alone(counts, (groups, spans_of(columns[each.name], edges)[:-1]))
     if asked.stage != "products" or not asked.paired:
         return
     size, units = len(asked.paired), np.array([each.unit for each in asked.measured[: len(asked.paired)]])
@@ -102,12 +99,11 @@ def _described(asked: Enquiry, total: Total, by: str) -> Iterator[Guess]:
     for group in range(asked.size):  # the terms: whether each column is there, and its distance from the mean
         products, sums = (reals[:, group, 3 + at * size :][:, :size] * units[:, None] for at in (0, 1))
         gram = np.block([[both[:, group], sums.T], [sums, products * units]])
-        for feature, squares, rows in zip(features, gram.diagonal()[size:], gram.diagonal().clip(1), strict=False):
-            feature.deviation = float(np.sqrt(squares / rows))
+        tolerances = _EXACT * np.sqrt(gram.diagonal()[size:] / gram.diagonal()[:size].clip(1))
         means = np.eye(2 * size) + np.diag([each.mean for each in features], -size)
         for x, _ in _lone_rows(means @ gram @ means.T, int(gram.diagonal()[:size].argmax()), 1):
-            known = zip(features, x[:size], x[size:], strict=True)
-            spans = (near(each, value, _EXACT) if has > 0.5 else spans_of(each)[-1] for each, has, value in known)
+            known = zip(features, x[:size] > 0.5, x[size:], tolerances, strict=True)
+            spans = (near(each, value, by) if has else spans_of(each)[-1] for each, has, value, by in known)
             yield Guess((*groups[group : group + 1], *spans), size == len(columns))
 
 
@@ -117,58 +113,51 @@ def _lone_rows(gram: Numbers, constant: int, one: int) -> Iterator[tuple[Numbers
     `gram`: the sums of the products of all pairs of terms. The term at `constant` is 1 in all rows.
     """
     padded, units = np.pad(gram, (0, 1)), np.eye(len(gram) + 1, len(gram))
-    squares = padded.diagonal()[:, None] + padded.diagonal() - 2 * padded
-    for first, second in np.argwhere(
-        (np.rint(squares) == one) & (np.rint(padded[constant, :, None] - padded[constant]) == one)
-    ):
+    squares = np.rint(padded.diagonal()[:, None] + padded.diagonal() - 2 * padded)
+    sums = np.rint(padded[constant, :, None] - padded[constant])
+    for first, second in np.argwhere((squares == one) & (sums == one)):
         yield gram @ (units[first] - units[second]), units[first] - units[second]
 
 
 def regression_guesses(
-    design: Design, terms: Sequence[Term], gram: Numbers, gradient: Numbers, one: int, tolerance: float
+    design: Design, terms: Sequence[Term], step: Curvature, rows: float, one: int, tolerance: float
 ) -> Iterator[Guess]:
-    """The guesses from the first step of `glm`: the sums of products of its standardised terms, and its gradient."""
-    label, raw = design.label, np.diag([term.scale for term in terms])
+    """The guesses from the first step of `glm`, in which all rows weigh the same. With counts, that is their mean."""
+    label, raw, weight = design.label, np.diag([term.scale for term in terms]), step.information[0, 0] / rows
     assert label is not None, "a regression has one"
     raw[:, 0] += [term.centre for term in terms]
-    products = raw @ gram @ raw.T
+    products = raw @ step.information @ raw.T / weight
     for x, weights in _lone_rows(products, 0, one):
-        spans, residual = row_of(design, terms, x, tolerance, unflagged=0), float(weights @ raw @ gradient)
-        for value in [residual > 0] if label.values else [label.mean + residual * by for by in (1, label.deviation)]:
-            yield Guess((*spans, near(label, value, tolerance)), True)
-    flags = [
-        at for at, term in enumerate(terms) if term.kind != "site" and abs(products[at, at] - products[0, at]) < 0.5
-    ]
-    for pair in np.argwhere(np.triu(np.rint(products[np.ix_(flags, flags)]) == one, 1)[1:, 1:]) + 1:  # two flags meet
-        own = (terms[flags[at]] for at in pair)
-        yield Guess(
-            tuple(
-                near(design.features[each.feature], each.value if each.kind == "flag" else 1, tolerance) for each in own
-            ),
-            False,
-        )
+        spans, residual = row_of(design, terms, x, tolerance, unflagged=0), float(weights @ raw @ step.gradient)
+        for value in [residual > 0] if label.values else [label.mean + residual * label.deviation, weight + residual]:
+            yield Guess((*spans, near(label, value, tolerance * label.deviation)), True)
+    raised = {
+        at: near(design.features[term.feature], term.value if term.kind == "flag" else 1, 0.5)
+        for at, term in enumerate(terms)
+        if term.kind in ("flag", "number") and abs(products[at, at] - products[0, at]) < 0.5
+    }
+    yield from (
+        Guess((raised[a], raised[b]), False) for a, b in combinations(raised, 2) if round(products[a, b]) == one
+    )
 
 
 def cluster_guesses(design: Design, rounds: Sequence[Numbers], one: int, tolerance: float) -> Iterator[Guess]:
     """The guesses from the size and the standardised sums of each cluster, in the last of one or two rounds."""
     terms = [
-        Term(name=name, kind="flag" if each.values else "number", feature=at, value=value)
+        Term(name=name, kind="flag" if each.values else "number", feature=at, value=value, scale=each.deviation or 1.0)
         for at, each in enumerate(design.features)
         for value, name in enumerate(each.terms())
     ]
-    means, scales = np.array(
-        [(design.features[each.feature].mean, design.features[each.feature].deviation or 1.0) for each in terms]
-    ).T
+    means, scales = np.array([(design.features[term.feature].mean, term.scale) for term in terms]).T
     changes = [sign * (after - before) for before, after in pairwise(rounds) for sign in (1, -1)]
-    for _, *x in (sums for each in (rounds[-1], *changes) for sums in each[np.rint(each[:, 0]) == one]):
-        spans = row_of(design, terms, means + scales * x, tolerance, unflagged=-2)
-        yield Guess(tuple(spans), True)
+    for sums in (sums for each in (rounds[-1], *changes) for sums in each[np.rint(each[:, 0]) == one]):
+        yield Guess(tuple(row_of(design, terms, means + scales * sums[1:], tolerance, unflagged=-2)), True)
 
 
 def _leaving(asked: _Asked, risks: Numbers) -> Iterator[Guess]:
     """The rows that leave the risk set of `cox` alone. In the first step, each has the risk 1."""
     design, intervals, ends = asked.design, asked.intervals, _ends(asked.grid)
-    assert intervals is not None and design.label is not None, "they come before the risks"
+    assert intervals and design and design.label, "they come before the risks"
     times = spans_of(design.roles["time"], [ends[start - 1] for start in intervals.starts[1:]])
     centres, scales = np.array([(term.centre, term.scale) for term in asked.terms]).T
     sums = risks.reshape(len(intervals.starts), 2, -1)

@@ -37,9 +37,8 @@ def cell_spans(design: Design) -> list[Span]:
     found = []
     for each in design.features:
         *spans, missing = spans_of(each, each.cuts)
-        found += (
-            [*spans[:-1], spans[-1]._replace(high=math.inf)] if each.values else spans + [missing] * each.has_missing
-        )
+        rest = [spans.pop()._replace(high=math.inf)] if each.values else [missing] * each.has_missing
+        found += spans + rest
     return found
 
 
@@ -48,7 +47,7 @@ class _Round(NamedTuple):
 
     nodes: TreeNodes
     places: Counts  # for each node of the trees, the known one that has its rows
-    outputs: list[int]
+    outputs: Sequence[int]
     sums: Counts  # (known nodes, cells, channels)
 
 
@@ -58,11 +57,8 @@ class HistogramReader:
     def __init__(self, levels: Sequence[HeardLevel]) -> None:
         history = levels[-1][1]
         self._task = task = msgspec.msgpack.decode(history[0], type=TreeTask)
-        self._layout, self._spans, self._outputs = (
-            layout_of(task.design),
-            cell_spans(task.design),
-            task.objective.outputs,
-        )
+        self._layout, self._spans = layout_of(task.design), cell_spans(task.design)
+        self._outputs = task.objective.outputs
         grown = (msgspec.msgpack.decode(each, type=GrownTrees) for each in history[1:])
         self._trees = [(each.nodes(self._layout, self._outputs), np.array(each.values)) for each in grown]
         self._rounds = [self._deepest([*own]) for _, own in groupby(levels, lambda level: level[0].first)]
@@ -84,9 +80,9 @@ class HistogramReader:
         for node in nodes.inner.tolist():
             children = places[nodes.left[node] :][:2]
             children[children < 0] = places[node]
-        return _Round(
-            nodes, places, [output for output, _ in known.values()], np.stack([sums for _, sums in known.values()])
-        )
+        channels = 2 if self._task.design.by_person else 3  # the third one then has shares of persons, and no counts
+        outputs, known_sums = zip(*known.values(), strict=True)
+        return _Round(nodes, places, outputs, np.stack(known_sums)[..., :channels])
 
     def guesses(self) -> Iterator[Guess]:
         """Read the rounds, the last one first, for as long as that brings further rows."""
@@ -115,11 +111,8 @@ class HistogramReader:
         """Take these rows out, if all rounds have room for them. Returns whether there was one."""
         cells, fits, parts = np.ascontiguousarray(rows[:, :-1]), np.ones(len(rows), bool), []
         for each, scores in zip(self._rounds, self._scores(cells), strict=False):
-            for leaves, both in zip(
-                each.nodes.leaves(cells),
-                self._task.objective.derivatives(scores, rows[:, -1].astype(np.float64)),
-                strict=True,
-            ):
+            derivatives = self._task.objective.derivatives(scores, rows[:, -1].astype(np.float64))
+            for leaves, both in zip(each.nodes.leaves(cells), derivatives, strict=True):
                 parts.append((each.sums, places := each.places[leaves], np.c_[both, np.ones(len(rows), np.int64)]))
                 fits &= (each.sums[places[:, None], cells, 1] >= both[:, 1:]).all(1)
         for sums, places, values in parts:
@@ -165,7 +158,8 @@ class HistogramReader:
                 fitting = cells[np.abs((task.objective.predictions(scores)[:, output] - (first < 0)) * ONE - first) < 1]
                 whole |= {(*fitting[0], int(label[0].high))} if len(fitting) == 1 and label else set()
             elif len(cells) == 1:
-                label = [near(task.label, task.units[0] + task.units[1] * (scores[0, 0] - first / second), _TOLERANCE)]
+                mean, unit = task.units
+                label = [near(task.label, mean + unit * (scores[0, 0] - first / second), _TOLERANCE * unit)]
             if len(fitting):
                 yield self._guess([sorted(set(each)) for each in fitting.T.tolist()], label)
 

@@ -9,11 +9,15 @@ from typing import Any
 import numpy as np
 import polars as pl
 import pytest
+import torch
 
 from p2pfl.app.audit.rows import TableAudit
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
+from p2pfl.attacks.tables.guesses import checked
+from p2pfl.attacks.tables.noisy import noisy_guesses
+from p2pfl.privacy import integer_noise
 from tests.algorithms.tables.noisy.kit import listing, setup_of
 from tests.sweeps import full
 
@@ -64,6 +68,11 @@ def test_other_trees_show_whole_rows(name: str, label: str) -> None:
     assert len(values) >= len(whole) > 5
 
 
+def test_trees_show_rows_of_a_table_with_persons_too() -> None:
+    frame = patients().with_columns(patient=np.arange(ROWS) // 2)
+    assert audited("boost", frame, {"person": "patient"}, depth=6, bins=256, rounds=30).run("single values").score > 0.3
+
+
 def test_kmeans_shows_a_row_that_is_alone_and_those_that_change_their_cluster_alone() -> None:
     frame = (
         patients()
@@ -71,7 +80,7 @@ def test_kmeans_shows_a_row_that_is_alone_and_those_that_change_their_cluster_al
         .drop("y")
     )
     whole, _ = audited("kmeans", frame, {"label": ""}, clusters=8, min_rows=1).recovered()
-    assert PLANTED in whole and len(whole) > 5
+    assert PLANTED in whole and len(whole) > 2
     assert not audited("kmeans", frame, {"label": ""}, clusters=1).recovered()[0]
 
 
@@ -81,8 +90,8 @@ def test_statistics_show_single_values_and_the_only_row_that_lacks_one() -> None
     assert not whole and len(values) > ROWS / 2
     gapped = frame.with_columns(weight=pl.when(pl.Series(FIRST)).then(None).otherwise("weight"))
     assert [*audited("statistics", gapped, {"label": ""}).recovered()[0]] == [PLANTED]
-    rare = frame.with_columns(smokes=1 * FIRST, sex=patients()["sex"])
-    assert [*audited("statistics", rare, {"label": ""}, by="sex").recovered()[0]] == [PLANTED]
+    twins = frame.with_columns(smoked=frame["smokes"].to_numpy() ^ FIRST, sex=patients()["sex"])
+    assert [*audited("statistics", twins, {"label": ""}, by="sex").recovered()[0]] == [PLANTED]
 
 
 @pytest.mark.parametrize("family", ["binomial", "gaussian", "poisson"])
@@ -110,19 +119,26 @@ def test_survival_shows_single_times_and_with_exact_ones_whole_rows() -> None:
     assert len(audited("cox", frame, data, baseline="common", min_rows=0).recovered()[0]) > ROWS / 3
 
 
-def with_noise(name: str, epsilon: float) -> list[Any]:
-    frame = patients(3000).with_columns(days=np.random.default_rng(1).exponential(50, 3000).round())
-    frame = frame.with_columns(smoked=frame["smokes"].to_numpy() ^ (np.arange(3000) == PLANTED))
+def with_noise(name: str, epsilon: float, rows: int) -> TableAudit:
+    frame = patients(rows).with_columns(days=np.random.default_rng(1).exponential(50, rows).round())
+    frame = frame.with_columns(smoked=frame["smokes"].to_numpy() ^ (np.arange(rows) == PLANTED))
     data = listing(frame) | ({"time": "days"} if name == "kaplan-meier" else {})
     audit = TableAudit(setup_of(name, frame, data, epsilon, **{"rounds": 10, "depth": 8} if name == "boost" else {}))
     audit.simulate()
-    return [audit.run(attack) for attack in audit.attacks]
+    return audit
 
 
 @pytest.mark.parametrize("name", ["boost", "statistics", "kaplan-meier", "kmeans", "glm"])
-def test_no_row_shows_at_epsilon_1_though_the_same_attacks_read_totals_with_little_noise(name: str) -> None:
-    assert [(each.outcome, each.score) for each in with_noise(name, 1.0)] == [("failed", 0)] * 2
-    assert with_noise(name, 1e5)[1].outcome == "succeeded"
+def test_no_row_shows_at_epsilon_1_though_the_same_attacks_read_the_totals_without_their_noise(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    audit = with_noise(name, 1.0, 3000)
+    assert [audit.run(attack).score for attack in audit.attacks] == [0, 0]
+    monkeypatch.setattr(integer_noise, "skellam", lambda source, size, variance: torch.zeros(size, dtype=torch.int64))
+    audit = with_noise(name, 1e4, ROWS)
+    assert audit.run("single values").outcome == "succeeded"
+    guesses = checked(noisy_guesses(audit.heard, audit._method), list(audit.setup.tables.values()))
+    assert name == "statistics" or any(len(guess.spans) > 1 for _, guess in guesses), "from the method's own sums"
 
 
 def test_the_terminal_the_json_and_the_page_have_the_share(

@@ -33,7 +33,7 @@ __all__ = ["NoisyGlm"]
 _SURVEY, _VERDICT = 0.07, 0.04  # shares of the budget
 _STEPS, _FEW_STEPS = (0.06, 0.06, 0.08, 0.14, 0.55), (0.14, 0.2, 0.55)
 _FEW_ROWS = 50  # in deviations of the whole budget's noise, times the terms to the power of 1.5
-_PARTS, _LAST_PARTS = (0.45, 0.5, 0.05), (0.65, 0.25, 0.1)  # of a step: gradient, information, and squares
+PARTS, _LAST_PARTS = (0.45, 0.5, 0.05), (0.65, 0.25, 0.1)  # of a step: gradient, information, and squares
 _MAX_TERMS = 100
 _LARGEST_STEP = {"binomial": 2.0, "poisson": 1.0, "gaussian": math.inf}  # of the average row's linear predictor
 _WIDEST = 4.0  # the longest gradient, in usual ones
@@ -78,7 +78,7 @@ class SumStep(RowQuestion, kw_only=True):
             weights *= np.nan_to_num(roles["weight"] / rows.columns.range(design.roles["weight"])[1]).clip(0, 1)
         scores, first = whitened * (weights * used * residuals / gradient)[:, None], np.zeros(count, np.int64)
         roots = whitened * np.sqrt(weights * used * inside * variances / information)[:, None]
-        factors = np.sqrt(_LAST_PARTS if self.last else _PARTS)
+        factors = np.sqrt(_LAST_PARTS if self.last else PARTS)
         relative = used * np.square(residuals / bounds)
         squares = CellTerms(1, first, factors[2] * np.column_stack([relative, used - relative]))
         return {
@@ -165,7 +165,7 @@ class NoisyGlm(ListedMethod):
         self, fit: _Fit, rows: int, noise: SumNoise, share: float, last: bool
     ) -> tuple[float, tuple[float, float]]:
         """The cut and the lengths of a step. They widen as the noise gets small beside the sample's own."""
-        size, parts = len(fit.fitted), _LAST_PARTS if last else _PARTS
+        size, parts = len(fit.fitted), _LAST_PARTS if last else PARTS
         cut = fit.spread * max(
             3.0, 0.7 * rows.bit_length() - 4.5
         )  # an exponential tail beyond it is too thin to matter
@@ -183,7 +183,7 @@ class _Step:
 
     def __init__(self, asked: SumStep, total: NoisyTotal, l2: float) -> None:
         self._asked, self._total, self._whitening = asked, total, np.array(asked.whitening)
-        self._factors = np.sqrt(_LAST_PARTS if asked.last else _PARTS)
+        self._factors = np.sqrt(_LAST_PARTS if asked.last else PARTS)
         to_gradient, to_information = np.array(asked.longest) / self._factors[:2]
         penalties = np.array([(l2 + _PRIOR) * (term.kind != "intercept") for term in asked.model])
         gradient = total.sums["gradient"] * to_gradient - combined(self._whitening, penalties * asked.fitted)

@@ -41,7 +41,7 @@ def learned(seen: Floats, known: Floats) -> Floats:
 
     half = len(known) // 2
     best = np.argmax([is_right(each[: len(known)], known)[half:].sum(0) for each in fitted(known[:half])], 0)
-    return np.choose(best, fitted(known))
+    return np.take_along_axis(fitted(known), best[None, None], 0).reshape(len(seen), -1)
 
 
 class BinBounds:

@@ -183,7 +183,7 @@ class Judge:
         if setup.is_bare:
             return "only the sites' own code has the data, so p2pfl has no held-out rows to measure the model on"
         if setup.parts:
-            return "the party with the labels measures the model"
+            return "the party with the labels measures the model, if course.min_rows test rows are common"
         if setup.variants is not None and self.seat is None:
             return "the seats have different data or models; see the metrics of each table of [nodes]"
         if setup.dataset.task == "contrastive":

@@ -16,6 +16,7 @@ from p2pfl.app.audit.pictures import audit_page, headline
 from p2pfl.app.audit.protection import audited_protection
 from p2pfl.app.audit.rows import RowAudit, TableAudit
 from p2pfl.app.course.build import prepare
+from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.config import Config, check_end
 from p2pfl.app.course.options import parse_options
 from p2pfl.app.course.permission import code_notes
@@ -48,7 +49,8 @@ class AuditOptions(Generic[SettingsT]):
     to: Path = Path("audit.html")
     """The page with the pictures. It shows true examples."""
     rounds: int | None = None
-    """The most rounds that are simulated: by default 30, and on tables all. The noise is that of all course.rounds."""
+    """The most rounds that are simulated: by default 30; all in a vertical course or one on tables. The noise is still
+    that of all course.rounds."""
     seconds: float = 60.0
     """The most time for the simulation, and for each attack."""
     property: str = ""
@@ -72,7 +74,7 @@ def audit_command(arguments: list[str]) -> int:
     check_end(options.config)
     setup = prepare(options.config)
     audit: Audit | RowAudit
-    if setup.algorithm.of_tables or setup.parts:
+    if (setup.algorithm.of_tables or setup.parts) and options.config.course.name in CATALOGUE:
         require(not options.property, f"--property has no effect on {options.config.course.name}; leave it out")
         audit = (PartyAudit if setup.parts else TableAudit)(
             setup, options.seat, options.rounds or math.inf, options.seconds

@@ -63,7 +63,7 @@ class Eavesdropper:
     def __post_init__(self) -> None:
         config, mend = self.setup.config, "audit the course without it"
         name = config.course.name
-        reads = f"p2pfl audit reads only tables, vertical courses and {', '.join(AUDITED)}; change --course.name"
+        reads = f"p2pfl audit reads only built-in table and vertical methods, and {', '.join(AUDITED)}; name one"
         require(name in AUDITED, f"course.name is {name!r}, but {reads}")
         unread = {
             "course.private": getattr(config.course, "private", ()),

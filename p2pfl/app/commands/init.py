@@ -237,7 +237,7 @@ def _with_noise(settings: _Settings, options: argparse.Namespace, given: Mapping
     if is_of_table or of_tables:
         from p2pfl.data.tables.public_values import public_values  # noqa: PLC0415 - loads polars
 
-        reading = spec if "data.label" in kept else replace(spec, label="")
+        reading = spec if has_label(name) else replace(spec, label="")
         for each in public_values(Path(spec.source), reading, MIN_ROWS, clips=of_tables):
             before = kept["data.drop"].reason if each.field == "drop" and "data.drop" in kept else ""
             proposed.append(Decision(f"data.{each.field}", each.value, f"{before}\n{each.reason}"))
@@ -319,7 +319,8 @@ def _of_table(path: Path, given: Mapping[str, Any], options: argparse.Namespace)
     algorithm, least = options.algorithm, 0 if options.epsilon is None else MIN_ROWS
     of_tables = ALGORITHMS[algorithm].of_tables
     labelled = has_label(algorithm) and not (of_tables and ":" in algorithm)
-    found = survey(path, spec, label=given.get("label", "") or ("" if labelled else None), min_rows=least)
+    label = given.get("label", "") or ("" if labelled else None)
+    found = survey(path, spec, label=label, min_rows=least, binary=bool(least) and algorithm == "glm")
     decisions = [Decision(f"data.{each.field}", each.value, each.reason) for each in found]
     decisions += () if of_tables or spec.text_column else _OF_TABLES
     fixed = {f"data.{name}" for name in given} - {"data.drop", "data.categories", "data.missing_values"}

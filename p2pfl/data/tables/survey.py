@@ -39,11 +39,11 @@ _PERSON = (
 )
 
 
-def survey(path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0) -> list[Decision]:
+def survey(path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0, binary: bool = False) -> list[Decision]:
     """The settings with which a table can be trained on. `spec`: what the user has set.
 
     `label`: empty if not given, and None if the method has none. `min_rows`: the persons who must share a text, if
-    the settings are to list it.
+    the settings are to list it. `binary`: whether the method takes no more than two classes.
     Raises ConfigError if the file cannot be read, or if it lacks a column that `spec` names.
     """
     grid = read_grid(path, [label] if label else (), spec.names)
@@ -63,7 +63,7 @@ def survey(path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0) 
     label = str(decisions[-1].value) if label == "" else label or ""
     reading = replace(spec, label=label, drop=(*spec.drop, *unreadable), missing="fill", task="classification")
     columns = read_columns(path, reading, grid=grid)
-    decisions += _task(columns.pop(label), spec) if label else ()
+    decisions += _task(columns.pop(label), spec, 2 if binary else _CLASSES) if label else ()
     named = {*matches(filter(None, [spec.group, spec.person]), columns).values(), *times, *spec.categories}
     columns = {name: column for name, column in columns.items() if name not in named}
     dropped = dict.fromkeys(unreadable, "has lists or bytes in its cells")
@@ -91,13 +91,13 @@ def _label(grid: Grid, left_out: Sequence[str]) -> Decision:
     return Decision("label", usual or names[-1], f"The column to predict. It {reason}.")
 
 
-def _task(label: Column, spec: DataSpec) -> Iterator[Decision]:
+def _task(label: Column, spec: DataSpec, classes: int) -> Iterator[Decision]:
     numbers = None if spec.labels or label.figures is None or _odd_texts(label) else label.numbers()
     if numbers is None:
         return
     values = np.unique(numbers[~np.isnan(numbers)])
     named = bool(_OF_CLASSES.search(label.name)) and not is_of_names(len(values), len(numbers))
-    if (values % 1).any() or is_of_names(len(values), len(numbers)) or (len(values) > _CLASSES and not named):
+    if (values % 1).any() or is_of_names(len(values), len(numbers)) or (len(values) > classes and not named):
         reason = f"The label has {len(values)} different numbers, so the model predicts a number."
         yield Decision("task", "regression", reason)
     else:

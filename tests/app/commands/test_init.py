@@ -297,11 +297,28 @@ def test_trees_get_a_size_and_a_sentence_on_single_rows(here: Path, capsys: pyte
         assert "--epsilon" in note
 
 
-def test_peers_need_no_server(here: Path) -> None:
-    (here / "houses.csv").write_text(HOUSES)
-    assert main(["init", "--data", "houses.csv", "--algorithm", "kmeans", "--peers"]) == 0
-    assert load_config("course.toml").topology.family == "full"
-    assert main(["simulate", "course.toml"]) == 0
+@pytest.mark.parametrize(
+    ("algorithm", "more", "mode"),
+    [
+        ("boost", ["--label", "ill"], "ddp"),
+        ("statistics", ["--peers", "--label", "ill"], "ddp"),
+        ("kaplan-meier", ["--label", "ill", "--time", "days", "--nodes", "2"], "ldp"),
+        ("kmeans", ["--peers", "--nodes", "2"], "ldp"),
+        ("glm", ["--label", "kids", "--peers"], "ddp"),
+    ],
+)
+def test_methods_on_tables_run_with_an_epsilon(algorithm: str, more: list[str], mode: str, here: Path, capsys) -> None:
+    rows = (f"{n % 900 if n else 31_337},{n % 4},{'ab'[n % 2] if n else 'Utsira'},{n % 3 // 2}\n" for n in range(6000))
+    (here / "t.csv").write_text("days,kids,town,ill\n" + "".join(rows))
+    assert main(["init", "--data", "t.csv", "--algorithm", algorithm, "--epsilon", "1", *more]) == 0
+    assert "single rows" not in capsys.readouterr().out
+    config = load_config("course.toml")
+    assert (config.privacy.mode, config.topology.family == "full") == (mode, "--peers" in more)
+    assert (config.data.ranges["days"], config.data.categories) == ((0, 900), {"town": ("a", "b")})
+    assert ("ill" in config.data.ranges) != bool(config.data.labels)
+    assert main(["simulate", "course.toml", "--course.rounds", "20", "--compare-alone", "never"]) == 0
+    (report,) = (json.loads(path.read_text()) for path in here.glob("runs/*/report.json"))
+    assert 0.9 < report["privacy"]["epsilon"] <= 1
 
 
 def test_epsilon_lists_no_rare_text_as_missing(here: Path) -> None:

@@ -39,6 +39,7 @@ _TABLES = ("course", "topology", "data", "partition", "model", "train", "privacy
 _OPTIONAL = ("course.", "train.", "metrics.")  # tables whose proposals an algorithm may refuse
 _SITES = 3
 _PATIENCE_SECONDS = 5
+_MEASURED = 3 * MIN_ROWS  # rows or persons that a site should hold out
 _ALIASES = ("--data.source", "--data.label", "--data.time")  # of the command's own options
 # Guesses that the user should see at once
 _TOLD = ("course.privacy", "data.label", "data.task", "data.person", "data.drop", "data.missing_values")
@@ -265,7 +266,9 @@ def _privacy_notes(settings: _Settings, config: Config[Any]) -> Iterator[str]:
 
 
 def _of_trees(config: Config[Any]) -> list[Decision]:
-    """The size of the trees in a course without noise."""
+    """The size of the trees in a course without noise, and more held-out rows if the table is small."""
+    setup = prepare(config, seat := config.topology.n - 1)
+    tenths = min(3, math.ceil(10 * _MEASURED / setup.tables[seat].units))
     start, reason = time.monotonic(), "On held-out rows of this table, no larger trees were clearly better."
 
     def trying(depth: int, bins: int) -> None:
@@ -273,15 +276,14 @@ def _of_trees(config: Config[Any]) -> list[Decision]:
             sys.stderr.write(f"trying trees of depth {depth} with {bins} bins\n")
 
     try:
-        depth, bins = smallest_trees(prepare(config, config.topology.n - 1), trying)
+        depth, bins = smallest_trees(setup, trying)
     except CourseError:
-        (depth, bins), reason = (
-            TREE_SIZES[config.course.name][0],
-            "This table has too few rows or classes to compare sizes.",
-        )
+        depth, bins = TREE_SIZES[config.course.name][0]
+        reason = "This table has too few rows or classes to compare sizes."
     return [
         Decision("course.depth", depth, f"The fewer levels and bins, the fewer single rows the sums show.\n{reason}"),
         Decision("course.bins", bins, "Chosen with course.depth. The rows of all sites together may gain from more."),
+        *[Decision("course.holdout", tenths / 10, "The table is small, and metrics need min_rows.")] * (tenths > 1),
     ]
 
 

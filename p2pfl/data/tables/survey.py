@@ -127,7 +127,10 @@ def _useless(column: Column) -> str:
 def _is_alias(cells: pl.Series, persons: pl.Series) -> bool:
     """Whether a column has one text or long number for each person, and no two persons share it."""
     count = persons.n_unique()
-    alike = count >= _CLASSES and cells.n_unique() == count == pl.DataFrame({"a": cells, "b": persons}).n_unique()
+    alike = (
+        _CLASSES <= count < len(persons)
+        and cells.n_unique() == count == pl.DataFrame({"a": cells, "b": persons}).n_unique()
+    )
     return alike and not cells.str.contains(r"^-?\d{0,6}([.,]\d*)?$").all()  # such as an income
 
 

@@ -292,7 +292,7 @@ def test_trees_get_a_size_and_a_sentence_on_single_rows(here: Path, capsys: pyte
     for folder, file, algorithm in (("a", "people.csv", "forest"), ("b", "one.csv", "boost")):
         assert main(["init", folder, "--data", file, "--algorithm", algorithm]) == 0
         course = load_config(f"{folder}/course.toml").course
-        assert (course.depth, course.bins) == (3, 16)
+        assert (course.depth, course.bins, course.holdout) == (3, 16, 0.3)
         (note,) = (line for line in capsys.readouterr().out.splitlines() if "single rows" in line)
         assert "--epsilon" in note
 

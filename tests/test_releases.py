@@ -29,11 +29,13 @@ from tests.releases.kit import (
     FIRST,
     RELEASES,
     SECOND,
+    THIRD,
     each_release,
     in_folder,
     one_release_each_time,
     p2pfl,
     run_script,
+    since_second,
     unpacked,
 )
 
@@ -121,14 +123,16 @@ class TestARunOfHostsThatWereKilled:
         assert [row["round"] for row in rows if row["participants"]][-1] == 9
         assert [row["round"] for row in rows if not row["participants"]] == [10, 11, 12]
 
-    async def test_with_secure_aggregation(self, tmp_path: Path) -> None:
-        home = unpacked("secure", tmp_path, SECOND)
+    @since_second
+    async def test_with_secure_aggregation(self, release: Path, tmp_path: Path) -> None:
+        home = unpacked("secure", tmp_path, release)
         async with continued(home) as nodes:
             pass
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
-    async def test_on_own_tables_with_scaling_and_a_rare_category(self, tmp_path: Path) -> None:
-        home = unpacked("tables", tmp_path, SECOND)
+    @since_second
+    async def test_on_own_tables_with_scaling_and_a_rare_category(self, release: Path, tmp_path: Path) -> None:
+        home = unpacked("tables", tmp_path, release)
         before = read_inputs(home / "first/runs/run")
         seats = {"ann": "--seat 1", "bob": "--seat 2"}
         async with continued(home, source="site-{seat}.csv", **seats) as nodes:
@@ -136,8 +140,21 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
         assert before and read_inputs(home / "first/runs/run") == before
 
-    async def test_with_clients_that_have_their_own_training_code(self, tmp_path: Path) -> None:
-        home = unpacked("own_code", tmp_path, SECOND)
+    async def test_that_grows_trees_with_the_former_defaults(self, tmp_path: Path) -> None:
+        home = unpacked("trees", tmp_path, THIRD)
+        async with continued(home, source="site-{seat}.csv", ann="--seat 1", bob="--seat 2") as nodes:
+            pass
+        assert 0 < (await nodes["first"].row("resumed"))["round"] < 40
+        for run in ("ann/runs/run", "runs/uninterrupted"):
+            assert (
+                p2pfl("predict", str(home / run), str(home / "site-1.csv"), "--to", str(now := home / f"{run}.csv"))
+                == 0
+            )
+            assert now.read_text() == (home / "predictions.csv").read_text()
+
+    @since_second
+    async def test_with_clients_that_have_their_own_training_code(self, release: Path, tmp_path: Path) -> None:
+        home = unpacked("own_code", tmp_path, release)
         course = ("--course", str(home / "course.toml"), "--data.source", str(home / "people.csv"), "--listen", ":0")
         async with node(home / "first", *course) as first:
             address = await first.address()
@@ -149,8 +166,9 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, first)
 
     @pytest.mark.full
-    async def test_by_host_and_join_with_the_stored_invitation(self, tmp_path: Path) -> None:
-        home = unpacked("invitations", tmp_path, SECOND)
+    @since_second
+    async def test_by_host_and_join_with_the_stored_invitation(self, release: Path, tmp_path: Path) -> None:
+        home = unpacked("invitations", tmp_path, release)
         host = ("host", "--listen", (home / "address.txt").read_text(), "--run", "run")
         join = ("join", "--data", "people.csv", "--run", "run")
         async with in_folder(home / "first", *host) as first:
@@ -221,7 +239,7 @@ def simulated() -> list[Any]:
         with tarfile.open(release / "simulations.tar.gz") as archive:
             names = sorted(Path(name).parent.name for name in archive.getnames() if name.endswith("course.json"))
         for name in names:
-            marks = () if release == FIRST or name in EACH_TIME else pytest.mark.full
+            marks = () if release == FIRST or (release == SECOND and name in EACH_TIME) else pytest.mark.full
             found.append(pytest.param(release, name, id=f"{release.name}-{name}", marks=marks))
     return found
 
@@ -254,9 +272,9 @@ def assert_evaluates_as_before(capsys: pytest.CaptureFixture[str], *options: str
 class TestAFinishedRunOnATable:
     """Its table is gone, so categories, scaling and the values for empty cells come from `data.json`."""
 
-    @pytest.fixture(autouse=True)
-    def home(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.chdir(unpacked("predictions", tmp_path, SECOND))
+    @pytest.fixture(autouse=True, params=[SECOND, THIRD], ids=lambda release: release.name)
+    def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.chdir(unpacked("predictions", tmp_path, request.param))
 
     def test_predicts_the_same(self) -> None:
         assert p2pfl("predict", "runs/run", "new.csv", "--to", "now.csv") == 0
@@ -276,9 +294,9 @@ class TestAFinishedRunOnATable:
 
 
 class TestARunWithAdapters:
-    @pytest.fixture(autouse=True)
-    def home(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.chdir(unpacked("adapter", tmp_path, SECOND))
+    @pytest.fixture(autouse=True, params=[SECOND, pytest.param(THIRD, marks=pytest.mark.full)])
+    def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.chdir(unpacked("adapter", tmp_path, request.param))
 
     def test_is_evaluated_the_same(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert_evaluates_as_before(capsys)

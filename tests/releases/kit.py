@@ -19,9 +19,13 @@ from tests.end_to_end.process import Running
 SAMPLES = Path(__file__).parent
 FIRST = SAMPLES / "71ecd0f"  # 0.1.0, whose formats have the version 1
 SECOND = SAMPLES / "266ab05"  # 0.2.0, whose formats have the version 2
-RELEASES = (FIRST, SECOND)
+THIRD = SAMPLES / "d435a6b9"  # 0.3.0, whose formats have the version 3
+RELEASES = (FIRST, SECOND, THIRD)
 
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+since_second = pytest.mark.parametrize(
+    "release", [pytest.param(SECOND, id=SECOND.name, marks=pytest.mark.full), pytest.param(THIRD, id=THIRD.name)]
+)
 
 
 def one_release_each_time(usual: Path) -> pytest.MarkDecorator:

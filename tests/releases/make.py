@@ -65,6 +65,14 @@ partition = { scheme = "own" }
 model = { name = "logistic" }
 train = { epochs = 2, lr = 0.05 }
 """
+TREES = """\
+# Three hosts grow trees with the default depth and bins, from masked sums.
+seed = 3
+course = { name = "boost", rounds = 40, server_trains = true, rejoin_seconds = 600 }
+topology = { n = 3 }
+data = { source = "site-{seat}.csv", label = "label" }
+partition = { scheme = "own" }
+"""
 INVITED = SERVER.replace("A server and two clients.", "A hub and a client that it has invited.").replace(
     "n = 3", "n = 2"
 )
@@ -325,9 +333,9 @@ def secure(release: Release) -> None:
     killed(release, SECURE, "ann", "bob", "cleo")
 
 
-def tables(release: Release) -> None:
+def tables(release: Release, course: str = TABLES) -> None:
     """A run in which each host has its own table. All have the rare value, in a few rows."""
-    (release.home / "course.toml").write_text(TABLES)
+    (release.home / "course.toml").write_text(course)
     for seat, islanders in enumerate((4, 3, 1)):
         (release.home / f"site-{seat}.csv").write_text(residents(seat, islanders))
     with ExitStack() as running:
@@ -338,6 +346,12 @@ def tables(release: Release) -> None:
             nodes.append(running.enter_context(release.node(name, *peers, *own)))
         stop_midway(release.home, nodes)
     release.play(UNINTERRUPTED)
+
+
+def trees(release: Release) -> None:
+    """A run of a method on tables, with the predictions of one that was not interrupted."""
+    tables(release, TREES)
+    (release.home / "predictions.csv").write_bytes(release.output("predict", "runs/uninterrupted", "site-1.csv"))
 
 
 def own_code(release: Release) -> None:
@@ -378,6 +392,8 @@ def invitations(release: Release) -> None:
     common = ("--run", "run", "--json")
     with release.python("-m", "p2pfl", "host", *LISTENING, *common, folder="first") as first:
         (release.home / "address.txt").write_text(address(first))
+        while not any((release.home / "first/runs").glob("*/course.json")):  # until then, it has no invitation
+            time.sleep(0.1)
         invitation = release.output("invite", folder="first")
         (release.home / "invitation.txt").write_bytes(invitation)
         with release.python("-m", "p2pfl", "join", invitation.decode(), "--data", PEOPLE, *common, folder="ann") as ann:
@@ -451,7 +467,7 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 
 ARCHIVES = (
-    server, gossip, private, secure, tables, own_code, invitations, predictions, adapter, simulations, examples
+    server, gossip, private, secure, tables, trees, own_code, invitations, predictions, adapter, simulations, examples
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from tests.releases.kit import FIRST, SAMPLES, SECOND, in_folder, p2pfl, run_script, unpacked
+from tests.releases.kit import FIRST, SAMPLES, SECOND, THIRD, in_folder, p2pfl, run_script, unpacked
 
-WITH_EXAMPLES = (FIRST, SAMPLES / "40a9dca", SECOND)
+WITH_EXAMPLES = (FIRST, SAMPLES / "40a9dca", SECOND, THIRD)
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
 WITH_DOWNLOADS = {"language.toml", "recommendation.toml", "smollm2.toml", "peers.toml"}
 COMPARED = {"cdp", "ddp", "decor", "fedbn", "heads/fedrep", "personal/apfl", "stragglers/fedbuff"}

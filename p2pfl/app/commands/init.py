@@ -67,12 +67,6 @@ _OF_NOISE = (
     Decision("train.lr", 0.5, "The learning rate. Lower it if the loss jumps."),
 )
 _WITH_NOISE = ("boost", "statistics", "kaplan-meier", "kmeans", "glm")  # of the methods on tables
-_OF_NOISY_TREES = (
-    Decision("course.rounds", 200, "With noise, splits are drawn at random, so it takes more trees."),
-    Decision("course.depth", 4, "Each leaf gets the same noise, so it needs many rows."),
-    Decision("course.bins", 32, "The places within data.ranges at which a split may lie."),
-    Decision("course.lr", 0.4, "The share of each tree that is added."),
-)
 _PEERS = Decision("topology.family", "full", "There is no server: each site adds the sums itself.")
 _LINEAR = Decision("model.name", "logistic", "A linear model. Each weight gets noise, so few of them learn best.")
 _FILLED = Decision("data.missing", "fill", 'Empty cells get the middle of their range; "drop" would leave rows out.')
@@ -125,6 +119,8 @@ def init_command(arguments: list[str]) -> int:
     if options.epsilon is None:
         sizes = _of_trees(setup.config) if options.algorithm in TREE_SIZES else _of_batches(setup)
         settings |= {each.field: each for each in sizes}
+    elif setup.shards and "train.lr" in settings:
+        settings["train.lr"] = _rate_for_persons(settings["train.lr"], setup)
     for name in ("data.source", "data.files"):
         if (found := settings.get(name)) is not None:
             settings[name] = Decision(name, _seen_from(options.folder, found.value), found.reason)
@@ -229,7 +225,7 @@ def _with_noise(settings: _Settings, options: argparse.Namespace, given: Mapping
     kept = {field: each for field, each in settings.items() if not (field in _POOLING and each.reason)}
     spec, of_tables = msgspec.convert(_tables(kept).get("data", {}), DataSpec), ALGORITHMS[name].of_tables
     if of_tables:
-        proposed = [_LOCAL if _PLAIN.field in kept else _SHARED, *_OF_NOISY_TREES * (name == "boost")]
+        proposed = [_LOCAL if _PLAIN.field in kept else _SHARED]
     else:
         proposed = [Decision("course.name", name, ""), _LOCAL, *_OF_NOISE]
         proposed += [_LINEAR] * (is_of_table or "data.source" not in kept)
@@ -285,6 +281,14 @@ def _of_trees(config: Config[Any]) -> list[Decision]:
         Decision("course.bins", bins, "Chosen with course.depth. The rows of all sites together may gain from more."),
         *[Decision("course.holdout", tenths / 10, "The table is small, and metrics need min_rows.")] * (tenths > 1),
     ]
+
+
+def _rate_for_persons(rate: Decision, setup: Setup) -> Decision:
+    """A higher learning rate if persons have several rows, because DP-SGD divides their gradients by the rows."""
+    shards = setup.shards.values()
+    times = round(sum(shard.stated for shard in shards) / sum(shard.units for shard in shards))
+    reason = f"{rate.reason} It is {times} times the usual one, as a person has so many rows."
+    return Decision(rate.field, round(rate.value * times, 6), reason) if times > 1 else rate
 
 
 def _of_batches(setup: Setup) -> list[Decision]:

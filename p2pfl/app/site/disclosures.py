@@ -262,7 +262,7 @@ DISCLOSURES = (
         _plain_sums,
     ),
     Disclosure(
-        "The names and kinds of its columns, its min_rows, and the categories that so many of its rows share",
+        "The names and kinds of its columns, its min_rows, and the values that so many of its rows share",
         "trainer",
         "the node that adds the sums",
         (Reveals.SITE_NOTE,),

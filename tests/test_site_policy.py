@@ -170,7 +170,7 @@ async def test_a_hub_that_restarts_with_a_plain_course_gets_nothing(tmp_path):
 
 
 async def test_a_fresh_run_at_the_hub_does_not_reset_sessions_per_hour(tmp_path):
-    async with federation(tmp_path, "sessions_per_hour = 3") as nodes:
+    async with federation(tmp_path, "sessions_per_hour = 5") as nodes:  # the preparation of each run is a sum
         first, *_ = await nodes.play(2)
         second, *sites = await nodes.play(2, "--fresh", "--seed", "7")
     assert updates_by_round(first) == [3, 3]

@@ -38,9 +38,10 @@ def test_every_kind_has_words_of_its_own():
 
 
 def test_messages_that_are_not_recorded_have_no_tensors():
-    """The exceptions have random bytes, or the encrypted bytes of a link whose ends record their own messages."""
+    """The exceptions have random bytes or keys, or the encrypted bytes of a link whose ends record their messages."""
     unrecorded = [kind for kind in message_types() if reveals_of(kind) in (Reveals.NOTHING, Reveals.NODE)]
-    assert {kind.__name__ for kind in unrecorded if has_tensors(kind)} == {"Parcel", "TakeParcel", "Cargo"}
+    exceptions = {"Parcel", "TakeParcel", "Cargo", "AddToKey", "KeyParts"}
+    assert {kind.__name__ for kind in unrecorded if has_tensors(kind)} == exceptions
 
 
 def test_a_subclass_does_not_inherit_the_declaration():

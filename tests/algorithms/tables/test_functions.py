@@ -66,6 +66,7 @@ async def test_hosts_that_require_a_secure_sum_find_the_median_of_all_rows(tmp_p
         await until(lambda: hub.node.seat is not None)
         for seat in (1, 2, 3):
             site = ["--data.source", files[seat], "--listen", ":0", "--code", MEDIAN, "--require", "secure-sum"]
+            site += ["--single-rows"]  # a site cannot know what the totals of other people's code show
             site += [*places(tmp_path / str(seat)), "--privacy-ledgers", str(tmp_path / str(seat) / "ledgers")]
             group.create_task(TrainerNode(*host_command(["--peers", hub.node.addresses[0], *site])).run())
     ages = pd.concat(map(pd.read_csv, files))["age"]

@@ -201,7 +201,7 @@ def test_a_total_that_overflows_names_its_column():
         ({"course.quorum": 0.5}, "course.quorum"),
         ({"course.robust.rule": "median"}, "course.robust"),
         ({"compress.up.select": "top-k"}, r"\[compress\]"),
-        ({"privacy.mode": "ldp", "privacy.epsilon": 1.0}, "privacy.mode"),
+        ({"privacy.mode": "ldp", "privacy.epsilon": 1.0}, "privacy.unit"),
         ({"partition.scheme": "bootstrap"}, "partition.scheme"),
         ({"topology.n": 3}, "course.privacy"),
         ({"topology.family": "ring"}, "topology"),

@@ -99,7 +99,9 @@ class Signatory:
         standing = [old for old in entries.removals if not old.undone]
         if any((old.remover, old.peer, old.key) == (self.card.id, peer, key) for old in standing):
             return []
-        removals = entries.signed([Removal(self.card.id, peer, key, name)], signer, time.time())
+        draft = Removal(self.card.id, peer, key, name)
+        confirmed = [replace(old, listed=False) for old in self.unconfirmed if old.site == draft.site]
+        removals = entries.signed([draft, *confirmed], signer, time.time())
         self._store(removals)
         return removals
 

@@ -128,8 +128,9 @@ class NoisyBoost(ListedMethod):
         choices, history, rounds = _choices(layout, survey), [msgspec.msgpack.encode(task)], []
         depth = settings.depth or _depth(task, survey, noise)
         share = (1 - _SURVEY - _VERDICT * (not self.holdout)) / settings.rounds
+        odds = [len(splits).bit_length() for splits, _ in choices]  # a column with more splits has more to learn
         for number in range(settings.rounds):
-            columns = [number % len(choices), *draws.choices(range(len(choices)), k=depth - 1)]
+            columns = [number % len(choices), *draws.choices(range(len(choices)), odds, k=depth - 1)]
             levels = [draws.choices(*choices[column])[0] for column in columns]
             total = yield NoisyQuestion(SumLeaves(levels, start.tolist()), share, False, tuple(history), number > 0)
             rounds.append(self._tree(task, levels, total, start))

@@ -26,8 +26,8 @@ class Policy:
     sites besides the hub. `noise`: they leave only with differential privacy."""
     min_rows: int | None = None
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
-    data.person, it counts persons. The default is 10. Without a policy file or this option, a course without a secure
-    sum only causes a warning."""
+    data.person, it counts persons. The default is 10. Every policy file sets it. Without a file or this option, a
+    course without a secure sum only causes a warning."""
     person: str = ""
     """The column of this site's table that names the person of each row. A course that does not have it as data.person
     is refused."""

@@ -23,6 +23,7 @@ from p2pfl.app.course.options import parse
 from p2pfl.app.course.own_data import names_function
 from p2pfl.app.site.exposure import method_exposure
 from p2pfl.app.site.policy_file import POLICY, TEMPLATE
+from p2pfl.app.site.rules import drowning
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.tuning.tree_sizes import TREE_SIZES, smallest_trees
 from p2pfl.data.specs import DataSpec, is_table
@@ -130,7 +131,7 @@ def init_command(arguments: list[str]) -> int:
     notes = [
         *(f"{each.field} = {toml_value(each.value)}" for each in told if each.reason),
         *notes,
-        *_privacy_notes(settings, setup.config),
+        *_privacy_notes(settings, setup),
     ]
     sys.stdout.write("".join(f"note: {one_line(note)}\n" for note in notes))
     commands = _commands(
@@ -235,7 +236,9 @@ def _with_noise(settings: _Settings, options: argparse.Namespace, given: Mapping
         from p2pfl.data.tables.public_values import public_values  # noqa: PLC0415 - loads polars
 
         reading = spec if has_label(name) else replace(spec, label="")
-        for each in public_values(Path(spec.source), reading, MIN_ROWS, clips=of_tables):
+        for each in public_values(
+            Path(spec.source), reading, MIN_ROWS, clips=of_tables, counts_flags=name == "statistics"
+        ):
             before = kept["data.drop"].reason if each.field == "drop" and "data.drop" in kept else ""
             proposed.append(Decision(f"data.{each.field}", each.value, f"{before}\n{each.reason}"))
     if is_of_table:
@@ -248,10 +251,13 @@ def _with_noise(settings: _Settings, options: argparse.Namespace, given: Mapping
     return kept | {each.field: each for each in proposed}
 
 
-def _privacy_notes(settings: _Settings, config: Config[Any]) -> Iterator[str]:
+def _privacy_notes(settings: _Settings, setup: Setup) -> Iterator[str]:
     """Notes on what the course shows: single rows, or with noise the values that it lists."""
-    name, noisy = config.course.name, not config.privacy.plain
-    if (exposure := method_exposure(Terms(to_mapping(config)))) is not None and exposure.is_honest:
+    terms = Terms(to_mapping(setup.config))
+    name, noisy = terms.algorithm, not terms.noise.plain
+    if setup.tables and (drowned := drowning(terms, max(table.units for table in setup.tables.values()))):
+        yield drowned
+    if (exposure := method_exposure(terms)) is not None and exposure.is_honest:
         other = "--epsilon" if name in _WITH_NOISE else "--algorithm boost --epsilon" * (name == "forest")
         yield exposure.sentence + f"; p2pfl init {other} 1 writes a course with noise instead" * bool(other)
     if noisy and (taken := [each for each in _PUBLIC if each in settings and settings[each].reason]):

@@ -19,10 +19,11 @@ from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.secure_settings import HOOD
 
-__all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "protection_of", "refuse", "single_rows"]
+__all__ = ["Breach", "SiteFacts", "breaches", "columns_of", "drowning", "protection_of", "refuse", "single_rows"]
 
 _NOISE = 'require = "noise"'
 _NO_TORCH = "a client without torch cannot keep this rule, so install torch and join a course that does"
+_FEWEST_WITH_NOISE = 500  # rows times epsilon, over all sites
 _SHOWN = 8  # names in a sentence
 
 
@@ -291,7 +292,20 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         yield Breach(rule, f"the policy has {rule}, but {cause}, or remove the rule")
 
 
+def drowning(terms: Terms, rows: int) -> str:
+    """A warning if sites with so many rows are too small for the noise of a method on tables; empty otherwise."""
+    epsilon, unit = terms.noise.epsilon, "persons" if terms.data.person else "rows"
+    if terms.family != "tables" or not 0 < rows * terms.seats * epsilon < _FEWEST_WITH_NOISE:
+        return ""
+    return (
+        f"the noise of privacy.epsilon {epsilon:g} will drown the result if no site has more than {rows} {unit}, and a "
+        f"run costs its epsilon even then; all sites together need at least {_FEWEST_WITH_NOISE / epsilon:,.0f}"
+    )
+
+
 def _rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    if site.trains and (drowned := drowning(terms, site.rows or 0)):
+        yield Breach("epsilon_max", drowned, binding=False)
     if policy.min_rows is None and terms.is_noisy:
         return
     binding = policy.min_rows is not None or bool(terms.sums) or terms.family == "tables"

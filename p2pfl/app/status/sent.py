@@ -205,14 +205,14 @@ class SentRecord:
             self._last[noun] = item.round
             self._rounds[noun] += total.rounds if total else 1
 
-    def answer(self, *, only_models: bool) -> PrivacyAnswer:
-        """The summary. `only_models`: whether the algorithm is known to send only models and metrics."""
+    def answer(self, *, may_show_rows: bool) -> PrivacyAnswer:
+        """The summary. `may_show_rows`: whether the algorithm may send more than models, metrics and noisy sums."""
         if not self.count:
             return PrivacyAnswer("No model yet")
         names = self._recipients or {name for item in self.latest for name in item.to}
         whom = listed(sorted(names)) if len(names) <= _NAMED else counted(len(names), "node")
         detail = f"To {'at least ' * (len(names) >= _MAX_RECIPIENTS)}{whom}, {size(self._bytes)}"
-        if not only_models:
+        if may_show_rows:
             return PrivacyAnswer(counted(self.count, "message"), f"{detail}. They may tell of single examples.")
         things = " and ".join(counted(count, noun) for noun, count in self._rounds.items())
         return PrivacyAnswer(things or counted(self.count, "message"), detail)

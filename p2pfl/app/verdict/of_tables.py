@@ -36,7 +36,7 @@ _MAX_WORK, _MAX_TRIAL_WORK = 1e8, 1e7
 _SITE_WORK = 20_000  # a round costs as much as so many cells, however small the table is
 _NEWTON_STEPS = 10
 _OF_NOISE = ("rounds", "depth", "bins", "lr")
-_LESS_NOISE = "raise privacy.epsilon, or bring more rows"
+_LESS_NOISE = "measure it on rows of your own with p2pfl evaluate, raise privacy.epsilon, or bring more rows"
 _UNKNOWN_CLASS = -30.0  # the logit of a class that a site has too few rows of
 
 
@@ -77,7 +77,8 @@ class _TableJudge:
     def verdict(self, classes: int) -> Verdict:
         quality, noisy = self.model.quality, not self.setup.config.privacy.plain
         if quality is None and noisy:
-            return Verdict(scope=f"the noise drowns the measured rows; {_LESS_NOISE}{self._more_held_out}")
+            drowned = "the noise drowns the measured rows, though the model may be good"
+            return Verdict(scope=f"{drowned}; {_LESS_NOISE}{self._more_held_out}")
         if quality is None:
             mend = "raise course.holdout" if hasattr(self.model, "holdout") else "add rows"
             return Verdict(scope=f"the sites have too few rows to measure the model on; {mend}")
@@ -184,7 +185,8 @@ class _TableJudge:
             return []
         spread = " to ".join(dict.fromkeys(f"{each:.1f}" for each in (min(ratios), max(ratios))))
         who = "this site" if self.seat is not None else counted(len(ratios), "site")
-        return [f"alone, {who} would get intervals that are {spread} times as wide (the median over the terms)"]
+        exact = "" if self.setup.config.privacy.plain else " and without noise"
+        return [f"alone{exact}, {who} would get intervals that are {spread} times as wide (the median over the terms)"]
 
 
 def _widths(model: TableModel) -> dict[str, float]:

@@ -24,10 +24,13 @@ _OWN = "They come from this table, without noise, and every site gets them."
 _TEXTBOOK = "Public figures, such as those of a textbook, would reveal nothing."
 
 
-def public_values(path: Path, spec: DataSpec, min_rows: int, *, clips: bool = False) -> list[Decision]:
+def public_values(
+    path: Path, spec: DataSpec, min_rows: int, *, clips: bool = False, counts_flags: bool = False
+) -> list[Decision]:
     """The settings that stand in for statistics. They come from this table, unless `spec` has them.
 
-    `clips`: whether values beyond a range are cut off; otherwise it only scales them. Raises ConfigError.
+    `clips`: whether values beyond a range are cut off; otherwise it only scales them. `counts_flags`: whether columns
+    of 0 and 1 are categories. Raises ConfigError.
     """
     columns = read_columns(path, spec)
     keys, unit = persons_of(columns, spec), "persons" if spec.person else "rows"
@@ -39,7 +42,9 @@ def public_values(path: Path, spec: DataSpec, min_rows: int, *, clips: bool = Fa
     categories, rare = {}, []
     for name, column in ((name, each) for name, each in columns.items() if name not in apart):
         numbers = None if name in spec.categories else column.numbers()
-        if numbers is None and (values := list(spec.categories.get(name, ())) or _common(column, persons, min_rows)):
+        if counts_flags and numbers is not None and {*column.seen()} <= {"0", "1"}:
+            categories[name] = ["0", "1"]
+        elif numbers is None and (values := list(spec.categories.get(name, ())) or _common(column, persons, min_rows)):
             categories[name] = values
         elif numbers is not None and len(np.unique(persons[known := ~np.isnan(numbers)])) >= min_rows:
             ranges[name] = _range(numbers[known], persons[known], min_rows, clips=clips)
@@ -90,7 +95,7 @@ def _range(numbers: _Numbers, persons: _Persons, least: int, *, clips: bool) -> 
     low, high = (numbers[way][np.sort(first_rows(persons[way]))[least - 1]] for way in (order, order[::-1]))
     if {low, high} <= {0, 1}:  # flags stay as they are
         return [0, 1] if clips else [-2, 2]
-    if low >= high:  # too few persons, or nearly all are alike: only the order of magnitude is told
+    if low >= high or len(np.unique(persons)) < 4 * least:  # most would lie outside, so only the magnitude is told
         size = float(f"1e{math.floor(math.log10(max(abs(low), abs(high)))) + 1}")
         return [-size if high < 0 else 0, size if low > 0 else 0]
     if not clips:

@@ -314,8 +314,9 @@ def test_methods_on_tables_run_with_an_epsilon(algorithm: str, more: list[str], 
     assert "single rows" not in capsys.readouterr().out
     config = load_config("course.toml")
     assert (config.privacy.mode, config.topology.family == "full") == (mode, "--peers" in more)
-    assert (config.data.ranges["days"], config.data.categories) == ((0, 900), {"town": ("a", "b")})
-    assert ("ill" in config.data.ranges) != bool(config.data.labels)
+    flags = {"ill": ("0", "1")} if algorithm == "statistics" else {}
+    assert (config.data.ranges["days"], config.data.categories) == ((0, 900), {"town": ("a", "b"), **flags})
+    assert ("ill" in config.data.ranges) != bool(config.data.labels or flags)
     assert main(["simulate", "course.toml", "--course.rounds", "20", "--compare-alone", "never"]) == 0
     (report,) = (json.loads(path.read_text()) for path in here.glob("runs/*/report.json"))
     assert 0.9 < report["privacy"]["epsilon"] <= 1
@@ -335,3 +336,12 @@ def test_a_rare_class_drowns_in_less_noise(every: int, epsilon: str, warns: bool
     (here / "rare.csv").write_text(",".join(f"x{k}" for k in range(15)) + ",label\n" + "".join(rows))
     assert main(["init", "--data", "rare.csv", "--epsilon", epsilon]) == 0
     assert ("drown" in capsys.readouterr().out) == warns
+
+
+@pytest.mark.parametrize(("rows", "warned"), [(100, True), (1000, False)])
+def test_noisy_statistics_count_flags_and_warn_of_too_few_rows(rows: int, warned: bool, here: Path, capsys) -> None:
+    (here / "t.csv").write_text("age,ill\n" + "".join(f"{20 + n % 60},{n % 5 // 4}\n" for n in range(rows)))
+    assert main(["init", "--data", "t.csv", "--algorithm", "statistics", "--epsilon", "1"]) == 0
+    assert ("drown" in capsys.readouterr().out) == warned
+    data = load_config("course.toml").data
+    assert (data.categories, [*data.ranges]) == ({"ill": ("0", "1")}, ["age"])

@@ -45,7 +45,8 @@ def test_so_it_does_for_scores_and_embeddings(course):
 
 @pytest.mark.parametrize("policy", [*STRICT, {"require": "noise"}, {"example_epsilon_max": 2.0}])
 def test_noise_needs_no_permission_and_lets_no_name_leave(policy):
-    assert not broken(policy, BOOST, NOISE, seat=1, rows=100)
+    assert not broken(policy, BOOST, NOISE, seat=1, rows=1000)
+    assert broken(policy, BOOST, NOISE, seat=1, rows=20) == ["epsilon_max?"]  # the noise would drown so few
     assert {Reveals.SITE_NOTE, Reveals.PLAIN_SUMS} <= barred(Policy(**policy), terms(BOOST, NOISE))
     assert "single_rows?" in broken({}, BOOST, NOISE, {"privacy": {"epsilon": 1e4}}, seat=1)
 

@@ -60,3 +60,11 @@ def test_values_and_classes_of_few_persons_are_not_listed(tmp_path: Path) -> Non
     with pytest.raises(ConfigError, match=r"^data\.label.*'Utsira'.*--data\.labels"):
         proposed(tmp_path, columns, person="who", label="town")
     assert "labels" not in proposed(tmp_path, columns, person="who", label="town", labels=("Oslo", "Utsira"))
+
+
+@pytest.mark.parametrize("persons", [10, 14, 19, 20, 39, 40, 100])
+def test_a_range_covers_most_rows_even_with_few_persons(tmp_path: Path, persons: int) -> None:
+    who, draws = np.arange(50 * persons) % persons, np.random.default_rng(persons)
+    score = draws.uniform(15, 50, persons)[who] + draws.uniform(-5, 5, len(who))
+    low, high = proposed(tmp_path, {"who": who, "score": score}, person="who")["ranges"]["score"]
+    assert np.mean((low <= score) & (score <= high)) > 0.75

@@ -29,7 +29,7 @@ _SCORES = np.arange(-24, 17) / 4  # the edges of the histogram of log-odds
 _ERRORS = np.sqrt(np.ldexp(1.0, np.arange(-12, 8)))  # those of the errors, in deviations of the label
 _BEYOND = 1.5  # errors are cut at this multiple of the largest that stand out from the noise
 _FEWEST_BINS, _MOST_BINS = 4, 32
-_RANKS = 0.9  # of a row's squared length, for the AUC; the rest is for the accuracy
+_WIDEST = 0.5  # a wider interval of the AUC says nothing
 
 
 class MeasureModel(RowQuestion):
@@ -56,10 +56,7 @@ class MeasureModel(RowQuestion):
         if label.values is None:
             squares = np.square(np.minimum(values / self.edges[0], 1))
             return {"errors": CellTerms(1, 0 * places, np.column_stack([squares, 1 - squares]) * used[:, None])}
-        return {
-            "ranks": counted(2 * (len(self.edges) + 1), 2 * places + (labels == 1), used, _RANKS),
-            "right": counted(2, ((values > 0) == (labels == 1)).astype(np.int64), used, 1 - _RANKS),
-        }
+        return {"ranks": counted(2 * (len(self.edges) + 1), 2 * places + (labels == 1), used)}
 
 
 def measured(
@@ -91,7 +88,7 @@ def measured(
     bins = int(np.clip(3 * math.sqrt(rare), _FEWEST_BINS, _MOST_BINS))
     places = np.searchsorted(np.cumsum(counts), rows * np.arange(1, bins) / bins)
     total = yield ask(edges[np.unique(places.clip(0, len(edges) - 1))], 1 - _FIRST, final=True)
-    return _of_ranks(total, usual)
+    return _of_ranks(total)
 
 
 def _share(part: float, rest: float, deviation: float) -> tuple[float, float]:
@@ -127,10 +124,9 @@ def _of_errors(total: NoisyTotal, bound: float, guessing: float) -> Quality | No
     return Quality(round(squares + rest), "rmse", {"rmse": rmse}, {"rmse": guessing}, high - rmse, None, (low, high))
 
 
-def _of_ranks(total: NoisyTotal, usual: float) -> Quality | None:
+def _of_ranks(total: NoisyTotal) -> Quality | None:
     """The AUC. Its variance is DeLong's, plus that of the noise by the same derivatives."""
-    deviation = total.deviation / math.sqrt(_RANKS)
-    without, within = total.sums["ranks"].reshape(-1, 2).T / math.sqrt(_RANKS)
+    deviation, (without, within) = total.deviation, total.sums["ranks"].reshape(-1, 2).T
     negatives, positives = math.fsum(without), math.fsum(within)
     if min(negatives, positives) < max(1.0, deviation * math.sqrt(len(within))):
         return None
@@ -143,8 +139,6 @@ def _of_ranks(total: NoisyTotal, usual: float) -> Quality | None:
     low, high = _interval(auc := min(1.0, max(0.0, auc)), variance)
     tied = math.fsum(np.maximum(within, 0) * np.maximum(without, 0)) / (positives * negatives)
     high = min(1.0, high + tied * tied)  # pairs within a bin count half, but the model orders them a little better
-    metrics, guessing = {"auc": auc}, {"auc": 0.5}
-    factor = math.sqrt(1 - _RANKS)
-    if (right := _of_accuracy(total.sums["right"] / factor, total.deviation / factor, usual)) is not None:
-        metrics, guessing = metrics | right.metrics, guessing | right.guessing
-    return Quality(round(positives + negatives), "auc", metrics, guessing, auc - low, None, (low, high))
+    if 2 * NORMAL_95 * math.sqrt(variance) > _WIDEST:
+        return None
+    return Quality(round(positives + negatives), "auc", {"auc": auc}, {"auc": 0.5}, auc - low, None, (low, high))

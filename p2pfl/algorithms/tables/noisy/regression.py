@@ -150,8 +150,8 @@ class NoisyGlm(ListedMethod):
         coefficients = step.coefficients(design.rows * fit.variance)
         if unsure := [each.name for each in coefficients if each.error is None]:
             notes.append(
-                f"the noise is too large for an interval of {listed(unsure)}; raise privacy.epsilon, bring more rows, "
-                "or use fewer columns and categories"
+                f"the noise is too large for an interval of {listed(unsure)}, so do not rely on these estimates; raise "
+                "privacy.epsilon, bring more rows, or use fewer columns and categories"
             )
         if self._settings.l2:
             notes.append("course.l2 shrinks the estimates towards 0, so intervals and p-values are only a guide")

@@ -165,9 +165,10 @@ def surveyed(
     precision = math.fsum(1 / variance for _, variance in estimates)
     rows = math.fsum(value / variance for value, variance in estimates) / precision
     if rows < max(1.0, CLEAR / math.sqrt(precision)):
+        classes = ", and check that data.labels has the sites' classes" * bool(public.label and public.label.values)
         raise CourseError(
-            f"privacy.epsilon is {method.epsilon:g}, whose noise drowns so few usable rows; raise it, bring more rows, "
-            "or check that data.labels has the sites' classes"
+            f"privacy.epsilon is {method.epsilon:g}, whose noise drowns so few usable rows, and this run has spent it; "
+            f"raise it or bring more rows{classes}"
         )
     histograms, notes = {}, []
     for feature in columns.features:
@@ -177,7 +178,7 @@ def surveyed(
         histograms[feature.name] = found = Histogram.of(noisy, whole, grid)
         unlisted = found.outside if grid is not None else float(noisy[-2])
         if unlisted > max(_NOTED * whole, CLEAR * deviation * math.sqrt(2 * size)):
-            notes.append(_unlisted_note(columns, feature, unlisted / whole))
+            notes.append(_unlisted_note(columns, feature, min(1.0, unlisted / whole)))
     design = _estimated(public, histograms, CLEAR * deviation * math.sqrt(size))
     whose = "persons, each of whom counts once" if columns.data.person else "rows"
     notes.insert(0, f"all numbers have noise for epsilon {method.epsilon:g}, also the counts of {whose}")

@@ -144,3 +144,12 @@ def test_values_that_the_course_does_not_list_get_a_note():
     data |= {"ranges": {"a": [-1, 1]}, "categories": {"arm": ["high"]}}
     notes = " ".join(result(setup_of("boost", frame, data, rounds=1)).design.notes)
     assert all(setting in notes for setting in ("data.ranges", "data.categories", "data.labels"))
+
+
+def test_a_verdict_that_the_noise_drowns_gives_no_number():
+    frame, _ = curved(3000, 0, "two")
+    frame = frame.with_columns(y=pl.when(pl.col("a") > 1.6).then(pl.lit("yes")).otherwise(pl.lit("no")))
+    setup = setup_of("boost", frame, rounds=10)
+    found = [result(setup, seed).quality for seed in range(10)]
+    assert None in found
+    assert all(each.interval[1] - each.interval[0] < 0.6 and [*each.metrics] == ["auc"] for each in found if each)

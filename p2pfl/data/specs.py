@@ -194,7 +194,8 @@ class DataSpec:
         require(bool(self.source), "data.source is empty; name a data set or a path")
         require(0 < self.test_share < 1, f"data.test_share is {self.test_share}; it must lie between 0 and 1")
         require(0 < self.subsample <= 1, f"data.subsample is {self.subsample}; it must lie in (0, 1]")
-        require(self.label not in self.drop, f"data.drop has {self.label!r}, which is data.label; remove it there")
+        kept = not self.label or self.label not in self.drop  # R and pandas write a column without a name
+        require(kept, f"data.drop has {self.label!r}, which is data.label; remove it there")
         if not is_import_path(self.task):
             choose("data.task", self.task, (*TASK_NAMES, "a path such as ./mine.py:Task"))
         choose("data.missing", self.missing, ("refuse", "drop", "fill"))

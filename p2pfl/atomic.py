@@ -1,4 +1,4 @@
-"""Writes a file so that it is complete or missing after a crash, and only its owner can read it."""
+"""Writes a file so that it is complete or missing after a crash, and only its owner can read it; locks files."""
 
 from __future__ import annotations
 
@@ -9,8 +9,14 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING, Literal
 
-__all__ = ["sync", "sync_descriptor", "whole_file"]
+from p2pfl.errors import require_posix
+
+if TYPE_CHECKING:
+    from _typeshed import HasFileno
+
+__all__ = ["lock_file", "sync", "sync_descriptor", "whole_file"]
 
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 """The errors of a file system that has no F_FULLFSYNC, such as a network share. Others mean that data may be lost."""
@@ -40,6 +46,21 @@ def whole_file(path: Path, *, durable: bool = True, shared: bool = False, replac
         raise
     if durable:
         sync(path.parent)
+
+
+def lock_file(file: HasFileno, kind: Literal["exclusive", "shared", "none"], *, wait: bool = False) -> None:
+    """Lock or unlock an open file. Without `wait`, a lock of another process raises BlockingIOError.
+
+    A system without locks refuses an exclusive one by a UserError, so nothing stands against a shared one there.
+    """
+    try:
+        import fcntl  # noqa: PLC0415 - Windows has none
+    except ImportError:
+        if kind == "exclusive":
+            require_posix("a run")
+        return
+    operation = {"exclusive": fcntl.LOCK_EX, "shared": fcntl.LOCK_SH, "none": fcntl.LOCK_UN}[kind]
+    fcntl.flock(file, operation if wait else operation | fcntl.LOCK_NB)
 
 
 def sync(path: Path) -> None:

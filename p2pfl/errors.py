@@ -230,6 +230,14 @@ def require(holds: bool, sentence: str) -> None:
         raise ConfigError(sentence)
 
 
+def require_posix(what: str) -> None:
+    """Raise UserError on a system without the file locks and signals of POSIX."""
+    try:
+        import fcntl  # noqa: F401, PLC0415 - Windows has none
+    except ImportError:
+        raise UserError(f"{what} is not supported on this system; use Linux or macOS, or WSL on Windows") from None
+
+
 def unknown(field: str, name: str, choices: Iterable[str]) -> ConfigError:
     """The error for a name that is not among `choices`. It suggests the nearest one."""
     from difflib import get_close_matches  # noqa: PLC0415 - every command loads this module

@@ -34,7 +34,7 @@ _MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_FORMULA = re.compile(r'(?:^|(?<=;))(?=[\s"]*[=+@-])')
+_FORMULA = re.compile(r'^(?=[\t\r])|(?:^|(?<=[;\t\n]))(?=[\s"]*[=+@-])')
 _OF_WORDS = re.compile(r"[\u00a0\u200c\u200d\u202f\u3000]")  # spaces and joiners that languages need
 _UNSEEN = ("Cc", "Cf", "Cs")  # control characters, invisible formatting such as bidirectional overrides, surrogates
 
@@ -72,23 +72,23 @@ def plain(text: str) -> str:
 def cell(value: object) -> object:
     """A value for a CSV file. Text that begins like a formula gets an apostrophe, or a spreadsheet would run it.
 
-    >>> cell("=1+1"), cell(-1.5), cell("digits")
-    ("'=1+1", -1.5, 'digits')
+    Some spreadsheets split lines at semicolons or tabs, and so miss quotation marks, or skip spaces before a formula.
+
+    >>> cell("=1+1"), cell("ill; =1+1"), cell(-1.5), cell("digits")
+    ("'=1+1", "ill;' =1+1", -1.5, 'digits')
     """
-    return f"'{value}" if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r")) else value
+    return _FORMULA.sub("'", value) if isinstance(value, str) else value
 
 
 def name_cell(value: object) -> object:
     """A value for a CSV file that a peer may have chosen: on one line, and no formula for any spreadsheet.
-
-    Some spreadsheets split lines at semicolons, or skip spaces before a formula.
 
     >>> name_cell("\\x1b[0m=1+1"), name_cell("ill; =1+1"), name_cell(-1.5)
     ("'=1+1", "ill;' =1+1", -1.5)
     """
     if not isinstance(value, str):
         return value
-    return _FORMULA.sub("'", value if _OF_WORDS.sub("", value).isprintable() else one_line(value))
+    return cell(value if _OF_WORDS.sub("", value).isprintable() else one_line(value))
 
 
 def json_line(encoded: bytes) -> str:

@@ -11,7 +11,6 @@ added.
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import math
 import os
@@ -25,7 +24,7 @@ from typing import BinaryIO, Self
 
 import msgspec
 
-from p2pfl.atomic import sync, sync_descriptor
+from p2pfl.atomic import lock_file, sync, sync_descriptor
 from p2pfl.errors import JournalError, PrivacySpent
 from p2pfl.privacy.pld import Steps
 from p2pfl.privacy.spec import DELTA
@@ -208,7 +207,7 @@ class PrivacyLedger:
             yield
         finally:
             if not file.closed:
-                fcntl.flock(file, fcntl.LOCK_UN)
+                lock_file(file, "none")
 
     def _catch_up(self, file: BinaryIO) -> None:
         status = os.fstat(file.fileno())
@@ -272,7 +271,7 @@ def _lines_of(path: Path) -> list[tuple[Charge, bytes]]:
     """The lines of an older ledger, whose name is its file's name. The file is not changed. Raises JournalError."""
     try:
         with path.open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            lock_file(file, "shared")
             content = file.read()
     except BlockingIOError as error:
         raise JournalError(
@@ -318,7 +317,7 @@ def _lock(file: BinaryIO, path: Path | None) -> None:
     until = time.monotonic() + _LOCK_SECONDS
     while True:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(file, "exclusive")
         except BlockingIOError as error:
             if time.monotonic() > until:
                 raise JournalError(

@@ -6,7 +6,6 @@ A hub that begins a new run must get neither more sums in an hour, nor a second 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import time
 from collections import deque
@@ -17,7 +16,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from p2pfl.atomic import sync_descriptor
+from p2pfl.atomic import lock_file, sync_descriptor
 from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.owned import create_owned, make_owned_folder
 
@@ -85,7 +84,7 @@ class SumRecord:
             make_owned_folder(self._path.parent)
             create_owned(self._path)
             with self._path.open("r+b") as file:
-                fcntl.flock(file, fcntl.LOCK_EX)
+                lock_file(file, "exclusive", wait=True)
                 self._catch_up(file)
                 yield file
         except (OSError, msgspec.DecodeError) as error:

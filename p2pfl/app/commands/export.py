@@ -28,7 +28,7 @@ from p2pfl.learn.arithmetic import make_reproducible
 
 __all__ = ["export_command"]
 
-_ONNX = ("onnx>=1.17", "onnxscript>=0.5", "onnxruntime>=1.20")
+_ONNX = ("onnx>=1.17", "onnxscript>=0.6", "onnxruntime>=1.20")
 _FILES = {"torch": "model.pt2", "onnx": "model.onnx"}
 _COLUMNS = "columns.json"
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
 import gc
 import importlib
+import io
 import os
 import signal
 import sys
@@ -13,7 +15,7 @@ from typing import NamedTuple, NoReturn
 
 import p2pfl
 from p2pfl.app.terminal.exit_codes import EXIT_CODES, Exit, exit_of, leaving
-from p2pfl.errors import P2pflError, UserError
+from p2pfl.errors import P2pflError, UserError, require_posix
 
 __all__ = ["COMMANDS", "Command", "loading", "main", "run", "usage"]
 
@@ -110,6 +112,8 @@ COMMANDS = {
     "key": Command("commands.keys:key_command", {"FILE": "make a network key"}),
     "id": Command("commands.keys:id_command", {"FILE": "the peer id of an identity file; creates a missing file"}),
 }  # fmt: skip
+_PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status", "sample", "topology")
+"""The commands that need neither the file locks nor the signals of POSIX."""
 
 
 def usage() -> str:
@@ -129,8 +133,20 @@ p2pfl COMMAND --help shows the options of a command; p2pfl --version the version
 
 def run(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run a command line and end the process with its exit code."""
+    codecs.register_error("p2pfl.escape", _escaped)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and not codecs.lookup(stream.encoding).name.startswith("utf"):
+            stream.reconfigure(errors="p2pfl.escape")
     with leaving():
         sys.exit(main(arguments))
+
+
+def _escaped(error: UnicodeError) -> tuple[str, int]:
+    """Spell the characters that an encoding lacks as JSON does, so that `--json` keeps its values."""
+    import json  # noqa: PLC0415 - few outputs need it
+
+    assert isinstance(error, UnicodeEncodeError), "the streams only write"
+    return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -147,6 +163,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if command is None:
             raise UserError(f"there is no command {name!r}; p2pfl --help lists them")
+        if name not in _PORTABLE:
+            require_posix(f"p2pfl {name}")
         return _called(command, rest)
     except P2pflError as error:
         code = exit_of(error)

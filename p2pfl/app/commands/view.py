@@ -10,7 +10,7 @@ import sys
 import threading
 import webbrowser
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
@@ -66,7 +66,8 @@ async def _serve(where: Address, folders: Mapping[str, Path], chosen: list[str],
     )
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        with suppress(NotImplementedError):  # on Windows, Ctrl-C raises KeyboardInterrupt instead
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
     with closing(await PagePort.open(where, Pages(routes=routes))) as port:
         url = f"{port.address}/live{f'?token={token}' * bool(token)}#{urlencode({'run': chosen}, doseq=True) or 'runs'}"
         sys.stdout.write(f"open {url}\nCtrl-C stops serving the page\n")

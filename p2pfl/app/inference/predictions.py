@@ -23,7 +23,7 @@ __all__ = ["chances_of", "ends_with_softmax", "outputs_of", "predictions", "writ
 
 _BATCH = 512
 _DIGITS = 6
-_NUMBER = re.compile(r"[+-]?[\d.,]+(?:[eE][+-]?\d+)?%?")
+_NUMBER = re.compile(r" *[+-]?[\d.,]+(?:[eE][+-]?\d+)?%? *")
 """Text that a spreadsheet reads as a number. A minus before it is no formula."""
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
 """What a terminal obeys. Cells of the data without it keep their tabs, line breaks and special spaces."""

@@ -22,7 +22,6 @@ In an endless course, the files of lines keep only their newest lines. Nothing h
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import logging
 import os
@@ -44,7 +43,7 @@ from p2pfl.app.course.identity import agreed_hash, short_name
 from p2pfl.app.course.model_inputs import INPUTS, ModelInputs
 from p2pfl.app.course.run_files import CHECKPOINT, EXPORT, HOSTS, MARKS, MODEL, REPORT, SEAL, SEATS, SENT, STATUS
 from p2pfl.app.runs.method_results import result_files
-from p2pfl.atomic import whole_file
+from p2pfl.atomic import lock_file, whole_file
 from p2pfl.errors import ConfigError, JournalError, P2pflError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.json_lines import Lines, RecentLines, object_of, rows_of
@@ -182,7 +181,7 @@ def reserved(folder: Path) -> Iterator[bool]:
     """Keep nodes out of a run folder during the block. Gives False if one uses it. Raises OSError."""
     with (folder / _LOG).open("rb") as log:
         try:
-            fcntl.flock(log, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            lock_file(log, "shared")
         except BlockingIOError:
             yield False
         else:
@@ -267,10 +266,10 @@ class RunFolder:
         self._clients: Lines | None = None  # few runs have any
         self._log = self._opened(_LOG, "a")
         try:
-            fcntl.flock(self._log, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(self._log, "exclusive")
         except BlockingIOError:
             time.sleep(_GLANCE_SECONDS)
-            fcntl.flock(self._log, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(self._log, "exclusive")
         close_to_others(self.path)
 
     def _opened(

@@ -10,7 +10,6 @@ runs/tune-fedavg-1a2b3c/
 
 from __future__ import annotations
 
-import fcntl
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -22,7 +21,7 @@ import orjson
 
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.tuning.space import Point
-from p2pfl.atomic import whole_file
+from p2pfl.atomic import lock_file, whole_file
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import Lines, object_of, rows_of
 from p2pfl.journal.owned import close_to_others, make_owned_folder, write_owned
@@ -82,7 +81,7 @@ class Record:
             make_owned_folder(path)
             self._lines = Lines(path / "trials.jsonl", "a")
             try:
-                fcntl.flock(self._lines, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(self._lines, "exclusive")
             except BlockingIOError:
                 self._lines.close()
                 raise ConfigError(f"{path} is in use by a running search; wait for its end, or {mend}") from None

@@ -100,7 +100,7 @@ def xgboost_model(design: Design, trees: Sequence[dict[str, Any]], loss: str, ou
         "feature_types": ["float"] * len(names),
         "gradient_booster": {"name": "gbtree", "model": model},
         "learner_model_param": _texts(
-            base_score=f"{0.5 if loss == 'logistic' else base:.9E}",
+            base_score=f"{0.5 if loss == 'logistic' else base:.8E}",  # before 3.1, XGBoost takes 0.5 for more digits
             boost_from_average=0,
             num_class=classes,
             num_feature=len(names),

@@ -66,3 +66,10 @@ def test_no_name_becomes_a_formula_and_harmless_ones_stay() -> None:
     head, *rows = csv.reader(io.StringIO(file.getvalue()))
     assert head == ["a", "a 2", "predicted"] and [row[0] for row in rows] == ids
     assert [row[2] for row in rows] == ["'=1+1", "' @SUM(1)", "ill;'=1+1", "ill;'\"+1", "ill =1+1", *harmless]
+
+
+def test_no_cell_of_the_data_becomes_a_formula() -> None:
+    cells, file = ["x;=1+1", " =2+2", "x\t@A1", "x\n+1+1", " -1.5", "a\tb-c"], io.StringIO()
+    write_table(file, {"remark": cells}, {"predicted": [0] * len(cells)}, np.ones(len(cells), np.bool_))
+    found = [row[0] for row in csv.reader(io.StringIO(file.getvalue()))][1:]
+    assert found == ["x;'=1+1", "' =2+2", "x\t'@A1", "x\n'+1+1", *cells[-2:]]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import shlex
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.app.host.service.folder_identities import KeyOwner, key_files
 from p2pfl.app.host.service.invitation import Invitation, admission_of, is_invitation
+from p2pfl.atomic import lock_file
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.crypto.keyfile import open_to_lock, read_secret
 from p2pfl.errors import IdentityError
@@ -120,7 +120,7 @@ def _holds(file: Path, held: ExitStack) -> bool:
     """Try to lock a file. Returns False if another process has locked it."""
     handle = open_to_lock(file)
     try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(handle, "exclusive")
     except BlockingIOError:
         handle.close()
         return False

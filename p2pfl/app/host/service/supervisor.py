@@ -14,7 +14,7 @@ from p2pfl.errors import CourseError, require
 
 __all__ = ["PASSED_ON", "Death", "supervise"]
 
-PASSED_ON = signal.SIGUSR2
+PASSED_ON = signal.SIGUSR2 if "SIGUSR2" in signal.__dict__ else signal.SIGTERM  # Windows only loads this module
 """Stands for a SIGINT or SIGTERM that the supervisor has got. Ctrl-C reaches both processes, and must count once."""
 
 _STOPS = (signal.SIGINT, signal.SIGTERM)

@@ -1,0 +1,57 @@
+"""Commands where the output is not UTF-8, and where Python has no `fcntl` and no SIGUSR2, as on Windows."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from p2pfl.app.commands.main import main
+from p2pfl.atomic import lock_file
+from p2pfl.errors import UserError
+
+NAME = "größe ≥ 😀"
+WITHOUT_POSIX = """
+import asyncio, importlib, signal, subprocess, sys, torch
+sys.modules["fcntl"] = None
+del signal.SIGUSR2
+from p2pfl.app.commands.main import COMMANDS, main
+for command in COMMANDS.values():
+    importlib.import_module("p2pfl.app." + command.function.partition(":")[0])
+print([int(main(line.split())) for line in sys.argv[1:]])
+"""
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.chdir(tmp_path)
+    rows = "".join(f"{at * 7 % 13},{'pq'[at % 3 // 2]}\n" for at in range(90))
+    Path("t.csv").write_text(f"{NAME},y\n{rows}", "utf-8")
+    Path("course.toml").write_text('course.name = "glm"\ntopology.n = 4\ndata = {source = "t.csv", label = "y"}')
+    assert main(["simulate", "course.toml", "--run", "r"]) == 0
+    return "runs/r"
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
+def test_characters_that_the_output_lacks_are_escaped_as_in_json(run: str, encoding: str) -> None:
+    command, environment = [sys.executable, "-m", "p2pfl", "report", run], os.environ | {"PYTHONIOENCODING": encoding}
+    said = subprocess.run(command, capture_output=True, env=environment, check=True).stdout.decode(encoding)
+    assert "größe " * (encoding == "cp1252") + json.dumps(NAME[6 * (encoding == "cp1252") :])[1:-1] in said
+
+
+def test_without_posix_runs_are_read_and_other_commands_are_refused(run: str) -> None:
+    reading = [f"predict {run} t.csv", f"evaluate {run}", f"export {run}", f"report {run}", f"status {run}", "runs"]
+    command = [sys.executable, "-c", WITHOUT_POSIX, *reading, "simulate course.toml", "host"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert json.loads(done.stdout.splitlines()[-1]) == [0] * len(reading) + [2, 2]
+    assert done.stderr.count("not supported") == 2
+
+
+def test_without_posix_no_file_counts_as_locked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    with (tmp_path / "log").open("wb") as file, pytest.raises(UserError, match="not supported"):
+        lock_file(file, "exclusive")

@@ -13,8 +13,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 
 from p2pfl.data.described import ColumnRead
+from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.data.on_disk import changed
-from p2pfl.data.persons import held_persons
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import FieldKind
 from p2pfl.data.shift import Shift
@@ -118,6 +118,8 @@ class Dataset:
     task: str = ""  # the name of a built-in task, if it does not follow from classes, vocabulary and sizes
     changes: Mapping[str, ColumnChange] = field(default_factory=dict)  # by feature: applied by data.transform
     persons: Tensor | None = None  # (rows,) with data.person: the key of each row's person
+    row_units: RowUnits | None = None  # the rows that are held out together, unless these are persons
+    split: str = "the test part of the source"  # a few words for the rows that are held out
     origin: Origin | None = None  # set by a reader, until the parts are chosen
     stated: int = 0  # the training records before any was left out for its content; 0: not counted
 
@@ -220,6 +222,14 @@ class Shard:
         return len(self) if persons is None else len(set(persons))
 
     @property
+    def row_units(self) -> RowUnits:
+        """The unit of each example: its time, its group of equal rows, its person, or else its row."""
+        units, persons, rows = self.dataset.row_units, self.dataset.persons, self.indices.numpy()
+        if units is not None:
+            return units.take(rows)
+        return RowUnits("rows", rows) if persons is None else RowUnits("persons", persons.numpy()[rows])
+
+    @property
     def stated(self) -> int:
         """The number of examples that DP-SGD plans with and that others learn. It includes rows that were left out."""
         whole = self.dataset
@@ -251,24 +261,22 @@ class Shard:
             groups=None,
             edges=None,
             persons=None if self.dataset.persons is None else self.dataset.persons[self.indices],
+            row_units=self.dataset.row_units and self.row_units,
         )
         return Shard(small, rows)
 
     def split(self, share: float, seed: int, *, by_class: bool = False) -> tuple[Shard, Shard]:
         """Two shards, the second with `share` of the examples, drawn by seed: for a client's own validation part.
 
-        `by_class`: with `share` of each class, up to one example. If the data name persons, it is a share of them.
+        `by_class`: with `share` of each class, up to one example. Rows that belong together stay so: see `held_out`.
         """
-        if (persons := self.dataset.persons) is not None:
-            classes = self.dataset.y[self.indices].numpy() if by_class and self.dataset.row_classes else None
-            held = torch.from_numpy(held_persons(persons[self.indices].numpy(), share, seed, classes))
-            return replace(self, indices=self.indices[~held]), replace(self, indices=self.indices[held])
-        order = torch.randperm(len(self), generator=torch.Generator().manual_seed(seed))
-        cut = len(self) - round(share * len(self))
-        if by_class and self.dataset.row_classes:
-            order = order[torch.from_numpy(_spread(self.dataset.y[self.indices[order]].numpy(), len(self) - cut))]
-        first, second = order[:cut].sort().values, order[cut:].sort().values
-        return replace(self, indices=self.indices[first]), replace(self, indices=self.indices[second])
+        units = replace(self.row_units, start=None)
+        classes = self.dataset.y[self.indices].numpy() if by_class and self.dataset.row_classes else None
+        order = torch.randperm(len(self), generator=torch.Generator().manual_seed(seed)).numpy()
+        if classes is not None and units.kind != "persons":
+            order, classes = order[_spread(classes[order], round(share * len(self)))], None
+        held = torch.from_numpy(held_out(units, share, seed, strata=classes, order=order[::-1]))
+        return replace(self, indices=self.indices[~held]), replace(self, indices=self.indices[held])
 
     def __repr__(self) -> str:
         shift = f", {self.shift}" if self.shift is not None else ""

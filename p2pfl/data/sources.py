@@ -30,20 +30,21 @@ from p2pfl.data.arrays.from_arrays import (
 from p2pfl.data.arrays.images import class_notes, even_depth, find_parts, level_notes, read_image_folder
 from p2pfl.data.arrays.saved import is_saved, read_saved
 from p2pfl.data.arrays.streams import Given
-from p2pfl.data.dataset import Dataset
+from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.files import find_idx, idx_classes, is_idx, read_npz
 from p2pfl.data.generated.bookings import bookings
-from p2pfl.data.graphs.links import as_links, is_triples, read_triples, with_negatives
+from p2pfl.data.graphs.links import as_links, equal_links, is_triples, read_triples, with_negatives
+from p2pfl.data.held_out import held_out
 from p2pfl.data.in_memory import read_given, unused_notes
 from p2pfl.data.likeness import with_labels
 from p2pfl.data.limits import within_memory
-from p2pfl.data.persons import held_persons
 from p2pfl.data.published.cifar import is_cifar, read_cifar
 from p2pfl.data.published.leaf import is_leaf, read_leaf
 from p2pfl.data.published.planetoid import is_planetoid, read_planetoid
 from p2pfl.data.published.tu import is_tu, read_tu
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.specs import TABLES, DataSpec, SiteSpec, is_table
+from p2pfl.data.splitting.equal_rows import equal_rows
 from p2pfl.data.text.plain_text import read_plain_text
 from p2pfl.data.text.speeches import Windows, read_plays
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require, unknown
@@ -92,6 +93,8 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
     require(parsed, f"data.smiles is {spec.smiles!r}, but {dataset.name} is no table, such as a CSV file; leave it out")
     unnamed = f"data.person is {spec.person!r}, but {dataset.name} is no table of features, texts or molecules"
     require(not spec.person or dataset.persons is not None, f"{unnamed}; leave it out")
+    timeless = f"data.timeline is {spec.timeline!r}, but {dataset.name} is no table of features; leave it out"
+    require(not spec.holds_latest or dataset.row_units is not None, timeless)
     if spec.labels:
         dataset = with_labels(dataset, spec.labels)
     dataset = _with_units(dataset, spec) if spec.is_apart else dataset
@@ -99,7 +102,9 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
     dataset = replace(choose(dataset, spec, seed), origin=None)
     if len(dataset.train_indices) < 2 or len(dataset.test_indices) < 1:
         mend = "give rows of more persons" if spec.person else "give more examples"
-        raise ConfigError(f"data.source {spec.source!r} leaves {dataset!r}; {mend}, or change data.test_share")
+        mend = "give rows of earlier and later times" if spec.holds_latest else mend
+        setting = "test_from" if spec.test_from else "test_share"
+        raise ConfigError(f"data.source {spec.source!r} leaves {dataset!r}; {mend}, or change data.{setting}")
     if spec.task == "links":
         dataset = with_negatives(dataset, spec.negatives, seed)
     return standardised(dataset) if spec.standardise is True else dataset
@@ -107,10 +112,13 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
 
 def _with_parts(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
     """Choose the rows for training and for testing."""
+    draws = spec.train_per_class or len(dataset.test_indices) == 0
+    if draws and dataset.row_units is None and dataset.persons is None and not spec.is_apart:  # no row moves another
+        dataset = replace(dataset, row_units=equal_links(dataset) or equal_rows(dataset))
     if spec.train_per_class:
         dataset = _per_class(dataset, spec.train_per_class, seed)
-    elif len(dataset.test_indices) == 0:
-        dataset = _split(dataset, spec.test_share, seed)
+    elif draws:
+        dataset = _split(dataset, spec, seed)
     if spec.subsample < 1:
         rng = np.random.default_rng([seed, _SUBSAMPLE])
         train = _subsample(dataset.train_indices, spec.subsample, rng)
@@ -144,16 +152,21 @@ def _by_place(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
     require(not unplaced, f"{_APART} others could count the rows that data.missing leaves out; set it to 'refuse'")
     numbered = len(spec.categories) >= len(dataset.sizes)
     require(numbered, f"{_APART} one rating can renumber all users and items; list both in data.categories")
-    places, source = torch.arange(len(dataset.y)), replace(dataset, groups=None, persons=None)
+    places, source = torch.arange(len(dataset.y)), replace(dataset, groups=None, persons=None, row_units=None)
     if dataset.origin is not None:
         places, records, train = dataset.origin
         source = replace(source, train_indices=torch.arange(train), test_indices=torch.arange(train, records))
     if dataset.persons is not None:
         _, firsts, persons = np.unique(dataset.persons.numpy(), return_index=True, return_inverse=True)
         places = places[firsts[persons]].where(torch.isin(places, source.train_indices), places)
+    timed = dataset.row_units is not None and not len(source.test_indices) and not spec.train_per_class
     source = _with_parts(source, spec, seed)
-    rows = [torch.isin(places, part).nonzero()[:, 0] for part in (source.train_indices, source.test_indices)]
-    return replace(dataset, train_indices=rows[0], test_indices=rows[1], stated=len(source.train_indices))
+    train, test = (torch.isin(places, part).nonzero()[:, 0] for part in (source.train_indices, source.test_indices))
+    if timed:  # the later rows count as training records that were left out
+        both = replace(dataset, train_indices=torch.cat([train, test]).sort().values)
+        return replace(_split(both, spec, seed), stated=len(source.train_indices) + len(source.test_indices))
+    split = dataset.train.row_units.words if spec.person and source.split != dataset.split else source.split
+    return replace(dataset, train_indices=train, test_indices=test, stated=len(source.train_indices), split=split)
 
 
 def _digits(spec: DataSpec) -> Dataset:
@@ -371,27 +384,17 @@ _READERS: Sequence[tuple[Callable[[Path], bool], Callable[[Path, DataSpec], Data
 """For each format of a file or a folder, its test and its reader. The first that fits reads."""
 
 
-def _split(dataset: Dataset, share: float, seed: int) -> Dataset:
-    """Hold out `share` of the examples, or of the persons. If natural ids have several, hold out this share of each."""
-    rows = dataset.train_indices.numpy()
-    if dataset.persons is not None:
-        strata = None if dataset.groups is None else dataset.groups.numpy()[rows]
-        held = held_persons(dataset.persons.numpy()[rows], share, seed, strata)
-        return replace(dataset, train_indices=torch.from_numpy(rows[~held]), test_indices=torch.from_numpy(rows[held]))
-    order = np.random.default_rng([seed, _SPLIT]).permutation(rows)
-    place, of_group = np.arange(len(order)), np.full(1, len(order))
-    if dataset.groups is not None and len(dataset.group_names) < len(dataset.x):
-        groups = dataset.groups.numpy()
-        order = order[np.argsort(groups[order], kind="stable")]
-        _, firsts, counts = np.unique(groups[order], return_index=True, return_counts=True)
-        place, of_group = place - np.repeat(firsts, counts), np.repeat(counts, counts)
-    held_out = place < np.rint(of_group * share)
-    train, test = np.sort(order[~held_out]), np.sort(order[held_out])
-    return replace(dataset, train_indices=torch.from_numpy(train), test_indices=torch.from_numpy(test))
+def _split(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
+    """Hold out data.test_share of the examples. If natural ids have several, hold out this share of each."""
+    rows, units = dataset.train_indices, dataset.train.row_units
+    several = units.kind == "persons" or len(dataset.group_names) < len(dataset.x)
+    strata = dataset.groups[rows].numpy() if dataset.groups is not None and several else None
+    held = torch.from_numpy(held_out(units, spec.test_share, seed, strata=strata))
+    return replace(dataset, train_indices=rows[~held], test_indices=rows[held], split=units.words)
 
 
 def _per_class(dataset: Dataset, count: int, seed: int) -> Dataset:
-    """Draw up to `count` examples of each class for training. Those of all other persons are for testing."""
+    """Draw up to `count` examples of each class for training. Those of all other units are for testing."""
     sentence = f"data.train_per_class is {count}, but {dataset.name} does not have one class for each example"
     require(bool(dataset.classes) and dataset.y.dim() == 1, f"{sentence}; leave it out")
     rows = torch.cat([dataset.train_indices, dataset.test_indices]).numpy()
@@ -401,10 +404,11 @@ def _per_class(dataset: Dataset, count: int, seed: int) -> Dataset:
     labels = dataset.y.numpy()[order]
     train = np.sort(np.concatenate([order[labels == label][:count] for label in np.unique(labels)]))
     test = np.setdiff1d(rows, train)
-    if dataset.persons is not None:
-        test = test[~np.isin(dataset.persons[test], dataset.persons[train])]
+    keys = Shard(dataset, torch.arange(len(dataset.y))).row_units.keys
+    test = test[~np.isin(keys[test], keys[train])]
     require(len(test) > 0, f"data.train_per_class is {count}, which leaves nothing for testing; lower it")
-    return replace(dataset, train_indices=torch.from_numpy(train), test_indices=torch.from_numpy(test))
+    split = f"all but {count} of each class"
+    return replace(dataset, train_indices=torch.from_numpy(train), test_indices=torch.from_numpy(test), split=split)
 
 
 def _subsample(indices: Tensor, share: float, rng: np.random.Generator) -> Tensor:

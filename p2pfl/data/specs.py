@@ -10,10 +10,11 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from p2pfl.errors import require
+from p2pfl.errors import ConfigError, require
 
 __all__ = [
     "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec", "choose", "is_import_path",
@@ -189,6 +190,15 @@ class DataSpec:
     transform: dict[str, str] = field(default_factory=dict)
     """Vertical courses: changes of columns of numbers, by name or pattern, as in {income = "log"}. They are `log`,
     `min-max`, `bins` or `row-norm`. Each party makes them itself, before data.standardise, and to new rows too."""
+    timeline: str = field(default="", repr=False)
+    """Tables: the column of dates or numbers that orders the rows in time. The latest rows are then held out. With
+    data.person, whole persons are held out instead, unless data.test_from is set. It is a feature unless dropped."""
+    test_from: str = field(default="", repr=False)
+    """The first time of data.timeline that is held out, as "2024-07-01" or "2019". It is the same at all sites, and a
+    course with noise needs it. Empty: each file gives its latest share."""
+    calendar: tuple[str, ...] = field(default=(), repr=False)
+    """Tables: columns of dates that also give their weekday and their month, as the categories `weekday of NAME` and
+    `season of NAME`. New rows need only the date."""
 
     def __post_init__(self) -> None:
         require(bool(self.source), "data.source is empty; name a data set or a path")
@@ -226,6 +236,8 @@ class DataSpec:
         require(sized, f"data.image_size is {self.image_size}; give height and width, such as [28, 28]")
         self._check_views()
         self._check_molecules()
+        timeless = "data.test_from is set, but data.timeline is empty; name the column of times there"
+        require(self.test_start is None or bool(self.timeline), timeless)
 
     def _check_molecules(self) -> None:
         both = f"data.smiles is {self.smiles!r}, but molecules are no text; leave out data.text and data.tokenizer"
@@ -241,6 +253,21 @@ class DataSpec:
         require(0 < self.temperature < math.inf, f"data.temperature is {self.temperature}; it must be above 0")
         named = not self.collate or is_import_path(self.collate)
         require(named, f"data.collate is {self.collate!r}; name a function, as in ./mine.py:collate")
+
+    @property
+    def holds_latest(self) -> bool:
+        """Whether the latest period is held out."""
+        return bool(self.timeline) and (bool(self.test_from) or not self.person)
+
+    @property
+    def test_start(self) -> float | None:
+        """`test_from` as a number, or as days since 1970. Raises ConfigError if it is neither."""
+        if not self.test_from or re.fullmatch(r"-?\d+(\.\d+)?", self.test_from):
+            return float(self.test_from) if self.test_from else None
+        with suppress(ValueError):
+            moment = datetime.fromisoformat(self.test_from)
+            return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() / 86_400
+        raise ConfigError(f"data.test_from is {self.test_from!r}; write a date such as 2024-07-01, or a number")
 
     @property
     def is_live(self) -> bool:

@@ -401,6 +401,14 @@ TABLE = (
         _EXAMPLE, {"attack.radius": UNSET}, "the attacker would move its weights in the middle of a private step"
     ),
     Requirement({"partition.scheme": only("bootstrap")}, {"data.person": UNSET}, "it deals and counts single rows"),
+    Requirement(
+        {"privacy": SET, "data.timeline": SET, "data.person": UNSET},
+        {"data.test_from": SET},
+        "with noise, the held-out period must begin at a public time, which no row can move",
+    ),
+    Requirement(
+        {"privacy": SET, "data.person": SET}, {"data.test_from": UNSET}, "with noise, whole persons are held out"
+    ),
     # Compression
     Requirement({"compress": SET}, {"algorithm.compresses": SET}, "it does not compress what it sends"),
     Requirement(

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.data.likeness import kind_of
 from p2pfl.data.partition import partition, partition_test
-from p2pfl.data.persons import held_persons
 from p2pfl.data.pooled import summand
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
@@ -54,15 +54,15 @@ def are_apart(*shards: Shard) -> bool:
 @given(st.lists(st.integers(-(2**63), 2**63 - 1), min_size=2, unique=True), st.floats(0.01, 0.99), st.integers(0, 99))
 def test_a_share_of_the_persons_is_held_out_and_stays_so_as_the_table_grows(keys, share, seed) -> None:
     persons = np.array(keys * 2)
-    held = held_persons(persons, share, seed).reshape(2, -1)
+    held = held_out(RowUnits("persons", persons), share, seed).reshape(2, -1)
     assert (held[0] == held[1]).all()
     assert held[0].sum() == np.clip(round(share * len(keys)), 1, len(keys) - 1)
-    assert (held_persons(np.array(keys[1:]), share, seed) != held[0, 1:]).sum() <= 1
+    assert (held_out(RowUnits("persons", np.array(keys[1:])), share, seed) != held[0, 1:]).sum() <= 1
 
 
 def test_seeds_hold_out_each_person_equally_often() -> None:
     persons = read().persons.numpy()[:40]
-    shares = np.mean([held_persons(persons, 0.25, seed) for seed in range(1000)], 0)
+    shares = np.mean([held_out(RowUnits("persons", persons), 0.25, seed) for seed in range(1000)], 0)
     assert np.abs(shares - 0.25).max() < 0.06
 
 

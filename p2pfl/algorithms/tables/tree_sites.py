@@ -143,7 +143,7 @@ class TreeSite:
         self.layout = layout_of(design)
         self.cells, self.keys = binned_cells(design, table, self.layout), keys_of(design, table)
         self.labels = self.task.labels(table)
-        held, known = held_rows(design, self.keys, self.task.holdout), ~np.isnan(self.labels)
+        held, known = held_rows(design, table, self.task.holdout), ~np.isnan(self.labels)
         self._training, self._held = (_ScoredRows(self, np.flatnonzero(known & part)) for part in (~held, held))
         self._derived: tuple[object, list[Counts], list[NDArray[np.bool_]]] = None, [], []
         self._turn = threading.Lock()  # the thread of a cancelled answer may still run

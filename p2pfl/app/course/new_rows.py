@@ -20,6 +20,7 @@ from p2pfl.data.tables.cells import Grid, grid_of, read_grid
 from p2pfl.data.tables.features import Column, column_names, read_columns
 from p2pfl.data.tables.frames import as_polars
 from p2pfl.data.tables.matching import renamed
+from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.design import Feature
 from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
@@ -55,7 +56,11 @@ def read_rows(
     """
     features, spec = inputs.kind.features, SiteSpec.of(spec, inputs.own)
     label = (spec.label or "label",) if labelled else ()
-    wanted = [inputs.own.names.get(name, name) for name in (*columns_of(features), *label)]
+    wanted = [
+        inputs.own.names.get(name, name)
+        for name in (*columns_of(features), *label)
+        if name not in calendar_columns(spec)
+    ]
     whole_grid = given or read_grid(path, wanted, _names(path, spec, features))
     if label and whole_grid.nameless and label[0] not in whole_grid.columns:
         label = (list(whole_grid.columns)[-1],)
@@ -92,7 +97,7 @@ def read_features(
     every = [*features, *filter(None, [label])]
     needed = {each.name: each.values or [] for each in every}
     if frame is None:
-        wanted = [spec.own.names.get(name, name) for name in needed]
+        wanted = [spec.own.names.get(name, name) for name in needed if name not in calendar_columns(spec)]
         grid = read_grid(path, wanted, _names(path, spec, [each.name for each in features]))
     else:
         grid = grid_of(as_polars(path, frame))
@@ -117,7 +122,8 @@ def _matched(
 ) -> tuple[dict[str, Column], list[str]]:
     """The needed columns and the label under the names of the run, and a note if the table has others."""
     known = (*needed, *label, spec.label, spec.group, *filter(None, [spec.time, spec.person]), *spec.drop)
-    grid = renamed(whole, known, spec.own.names)
+    known += (*spec.calendar, *calendar_columns(spec), *filter(None, [spec.timeline]))
+    grid = renamed(with_calendar(path, whole, spec), known, spec.own.names)
     unknown = [name for name in grid.columns if name not in (*known, *spec.own.drop)]
     _check_columns(path, [*needed, *label], grid, unknown)
     require(len(grid.lines) > 0, f"{path} has no rows below its header; it needs at least one")
@@ -142,7 +148,7 @@ def _names(path: Path, spec: DataSpec, features: Sequence[str]) -> Sequence[str]
         return ()
     wanted, others = columns_of(features), [name for name in spec.names if name != spec.label]
     there = column_names(path, wanted)
-    if wanted.keys() <= set(there):  # the file of the run has no header, but this one has
+    if wanted.keys() <= {*there, *calendar_columns(spec)}:  # the file of the run has no header, but this one has
         return ()
     return others if len(there) == len(others) else spec.names
 
@@ -178,6 +184,9 @@ def _read(
         labels=spec.labels if label else categories.pop(first, ()),
         group="",
         person="",
+        timeline="",
+        test_from="",
+        calendar=(),
         text="",
         tokenizer="",
         task="classification",

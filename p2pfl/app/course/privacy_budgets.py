@@ -108,6 +108,7 @@ def _unsafe_on_hosts(config: Config[Any], dataset: Dataset) -> str:
         "partition.consistent": spec.consistent and spec.holdout,
         "data.missing": data.missing != "refuse",
         "data.person": data.person,
+        "data.timeline": data.timeline,
         "data.task": data.task == "language",
         "data.group": dealt and dataset.groups is not None,
         "data.min_group": data.min_group > 1,

@@ -59,8 +59,9 @@ def _is_apart(spec: DataSpec) -> bool:
 
 
 def _read(spec: DataSpec, frame: Any) -> SiteTable:
-    from p2pfl.data.tables.features import persons_of, read_columns  # noqa: PLC0415 - loads polars, for tables only
+    from p2pfl.data.tables.features import persons_of, read_columns, take_timeline  # noqa: PLC0415 - loads polars
     from p2pfl.data.tables.frames import frame_grid  # noqa: PLC0415 - as above
+    from p2pfl.data.tables.seasons import calendar_columns  # noqa: PLC0415 - as above
 
     path = Path(spec.source).expanduser()
     if frame is None:
@@ -75,10 +76,11 @@ def _read(spec: DataSpec, frame: Any) -> SiteTable:
     columns = read_columns(path, whole, grid=None if frame is None else frame_grid(path, frame))
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
         del columns[spec.person]
-    found = {name: _column(column, spec.categories.get(name, ())) for name, column in columns.items()}
+    timeline, listed = take_timeline(columns, spec), calendar_columns(spec) | spec.categories
+    found = {name: _column(column, listed.get(name, ())) for name, column in columns.items()}
     if spec.labels and (label := matches([spec.label], found).get(spec.label)):
         found[label] = replace(found[label].as_categories(), listed=spec.labels)
-    return SiteTable(found, persons=None if persons is None else persons.view(np.uint64))
+    return SiteTable(found, persons=None if persons is None else persons.view(np.uint64), timeline=timeline)
 
 
 def _column(column: Column, listed: Sequence[str]) -> SiteColumn:
@@ -95,6 +97,8 @@ def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]
     """Deal all rows as `partition` deals those for training."""
     spec, scheme = config.data, config.partition.scheme
     dealing = replace(config.partition, scheme="iid") if scheme == "own" else config.partition
+    if (times := table.timeline) is not None:  # one period for all sites
+        table = replace(table, timeline=replace(times, start=times.first_held(getattr(config.course, "holdout", 0))))
     rows = torch.arange(len(table))
     y, classes = torch.zeros(len(table)), tuple[str, ...]()
     if scheme in ("dirichlet", "classes"):

@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pfl.app.course.build import Setup
 from p2pfl.compute.inline import Inline
-from p2pfl.data.persons import held_persons
+from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.learn.columns.measuring import label_predictions
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.columns.tree_model import TreeEnsemble
@@ -39,7 +39,7 @@ def smallest_trees(setup: Setup, trying: Callable[[int, int], None]) -> tuple[in
     rows = np.random.default_rng(config.seed).permutation(len(table))[: max(_FEWEST_ROWS, _CELLS // len(table.columns))]
     persons = rows if table.persons is None else table.persons[rows].view(np.int64)
     sample = replace(table.take(rows), persons=None)  # min_rows persons of one site would hardly allow a split
-    folds = np.sum([held_persons(persons, cut / _FOLDS, config.seed) for cut in range(1, _FOLDS)], 0)
+    folds = np.sum([held_out(RowUnits("persons", persons), cut / _FOLDS, config.seed) for cut in range(1, _FOLDS)], 0)
     held = [folds == fold for fold in range(min(_FOLDS, math.ceil(_FOLDS * _ENOUGH / len(rows))))]
     scores, sizes = [], TREE_SIZES[config.course.name]
     for depth, bins in sizes:

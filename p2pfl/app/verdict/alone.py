@@ -32,7 +32,7 @@ def in_one_place(learners: Sequence[Learner]) -> Learner:
         x, y = map(torch.cat, zip(*(each.dataset.batch(each.indices) for each in shards), strict=True))
         rows = torch.arange(len(y))
         dataset = replace(dataset, x=x, y=y, train_indices=rows, test_indices=rows[:0], on_disk=False)
-        dataset = replace(dataset, groups=None, edges=None, persons=None)
+        dataset = replace(dataset, groups=None, edges=None, persons=None, row_units=None)
     return replace(first, shard=Shard(dataset, rows), train=replace(first.train, steps=first.train.steps * len(shards)))
 
 

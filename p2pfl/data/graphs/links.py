@@ -14,12 +14,15 @@ from torch import Tensor
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.graphs.edges import read_edges, read_ends
+from p2pfl.data.held_out import RowUnits
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.stores.linked import NO_LINK, LinkedStore, both_ways
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["as_links", "drawn_for", "is_triples", "links_of", "of_edges", "read_triples", "with_negatives"]
+__all__ = [
+    "as_links", "drawn_for", "equal_links", "is_triples", "links_of", "of_edges", "read_triples", "with_negatives",
+]  # fmt: skip
 
 _STREAM, _DRAWS = 11, 200
 _VECTOR_BYTES = 4  # of a node, at the least
@@ -122,6 +125,14 @@ def links_of(dataset: Dataset) -> LinkedStore | None:
     return store if isinstance(store, LinkedStore) and store.pairs is not None else None
 
 
+def equal_links(dataset: Dataset) -> RowUnits | None:
+    """The links by their two nodes, in either direction; None unless some links have the same two."""
+    if (store := links_of(dataset)) is None or store.pairs is None:
+        return None
+    keys = store.pairs.amin(0) * len(store.x) + store.pairs.amax(0)
+    return RowUnits("links", keys.numpy()) if len(keys.unique()) < len(keys) else None
+
+
 def with_negatives(dataset: Dataset, count: int, seed: int) -> Dataset:
     """The links, each followed in both parts by `count` drawn pairs of its head and a node that it has no link to.
 
@@ -140,7 +151,9 @@ def with_negatives(dataset: Dataset, count: int, seed: int) -> Dataset:
     store = replace(store, pairs=torch.cat([pairs, drawn], 1), negatives=count)
     dataset = replace(dataset, x=torch.arange(len(y)), y=y, classes=(NO_LINK, *dataset.classes), store=store)
     train, test = (drawn_for(dataset, rows) for rows in (dataset.train_indices, dataset.test_indices))
-    return replace(dataset, train_indices=train, test_indices=test)
+    return replace(
+        dataset, train_indices=train, test_indices=test, row_units=dataset.row_units and equal_links(dataset)
+    )
 
 
 def drawn_for(dataset: Dataset, rows: Tensor) -> Tensor:

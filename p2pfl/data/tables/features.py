@@ -17,6 +17,7 @@ import polars as pl
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.saved import Arrays
 from p2pfl.data.described import ColumnRead, alike_notes
+from p2pfl.data.held_out import RowUnits
 from p2pfl.data.limits import require_features
 from p2pfl.data.names import in_order, listed, places_of, value_key
 from p2pfl.data.persons import persons_by_code
@@ -25,12 +26,13 @@ from p2pfl.data.tables.cells import Grid, read_grid, read_names
 from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
 from p2pfl.data.tables.matching import fitted
 from p2pfl.data.tables.numerals import Figures, figures_of, plain_figures, settle_decimals, unsure_point
+from p2pfl.data.tables.seasons import calendar_columns
 from p2pfl.data.tables.warnings import category_notes, number_notes
 from p2pfl.errors import ConfigError
 
 __all__ = [
     "MISSING", "Column", "Table", "column_names", "is_of_names", "labels_of", "persons_of", "read_columns", "read_csv",
-    "read_texts", "repeated",
+    "read_texts", "repeated", "take_timeline",
 ]  # fmt: skip
 
 MISSING = ("?", "na", "n/a", "nan", "null", "none")
@@ -71,6 +73,7 @@ class Table:
     gaps: Mapping[int, npt.NDArray[np.bool]] = field(default_factory=dict)  # by feature: the rows that were filled
     persons: npt.NDArray[np.int64] | None = None  # (rows,)
     all_lines: npt.NDArray[np.int64] | None = None  # also those of the rows that were left out
+    timeline: RowUnits | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -174,6 +177,7 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     del grid  # frees the memory of each column once it is encoded
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
         told[spec.person] = ColumnRead(columns.pop(spec.person).name, "person")
+    timeline = take_timeline(columns, spec)
     label = columns.pop(spec.label) if spec.label else None
     group = columns.pop(spec.group) if spec.group else None
     groups: npt.NDArray[np.int64] | None = None
@@ -204,7 +208,9 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     features = tuple(feature for each in encoded for feature in each.features)
     starts = accumulate((len(each.features) for each in encoded), initial=0)
     gaps = {start: each.gaps for start, each in zip(starts, encoded, strict=False) if each.gaps is not None}
-    return Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons, every)
+    return Table(
+        x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons, every, timeline
+    )
 
 
 def persons_of(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.int64] | None:
@@ -216,6 +222,21 @@ def persons_of(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.
     digests = b"".join(hashlib.sha256(value_key(class_name(each)).encode()).digest()[:8] for each in ids)
     keys = pl.Series(np.frombuffer(digests, ">i8").astype(np.int64))
     return column.cells.replace_strict(ids, keys).to_numpy(writable=True)
+
+
+def take_timeline(columns: dict[str, Column], spec: DataSpec) -> RowUnits | None:
+    """The time of each row, if the latest are held out. Removes the column if it is dropped. Raises ConfigError."""
+    if not spec.timeline:
+        return None
+    column = columns.pop(spec.timeline) if spec.timeline in spec.drop else columns[spec.timeline]
+    if (times := column.numbers()) is None:
+        raise ConfigError(f"data.timeline is {column.name!r}, which has neither dates nor numbers; name another column")
+    if spec.test_from and (column.dates is None) == ("-" in spec.test_from[1:]):
+        like = "a number" if column.dates is None else "a date such as 2024-07-01"
+        raise ConfigError(
+            f"data.test_from is {spec.test_from!r}, which does not fit column {column.name!r}; write {like}"
+        )
+    return RowUnits("times", np.nan_to_num(times, nan=-np.inf), spec.test_start) if spec.holds_latest else None
 
 
 def _point_note(columns: Mapping[str, Column]) -> tuple[str, ...]:
@@ -282,7 +303,7 @@ def _open(path: Path, spec: DataSpec, grid: Grid | None = None) -> tuple[Grid, D
 def _in_header(spec: DataSpec) -> Collection[str]:
     """The names by which the header is found. A site's own table need not have all that the course names."""
     if not isinstance(spec, SiteSpec):
-        return dict.fromkeys(name for _, name in _wanted(spec))
+        return dict.fromkeys(name for _, name in _wanted(spec) if name not in calendar_columns(spec))
     sure = (name for setting, name in _wanted(spec) if setting not in ("data.drop", "data.categories"))
     return dict.fromkeys(spec.own.names.get(name, name) for name in sure)
 
@@ -304,6 +325,7 @@ def _wanted(spec: DataSpec) -> list[tuple[str, str]]:
     """The columns that must exist, each with the setting that names it."""
     labels = [("data.targets" if spec.targets else "data.label", name) for name in spec.label_columns]
     used = [*labels, ("data.group", spec.group), ("data.person", spec.person), ("data.smiles", spec.smiles)]
+    used.append(("data.timeline", spec.timeline))
     named = [("data.drop", name) for name in spec.drop] + [("data.categories", name) for name in spec.categories]
     return [(setting, name) for setting, name in (*used, ("data.text", spec.text), *named) if name]
 
@@ -315,11 +337,13 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> dict[str, Column]:
             more = f" and {len(grid.columns) - _NAMED} more" if len(grid.columns) > _NAMED else ""
             raise ConfigError(f"{setting} is {name!r}, but {path} has no such column; it has {there}{more}; name one")
     person = spec.person or None  # a column may have no name
-    if person in (*spec.label_columns, spec.text_column, spec.time) or (person and spec.categories.get(person)):
+    if person in (*spec.label_columns, spec.text_column, spec.time, spec.timeline) or (
+        person and spec.categories.get(person)
+    ):
         role = "data.categories lists its values" if spec.categories.get(spec.person) else "the model would use it too"
         raise ConfigError(f"data.person is {person!r}, whose ids must not leave, but {role}; change one of them")
     used = {spec.text_column, spec.group, person, *spec.label_columns}  # the only ones with texts
-    left_out = set(spec.drop) - {person}
+    left_out = set(spec.drop) - {person, spec.timeline or None}
     kept = [name for name in grid.columns if (name in used if spec.text_column else name not in left_out)]
     columns = {name: _column(path, name, grid, spec) for name in kept}
     needed = [column for name, column in columns.items() if spec.missing == "drop" or name in (spec.label, person)]

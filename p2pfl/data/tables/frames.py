@@ -39,6 +39,7 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
     groups = None if table.groups is None else torch.from_numpy(table.groups)
     dataset = undivided(path.stem, torch.from_numpy(table.x), torch.from_numpy(table.y), table.classes)
     dataset = replace(dataset, groups=groups, group_names=table.group_names, features=table.features)
+    dataset = replace(dataset, row_units=table.timeline)
     if table.persons is not None:
         dataset = replace(dataset, persons=torch.from_numpy(table.persons))
     if train and table.lines is not None:  # rows with missing values may have been dropped

@@ -9,6 +9,7 @@ from pathlib import Path
 from p2pfl.data.names import columns_of, lacking, listed, matches
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.cells import Grid
+from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["fitted", "renamed"]
@@ -32,14 +33,16 @@ def fitted(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
     A site's table need not have the columns that the course drops, and may have more than the course uses. Raises
     ConfigError if it lacks the label, or all features.
     """
-    named = [name for name in (*spec.label_columns, spec.group, spec.person, spec.text_column) if name]
+    named = [name for name in (*spec.label_columns, spec.group, spec.person, spec.timeline, spec.text_column) if name]
+    spec = replace(spec, categories=calendar_columns(spec) | spec.categories)
     if not isinstance(spec, SiteSpec):
-        return renamed(grid, [*named, *spec.drop, *spec.categories], {}), spec
+        return renamed(with_calendar(path, grid, spec), [*named, *spec.drop, *spec.categories], {}), spec
     found = matches(spec.own.drop, grid.columns)
     odd = listed([name for name in spec.own.drop if name not in found])
     require(not odd, f"--data.drop has {odd}, but {path} has no such column; it has {listed(list(grid.columns))}")
     barred = set(found.values())
     grid = replace(grid, columns={name: cells for name, cells in grid.columns.items() if name not in barred})
+    grid = with_calendar(path, grid, spec)
     used = columns_of(spec.features, [*grid.columns, *spec.own.names])
     grid = renamed(grid, [*named, *used, *spec.drop, *spec.categories], spec.own.names)
     gone = matches(spec.drop, barred)

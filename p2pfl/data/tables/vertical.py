@@ -63,6 +63,8 @@ def read_party(spec: DataSpec, seat: int, seed: int) -> Dataset:
         drop = tuple(name for name in (*spec.drop, *label) if name in names)
         categories = {name: values for name, values in spec.categories.items() if name in names}
         own = replace(own, label="" if seat else spec.label, drop=drop, categories=categories)
+        own = replace(own, calendar=tuple(name for name in spec.calendar if name in names))
+        own = replace(own, timeline="", test_from="") if seat else own  # seat 0 chooses the rows
         twice = repeated(path, spec.group)
         sentence = f"data.group is {spec.group!r}, which must identify each row, but {path} has two rows with {twice!r}"
         require(twice is None, f"{sentence}; remove one of them")

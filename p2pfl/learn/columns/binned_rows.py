@@ -5,13 +5,13 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.data.draws import row_keys
+from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
-from p2pfl.learn.columns.tree_growing import BinLayout, ColumnBins, drawn_rows, row_keys
+from p2pfl.learn.columns.tree_growing import BinLayout, ColumnBins
 
-__all__ = ["TreeNodes", "binned_cells", "held_rows", "keys_of", "layout_of"]
-
-_HOLDOUT = -1  # the seed of this draw; those of trees are their numbers
+__all__ = ["TreeNodes", "binned_cells", "held_rows", "keys_of", "layout_of", "units_of"]
 
 
 def layout_of(design: Design) -> BinLayout:
@@ -48,9 +48,14 @@ def keys_of(design: Design, table: SiteTable) -> NDArray[np.uint64]:
     return row_keys([*design.cells(table), design.labels(table)], len(table))
 
 
-def held_rows(design: Design, keys: NDArray[np.uint64], share: float) -> NDArray[np.bool_]:
+def units_of(design: Design, table: SiteTable) -> RowUnits:
+    """The unit of each row: its time, its person, or its group of equal rows."""
+    return table.timeline or RowUnits("equal rows" if table.persons is None else "persons", keys_of(design, table))
+
+
+def held_rows(design: Design, table: SiteTable, share: float) -> NDArray[np.bool_]:
     """The rows that no tree learns from."""
-    return drawn_rows(keys, share, design.seed, _HOLDOUT)
+    return held_out(units_of(design, table), share, design.seed, by_key=True)
 
 
 class TreeNodes:

@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import matches, places_of
 from p2pfl.errors import CourseError
 
@@ -67,6 +68,8 @@ class SiteTable:
     """While the site answers: whether its policy forbids totals with fewer rows than that, even for whoever adds."""
     persons: NDArray[np.uint64] | None = None
     """With data.person: a key for the person of each row, which follows from the id alone. No method reads the ids."""
+    timeline: RowUnits | None = None
+    """The time of each row, if the latest are held out."""
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())).cells)
@@ -86,7 +89,8 @@ class SiteTable:
     def take(self, rows: Counts | NDArray[np.bool_]) -> SiteTable:
         """The table with only these rows."""
         columns = {name: replace(each, cells=each.cells[rows]) for name, each in self.columns.items()}
-        return replace(self, columns=columns, persons=None if self.persons is None else self.persons[rows])
+        persons = None if self.persons is None else self.persons[rows]
+        return replace(self, columns=columns, persons=persons, timeline=self.timeline and self.timeline.take(rows))
 
     def digest(self) -> str:
         """A hash of all cells."""
@@ -96,4 +100,6 @@ class SiteTable:
             hashed.update(np.nan_to_num(column.cells, nan=np.inf).astype("<f8").tobytes())
         if self.persons is not None:
             hashed.update(self.persons.astype("<u8").tobytes())
+        if self.timeline is not None:
+            hashed.update(self.timeline.keys.astype("<f8").tobytes())
         return hashed.hexdigest()

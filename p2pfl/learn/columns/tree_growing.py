@@ -9,14 +9,14 @@ tree_objectives.py, and perhaps the number of rows.
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.data.draws import Flags, drawn_rows, lots_of, mixed
 from p2pfl.learn.columns.site_table import Counts, Numbers
 from p2pfl.learn.columns.tree_objectives import ONE
 
@@ -32,11 +32,7 @@ __all__ = [
     "histograms",
     "importance",
     "leaf_values",
-    "row_keys",
 ]  # fmt: skip
-
-Flags = NDArray[np.bool_]
-Keys = NDArray[np.uint64]
 
 _LEAST_GAIN = 1e-6  # as in XGBoost; a smaller gain is noise from rounding
 _BLOCK = 1 << 18  # cells of rows that are added at once, which bounds the memory
@@ -175,20 +171,6 @@ def importance(columns: Counts, gains: Numbers, many: int) -> Numbers:
     return totals / (float(totals.cumsum()[-1]) or 1.0)
 
 
-def row_keys(columns: Iterable[Numbers], rows: int) -> Keys:
-    """A hash of each row's cells. Draws by these keys depend neither on a row's site nor on its place."""
-    keys = np.zeros(rows, np.uint64)
-    for cells in columns:
-        keys = _mixed(keys ^ np.where(np.isnan(cells), np.inf, cells + 0.0).astype(np.float64).view(np.uint64))
-    return keys
-
-
-def drawn_rows(keys: NDArray[np.integer], share: float, *seeds: int) -> Flags:
-    """Draw each key with this probability. Other seeds give an independent draw. Keys may be row numbers."""
-    found: Flags = (_drawn(keys, seeds) >> np.uint64(11)) < share * 2.0**53
-    return found
-
-
 def forest_share(*, classes: bool) -> float:
     """The usual share of columns for a forest's node. A regression loses much if a node lacks its strongest column."""
     return 0.3 if classes else 1.0
@@ -196,19 +178,6 @@ def forest_share(*, classes: bool) -> float:
 
 def drawn_columns(nodes: NDArray[np.integer], columns: int, share: float, *seeds: int) -> Flags:
     """(nodes, columns) this share of the columns, but at least one, for each of these numbers of nodes."""
-    lots = _mixed(_drawn(nodes, seeds)[:, None] ^ _mixed(np.arange(columns, dtype=np.uint64)))
+    lots = mixed(lots_of(nodes, seeds)[:, None] ^ mixed(np.arange(columns, dtype=np.uint64)))
     found: Flags = lots <= np.sort(lots, 1)[:, max(1, round(share * columns)) - 1, None]
     return found
-
-
-def _drawn(keys: NDArray[np.integer], seeds: tuple[int, ...]) -> Keys:
-    salt = int.from_bytes(hashlib.sha256(" ".join(map(str, seeds)).encode()).digest()[:8])
-    return _mixed(keys.astype(np.uint64) ^ np.uint64(salt))
-
-
-def _mixed(keys: Keys) -> Keys:
-    """One step of SplitMix64."""
-    keys = keys + np.uint64(0x9E3779B97F4A7C15)
-    keys = (keys ^ (keys >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    keys = (keys ^ (keys >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return keys ^ (keys >> np.uint64(31))

@@ -8,7 +8,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from p2pfl.learn.columns.binned_rows import TreeNodes, binned_cells, held_rows, keys_of, layout_of
+from p2pfl.learn.columns.binned_rows import TreeNodes, binned_cells, held_rows, layout_of
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.results import TableModel, csv_file
 from p2pfl.learn.columns.shown import MAX_BARS, Bars, ShownResult, TextTable
@@ -130,10 +130,10 @@ class TreeEnsemble(TableModel, kw_only=True):
         return task.units[0] + task.units[1] * scores[:, 0] if task.label.values is None else task.logits(scores)
 
     def held_out(self, table: SiteTable) -> NDArray[np.bool_] | None:
-        """The rows that were drawn by their content, and have a label."""
+        """The rows that no tree has learned from, and that have a label."""
         if not self.holdout:
             return None
-        return held_rows(self.design, keys_of(self.design, table), self.holdout) & ~np.isnan(self.design.labels(table))
+        return held_rows(self.design, table, self.holdout) & ~np.isnan(self.design.labels(table))
 
     def importance(self) -> dict[str, float]:
         """The share of each column in the gain of all splits, largest first."""

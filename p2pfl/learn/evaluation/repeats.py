@@ -6,13 +6,12 @@ from collections.abc import Sequence
 
 import numpy as np
 import numpy.typing as npt
-import torch
 
 from p2pfl.data.dataset import Shard
+from p2pfl.data.splitting.equal_rows import row_hashes
 
 __all__ = ["repeated_share"]
 
-_AT_ONCE = 1 << 20  # numbers
 _MAX_NUMBERS = 50_000_000  # of training rows, which take about a quarter of a second
 
 
@@ -30,12 +29,4 @@ def repeated_share(held_out: Sequence[Shard], trained: Sequence[Shard]) -> float
 
 
 def _hashes(shards: Sequence[Shard]) -> npt.NDArray[np.uint64]:
-    """A hash of each row: the sum of the bits of its numbers, each times a random factor."""
-    found, dataset = [], shards[0].dataset
-    width = dataset.x[:1].numel() + dataset.y[:1].numel()
-    factors = np.random.default_rng(0).integers(1 << 64, size=width, dtype=np.uint64)
-    for shard in filter(len, shards):
-        for rows in torch.split(shard.indices, max(1, _AT_ONCE // width)):
-            cells = torch.cat([each.reshape(len(rows), -1).float() for each in shard.dataset.batch(rows)], dim=1)
-            found.append(cells.numpy().view(np.uint32).astype(np.uint64) @ factors)
-    return np.concatenate(found)
+    return np.concatenate([row_hashes(shard) for shard in shards if len(shard)])

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from p2pfl.data.draws import row_keys
 from p2pfl.learn.columns.tree_growing import (
     BinLayout,
     ColumnBins,
@@ -12,7 +13,6 @@ from p2pfl.learn.columns.tree_growing import (
     drawn_rows,
     histograms,
     leaf_values,
-    row_keys,
 )
 from p2pfl.learn.columns.tree_objectives import ONE, TreeObjective, fixed
 

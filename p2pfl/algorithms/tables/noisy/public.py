@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from p2pfl.data.names import listed, matches, name_key, places_of
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require, unknown
-from p2pfl.learn.columns.binned_rows import held_rows, keys_of
+from p2pfl.learn.columns.binned_rows import held_rows
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.privacy.noisy_sums import RowTerms
@@ -156,8 +156,7 @@ class ListedMethod:
         """The rows that no model learns from."""
         if not self.holdout:
             return np.zeros(len(table), bool)
-        design = self.columns.design
-        return held_rows(design, keys_of(design, table) if table.persons is None else table.persons, self.holdout)
+        return held_rows(self.columns.design, table, self.holdout)
 
     def terms(self, history: Sequence[bytes], question: bytes, table: SiteTable) -> RowTerms:
         """The terms of a question."""

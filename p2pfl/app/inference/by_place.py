@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor
 
 from p2pfl.app.inference.new_examples import new_examples, stored_examples
-from p2pfl.app.inference.predictions import predictions
+from p2pfl.app.inference.predictions import Predictions, predictions
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import require
@@ -28,8 +26,8 @@ def has_pixels(trained: TrainedModel) -> bool:
     return trained.kind.task in ("segmentation", "masks")
 
 
-def pixel_predictions(source: str, trained: TrainedModel) -> tuple[dict[str, npt.NDArray[Any]], _Notes]:
-    """The arrays of the file with the predictions, and notes for the user. Raises ConfigError."""
+def pixel_predictions(source: str, trained: TrainedModel) -> Predictions:
+    """The arrays of the file with the predictions. Raises ConfigError."""
     classes, targets = trained.kind.classes, trained.kind.targets
 
     def said(outputs: Tensor) -> Tensor:
@@ -41,15 +39,17 @@ def pixel_predictions(source: str, trained: TrainedModel) -> tuple[dict[str, npt
 
     found, cells, notes = _each(source, trained, said)
     arrays = {name: np.array(values) for name, values in cells.items()} | {"predicted": torch.stack(found).numpy()}
-    return arrays | ({"classes": np.array(classes)} if classes else {}), notes
+    arrays |= {"classes": np.array(classes)} if classes else {}
+    return Predictions(cells, {}, np.ones(len(found), np.bool_), notes, arrays)
 
 
-def token_predictions(source: str, trained: TrainedModel) -> tuple[_Columns, _Columns, _Notes]:
-    """Columns that name each token, those with its prediction, and notes for the user. Raises ConfigError."""
+def token_predictions(source: str, trained: TrainedModel) -> Predictions:
+    """A row for each token. Raises ConfigError."""
     found, _, notes = _each(source, trained, lambda outputs: _classes_last(outputs, trained, 1))
     rows = [row for row, logits in enumerate(found) for _ in logits]
     places = [place for logits in found for place in range(len(logits))]
-    return {"row": rows, "token": places}, predictions(torch.cat(found), trained.kind.classes), notes
+    columns = predictions(torch.cat(found), trained.kind.classes)
+    return Predictions({"row": rows, "token": places}, columns, np.ones(len(rows), np.bool_), notes)
 
 
 def _each(

@@ -6,8 +6,9 @@ import csv
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import chain, count
-from typing import TextIO
+from typing import Any, TextIO
 
 import numpy as np
 import numpy.typing as npt
@@ -19,7 +20,15 @@ from p2pfl.data.dataset import Batch, widened
 from p2pfl.errors import ConfigError
 from p2pfl.text import cell, name_cell, printable
 
-__all__ = ["chances_of", "ends_with_softmax", "outputs_of", "predictions", "write_table"]
+__all__ = [
+    "Predictions",
+    "chances_of",
+    "ends_with_softmax",
+    "named_outputs",
+    "outputs_of",
+    "predictions",
+    "write_table",
+]
 
 _BATCH = 512
 _DIGITS = 6
@@ -27,6 +36,17 @@ _NUMBER = re.compile(r" *[+-]?[\d.,]+(?:[eE][+-]?\d+)?%? *")
 """Text that a spreadsheet reads as a number. A minus before it is no formula."""
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
 """What a terminal obeys. Cells of the data without it keep their tabs, line breaks and special spaces."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Predictions:
+    """The predictions for some examples, and notes for the user."""
+
+    cells: Mapping[str, Sequence[object]]  # the columns of the data
+    found: Mapping[str, Sequence[object]]  # the predictions of the rows that have one
+    whole: npt.NDArray[np.bool_]  # (rows,) which rows these are
+    notes: Sequence[str] = ()
+    arrays: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)  # for pixels, instead of `found`
 
 
 def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
@@ -59,6 +79,16 @@ def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, list[objec
     for name, column in zip(classes, chances.T.tolist(), strict=True):
         found[f"probability {name}"] = [round(value, _DIGITS) for value in column]
     return found
+
+
+def named_outputs(outputs: Tensor, trained: TrainedModel) -> dict[str, list[object]]:
+    """The `predictions` of a network, which may have several labels."""
+    if trained.kind.task != "multilabel" and not trained.config.data.targets:
+        return predictions(outputs, trained.kind.classes)
+    word = "probability" if trained.kind.task == "multilabel" else "predicted"
+    found = predictions(outputs.sigmoid() if word == "probability" else outputs, ())
+    names = [f"{word} {name}" for name in trained.config.data.targets]
+    return dict(zip(names or (name.replace("predicted", word) for name in found), found.values(), strict=True))
 
 
 def ends_with_softmax(outputs: Tensor) -> bool:

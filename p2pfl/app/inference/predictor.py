@@ -1,0 +1,353 @@
+"""`open_model` gives the model of any run as a `Predictor`, which predicts, is measured, and is exported."""
+
+from __future__ import annotations
+
+import io
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, ClassVar
+
+import numpy as np
+import orjson
+import torch
+from torch import Tensor
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.new_rows import numbers_of
+from p2pfl.app.course.permission import refuse_code_from_elsewhere
+from p2pfl.app.course.run_files import is_of_hosts
+from p2pfl.app.inference.by_place import has_pixels, pixel_predictions, token_predictions
+from p2pfl.app.inference.exported import WholeModel, program_of
+from p2pfl.app.inference.joined_trees import open_joined
+from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_parts, own_tests
+from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_molecules, stored_examples
+from p2pfl.app.inference.offsite import put_into
+from p2pfl.app.inference.predictions import Predictions, named_outputs, outputs_of, predictions
+from p2pfl.app.inference.table_run import TableRun, has_table_result, open_table_run
+from p2pfl.app.inference.trained_model import (
+    TrainedModel,
+    course_of,
+    open_run,
+    prepared_again,
+    read_weights,
+    weights_of,
+)
+from p2pfl.app.inference.user_models import has_user_models, outputs_by_user
+from p2pfl.app.runs.method_results import reading_result
+from p2pfl.app.runs.run_folder import read_mark
+from p2pfl.compute.inline import Inline
+from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.graphs.links import links_of
+from p2pfl.data.specs import is_import_path
+from p2pfl.errors import ConfigError, UserError, require
+from p2pfl.learn.columns.joint_metrics import joint_metrics
+from p2pfl.learn.evaluation.answers import check_language_metrics
+from p2pfl.learn.evaluation.evaluate import evaluate
+from p2pfl.learn.evaluation.metrics import check_metrics, measure
+from p2pfl.learn.evaluation.outputs import outputs_for
+from p2pfl.learn.model import Model
+from p2pfl.learn.models.pretrained import check_texts
+from p2pfl.learn.specs import OF_ANSWERS, MetricsSpec
+from p2pfl.text import one_line
+
+__all__ = ["Predictor", "Scoring", "open_model", "tell_notes"]
+
+Measured = tuple[int, Mapping[str, float]]
+"""The number of examples, and the metrics by name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Scoring:
+    """The options of `p2pfl evaluate`."""
+
+    data: str | None = None
+    metrics: Sequence[str] | None = None
+    untrained: bool = False
+    into: str | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class Predictor(ABC):
+    """The final model of a run. Its methods raise ConfigError for what the model cannot do, and for bad data."""
+
+    folder: Path
+    code: Collection[str]
+    seat: int | None
+    dates: str | None
+    formats: ClassVar[tuple[str, ...]] = ("torch", "onnx")
+
+    @property
+    def needs_parties(self) -> bool:
+        """Whether the folder has only one party's part, so that all parties have to predict together."""
+        return False
+
+    @property
+    def has_pixels(self) -> bool:
+        """Whether predictions are arrays, which no table can hold."""
+        return False
+
+    @abstractmethod
+    def predict(self, source: str) -> Predictions:
+        """Apply the model to the examples in a file or folder."""
+
+    @abstractmethod
+    def evaluate(self, asked: Scoring) -> Measured:
+        """Measure the model on labelled data, or else on the rows that the run has held out."""
+
+    @abstractmethod
+    def export(self, formats: Collection[str]) -> dict[str, bytes]:
+        """The files for other programs, by name. Each model among them has predicted probe rows as `predict` does."""
+
+    def _setup(self, config: Config[Any]) -> Setup:
+        try:
+            return prepared_again(self.folder, config)
+        except UserError as error:
+            mend = "name others with --data"
+            raise ConfigError(f"the data of {self.folder} cannot be read again: {error}; {mend}") from error
+
+    def _refuse_into(self, asked: Scoring) -> None:
+        sentence = f"--into is set, but {self.folder} has not trained the ends of an emulator; leave it out"
+        require(not asked.into, sentence)
+
+    def _require_single(self, asked: Scoring) -> None:
+        sentence = f"--metrics and --untrained need a single model, but {self.folder} has several parts; leave them out"
+        require(not (asked.metrics or asked.untrained), sentence)
+
+    def _network_files(self, trained: TrainedModel, formats: Collection[str]) -> dict[str, bytes]:
+        sentence = (
+            f"{self.folder} has a model for examples that are put together for each batch, which cannot be exported"
+        )
+        require(not trained.kind.fields, f"{sentence}; load it with p2pfl.load_run, and export it with torch")
+        model, name = WholeModel(trained), trained.config.model.name
+        described = {"columns": model.columns, "classes": model.classes, "shape": model.examples(1).shape[1:]}
+        description = orjson.dumps(described, default=list, option=orjson.OPT_INDENT_2).decode()
+        program = program_of(model, name)
+        contents = {"columns.json": description.encode()}
+        if "torch" in formats:
+            torch.export.save(program, saved := io.BytesIO(), extra_files={"columns.json": description})
+            contents["model.pt2"] = saved.getvalue()
+        if "onnx" in formats:
+            from p2pfl.app.inference.onnx_model import onnx_of  # noqa: PLC0415 - needs the extra
+
+            contents["model.onnx"] = onnx_of(model, program, name, description)
+        return contents
+
+
+def open_model(
+    folder: Path, code: Collection[str] = (), seat: int | None = None, dates: str | None = None
+) -> Predictor:
+    """The model of a run of any kind. `code` and `seat`: see `open_run`; `dates`: see `data.dates`."""
+    if has_table_result(folder):
+        return _TablePredictor(folder, code, seat, dates)
+    if not is_joint(folder, code):
+        return _NetworkPredictor(folder, code, seat, dates)
+    require(not dates, "--data.dates is not for vertical runs; write dates like 2024-01-31")
+    return _JointPredictor(folder, code, seat, dates)
+
+
+def tell_notes(notes: Sequence[str]) -> None:
+    """Print notes about data. They may quote names that a peer chose."""
+    for note in notes:
+        sys.stderr.write(f"note: {one_line(note)}\n")
+
+
+class _TablePredictor(Predictor):
+    """The result of a method on tables."""
+
+    formats = ("native",)
+
+    @cached_property
+    def _run(self) -> TableRun:
+        return open_table_run(self.folder, self.seat, self.dates)
+
+    def predict(self, source: str) -> Predictions:
+        run = self._run
+        rows = run.read(source)
+        scores, whole = run.scores(rows.table)
+        lacking = f"{len(whole) - whole.sum()} rows have empty cells, and get no prediction"
+        outputs = torch.from_numpy(scores[whole])
+        if run.model.predicts == "cluster":
+            found = {"cluster": outputs.long().tolist()}
+        elif not whole.any():
+            found = {"relative risk" if run.model.predicts == "risk" else "predicted": []}
+        elif run.model.predicts == "risk":
+            found = {"relative risk": predictions(outputs.exp(), ())["predicted"]}
+        else:
+            found = predictions(outputs.softmax(1) if run.classes else outputs, run.classes)
+        return Predictions(rows.cells, found, whole, (*rows.notes, *[lacking] * (not whole.all())))
+
+    def evaluate(self, asked: Scoring) -> Measured:
+        self._refuse_into(asked)
+        run = self._run
+        name, model = run.config.course.name, run.model
+        require(
+            model.predicts != "cluster", f"{name} has no label to measure against; p2pfl predict gives the clusters"
+        )
+        require(not asked.untrained, f"--untrained is for networks, as {name} starts from no model; leave it out")
+        ranks = model.predicts == "risk"
+        require(not (ranks and asked.metrics), f"--metrics is set, but {name} has only its concordance; leave it out")
+        own = MetricsSpec(tuple(asked.metrics)).own if asked.metrics else ()
+        nothing = torch.zeros(0, dtype=torch.int64)
+        check_metrics(own, Dataset(name, nothing[:, None], nothing, tuple(run.classes), nothing, nothing))
+        if asked.data:
+            rows = run.read(asked.data, labelled=True)
+            tell_notes(rows.notes)
+            return run.measured([rows.table], own)
+        refuse_code_from_elsewhere(self.folder, run.config, self.code)
+        tables = [(table, model.held_out(table)) for table in self._setup(run.config).tables.values()]
+        require(bool(tables), f"{self.folder} is of a node without rows; name a table with --data")
+        if tables[0][1] is None:
+            note = "these are the training rows, so the model will do less well on new ones; name those with --data"
+            tell_notes([note])
+        return run.measured([table if held is None else table.take(held) for table, held in tables], own)
+
+    def export(self, formats: Collection[str]) -> dict[str, bytes]:
+        run = self._run
+        with reading_result(run.config.course.name):
+            return {"columns.json": run.preparation(), **run.model.files()}
+
+
+class _JointPredictor(Predictor):
+    """The parts of a vertical course."""
+
+    @property
+    def needs_parties(self) -> bool:
+        return is_of_hosts(self.folder)
+
+    def predict(self, source: str) -> Predictions:
+        model = open_parts(self.folder, self.code)
+        examples = joint_examples(source, model)
+        found = predictions(model.scores(examples.x), model.classes)
+        return Predictions(examples.cells, found, examples.whole, examples.notes)
+
+    def evaluate(self, asked: Scoring) -> Measured:
+        self._refuse_into(asked)
+        alone = f"{self.folder} has the part of one party, and an evaluation needs all; see p2pfl predict --help"
+        require(not self.needs_parties, alone)
+        self._require_single(asked)
+        model = open_parts(self.folder, self.code)
+        if asked.data:
+            examples = joint_examples(asked.data, model, labelled=True)
+            tell_notes(examples.notes)
+            labels = examples.labels
+            assert labels is not None, "they were asked for"
+            labels.require()
+            cells = labels.codes(model.classes, "the data of the run") if model.classes else numbers_of(labels)
+            x, y = examples.x, torch.from_numpy(cells[examples.whole])
+        else:
+            x, y = own_tests(self._setup(model.config))
+        scores, absolute = model.scores(x), model.config.course.absolute
+        usual = joint_metrics(scores.double().numpy(), y.double().numpy(), len(model.classes), absolute=absolute)
+        return len(scores), {**usual, **measure(model.config.metrics.own, scores, y)}
+
+    def export(self, formats: Collection[str]) -> dict[str, bytes]:
+        return self._network_files(open_joined(self.folder, self.code), formats)
+
+
+class _NetworkPredictor(Predictor):
+    """A network, or in some runs on ratings one for each client."""
+
+    @cached_property
+    def _by_user(self) -> bool:
+        return self.seat is None and has_user_models(self.folder, self.code)
+
+    @cached_property
+    def _trained(self) -> TrainedModel:
+        found = open_run(self.folder, self.code, 1 if self._by_user else self.seat)
+        own = replace(found.inputs.own, dates=self.dates) if self.dates else found.inputs.own
+        return replace(found, inputs=replace(found.inputs, own=own))
+
+    @property
+    def has_pixels(self) -> bool:
+        return has_pixels(self._readable())
+
+    def _readable(self) -> TrainedModel:
+        """The model, unless it predicts nothing that `predict` can write."""
+        task, own = self._trained.kind.task, self._trained.config.data.task
+        features = f"{self.folder} has data.task 'contrastive', so its model gives features and no predictions"
+        require(task != "contrastive", f"{features}; get them in Python, with p2pfl.load_run")
+        unknown = is_import_path(own) and (task == "tagging" or has_pixels(self._trained))
+        other = f"{self.folder} has data.task {own if unknown else task!r}, whose outputs this command cannot read"
+        require(not unknown and task not in ("spans", "sequences"), f"{other}; use p2pfl.load_run in Python")
+        return self._trained
+
+    def predict(self, source: str) -> Predictions:
+        trained = self._readable()
+        if self.has_pixels:
+            return pixel_predictions(source, trained)
+        if trained.kind.task == "tagging":
+            return token_predictions(source, trained)
+        if trained.kind.fields:
+            return _of_store(source, trained)
+        examples = new_examples(source, trained)
+        outputs = (outputs_by_user if self._by_user else outputs_of)(trained, examples.x[examples.whole])
+        return Predictions(examples.cells, named_outputs(outputs, trained), examples.whole, examples.notes)
+
+    def evaluate(self, asked: Scoring) -> Measured:
+        if not asked.into and self._by_user:
+            return self._evaluate_by_user(asked)
+        if asked.data:
+            trained = open_run(self.folder, self.code, self.seat)
+            return self._measured(asked, trained.config, trained.model, trained.params, _read(asked.data, trained).test)
+        config, mark = course_of(self.folder, self.code), read_mark(self.folder)
+        seat = self.seat if mark is None else mark.seat
+        setup = self._setup(config).at(seat)
+        params = read_weights(setup.model, *weights_of(self.folder, config, self.seat))
+        learner = None if seat is None else setup.learner(seat, Inline())
+        shard = setup.dataset.test if learner is None else learner.own_test or learner.validation or setup.dataset.test
+        return self._measured(asked, setup.config, setup.model, params, shard)
+
+    def _measured(self, asked: Scoring, config: Config[Any], model: Model, params: Tensor, shard: Shard) -> Measured:
+        own = config.metrics.own
+        if asked.into:
+            model = put_into(open_run(self.folder, self.code, self.seat), asked.into).model
+        check_texts(model.module, shard.dataset)
+        if asked.metrics:
+            own = MetricsSpec(tuple(asked.metrics)).own
+            check_metrics(own, shard.dataset)
+            check_language_metrics(own, config.data, model)
+        if set(own) & set(OF_ANSWERS):
+            tell_notes([f"the model answers the questions in {len(shard)} rows, which may take minutes"])
+        found = evaluate(model.initial if asked.untrained else params, model, shard, own=own)
+        return found.num_examples, found.figures
+
+    def _evaluate_by_user(self, asked: Scoring) -> Measured:
+        """Evaluate ratings, each with the model of the client that has the user."""
+        self._require_single(asked)
+        trained = self._trained
+        dataset = _read(asked.data, trained) if asked.data else self._setup(trained.config).dataset
+        x, y = dataset.batch(dataset.test_indices)
+        outputs = outputs_by_user(trained, x)
+        own = measure([*dict.fromkeys(("rmse", *trained.config.metrics.own))], outputs, y, x[:, 0])
+        return len(y), {"loss": float(trained.model.loss(outputs, y)), **own}
+
+    def export(self, formats: Collection[str]) -> dict[str, bytes]:
+        return self._network_files(open_run(self.folder, self.code, self.seat), formats)
+
+
+def _read(source: str, trained: TrainedModel) -> Dataset:
+    dataset, notes = labelled_examples(source, trained)
+    tell_notes(notes)
+    return dataset
+
+
+def _of_store(source: str, trained: TrainedModel) -> Predictions:
+    """Predict for examples that are put together for each batch. They are read as those of the run were."""
+    if trained.config.data.smiles:
+        shard, examples = new_molecules(Path(source).expanduser(), trained)
+        cells, whole, notes = examples.cells, examples.whole, examples.notes
+    else:
+        dataset, notes = stored_examples(source, trained)
+        shard = Shard(dataset, dataset.test_indices.sort().values)
+        cells, whole = {"row": shard.indices.tolist()}, np.ones(len(shard), np.bool_)
+        if (links := links_of(dataset)) is not None and links.pairs is not None:
+            cells = dict(zip(("head", "tail"), links.pairs[:, shard.indices].tolist(), strict=True))
+    outputs = outputs_for(trained.params, trained.model, shard).values
+    sentence = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
+    require(isinstance(outputs, Tensor) and len(outputs) == len(shard), f"{sentence}; use p2pfl.load_run in Python")
+    return Predictions(cells, named_outputs(trained.in_label_units(outputs), trained), whole, notes)

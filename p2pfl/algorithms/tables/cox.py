@@ -54,8 +54,8 @@ class CoxSettings(RegressionSettings):
     """`site`: each site has its own baseline hazard, and no time leaves it. `common`: all share one, and times are
     merged into intervals of at least `min_rows` events."""
     step: float = 0.0
-    """With a common baseline, times are first rounded up to multiples of this. 0: a round step that gives up to 4,096
-    cells, and at least 1 for whole times."""
+    """With a common baseline, times are first rounded up to multiples of this. 0: a round step that suits the median,
+    and at least 1 for whole times. It grows for far times."""
 
     def __post_init__(self) -> None:
         RegressionSettings.__post_init__(self)
@@ -122,8 +122,8 @@ class CoxLearner(RegressionLearner):
         if asked.stage == "census":
             self.start_steps(state)
             if self._common:
-                asked.stage = "grid"
-                asked.grid = TimeGrid.over(total.counts["octaves"], self._settings.step, whole=state.whole_times)
+                asked.stage, octaves = "grid", total.counts["octaves"]
+                asked.grid = TimeGrid.over(octaves, self._settings.step, asked.design, whole=state.whole_times)
         elif asked.stage == "grid":
             intervals = TimeIntervals.of(total.counts["times"], asked.design.min_rows, total.counts.get("shares"))
             asked.stage, asked.intervals = "step", intervals

@@ -45,8 +45,8 @@ class KaplanMeierSettings(OutcomeSettings):
     by: str = ""
     """A column whose values each get a curve. The log-rank test compares them."""
     step: float = 0.0
-    """Times are rounded up to multiples of this. 0: a round step that gives up to 4,096 cells, and at least 1 for whole
-    times."""
+    """Times are rounded up to multiples of this. 0: a round step that suits the median, and at least 1 for whole times.
+    It grows for far times."""
 
     def __post_init__(self) -> None:
         OutcomeSettings.__post_init__(self)
@@ -121,7 +121,7 @@ class KaplanMeierLearner(TableLearner):
         asked = msgspec.msgpack.decode(state, type=_CurveQuestion)
         if asked.grid is not None:
             return msgspec.json.encode(_result(asked.design, asked.grid, total.counts))
-        asked.grid = TimeGrid.over(total.counts["octaves"], self.settings.step, whole=asked.whole_times)
+        asked.grid = TimeGrid.over(total.counts["octaves"], self.settings.step, asked.design, whole=asked.whole_times)
         return asked.encoded()
 
     def check_result(self, result: bytes) -> None:

@@ -32,7 +32,7 @@ from p2pfl.data.names import listed, matches, name_key
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.learn.columns.design import Design, Feature
-from p2pfl.learn.columns.distribution import CELLS, cell_edges, even_cuts
+from p2pfl.learn.columns.distribution import even_cuts
 from p2pfl.learn.columns.persons import PERSON
 from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
@@ -266,6 +266,7 @@ class PreparedMethod:
             return _question(self._with_columns(total))
         if not isinstance(total, Total):
             take_names(known, total)
+            known.asked.octaves &= self.learner.wanted.bins > 0
             prepared.guarded &= known.asked.min_rows > 1
             if prepared.guarded and known.asked.stage != "spread":
                 raise CourseError(_UNCOUNTED)
@@ -323,8 +324,8 @@ class PreparedMethod:
             counts[column.name] = totals.counts[0]
             found[column.name] = feature = _feature(column, totals)
             if column.name in total.counts and column.name not in roles.values():
-                edges, whole = cell_edges(feature.mean, feature.deviation), not totals.counts[0][2]
-                cells, shares = cells_and_shares(total.counts, column.name)[:, :CELLS]
+                edges, whole = column.edges, not totals.counts[0][2]
+                cells, shares = cells_and_shares(total.counts, column.name)[:, : len(edges) - 1]
                 bins = self.learner.most_bins(known.persons or known.rows[0], least)
                 feature.cuts = even_cuts(cells, edges, bins, max(1, least) * PERSON, whole=whole, behind=shares)
             if column.name == roles.get("label") and column.values is not None:
@@ -345,6 +346,7 @@ class PreparedMethod:
             rows=rows,
             by_person=known.persons > 0,
             strict=prepared.strict,
+            graded=known.asked.graded,
             site_count=known.site_count,
             min_rows=least,
             complete=self.data.missing == "drop",

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from p2pfl.algorithms.tables.questions import OF_PERSONS, AskedColumn
 from p2pfl.learn.columns.description import QUANTILES, ColumnPart, ColumnStatistics, SiteFigures, SiteStatistics
-from p2pfl.learn.columns.distribution import CELLS, cell_edges, cells_of, even_bins, merged_bins, quantile, upper_edge
+from p2pfl.learn.columns.distribution import cells_of, even_bins, merged_bins, quantile, upper_edge
 from p2pfl.learn.columns.persons import PERSON, backed
 from p2pfl.learn.columns.site_table import Counts
 from p2pfl.learn.columns.small_cells import HIDDEN, Count, hidden_cells, is_small, outlying, partner_of, shown_count
@@ -76,8 +76,9 @@ def published(
         column.quantiles = [[None] * len(QUANTILES) for _ in counts]
         return column
     cells = np.stack([_with_total(each.reshape(len(counts) - 1, -1)) for each in cells])
-    _add_bins(column, asked, totals, cells, least, named)
-    _add_moments(column, asked, totals, cells[..., :CELLS], least)
+    fine, between_cuts = np.split(cells, [len(asked.edges) - 1], -1)
+    _add_bins(column, asked, totals, between_cuts if asked.cuts else fine, least, named)
+    _add_moments(column, asked, totals, fine, least)
     return column
 
 
@@ -92,8 +93,8 @@ def _filled(parts: Sequence[ColumnPart], counts: Counts, least: int) -> list[Col
 def _add_bins(
     column: ColumnStatistics, asked: AskedColumn, totals: ColumnTotals, cells: Counts, least: int, named: int
 ) -> None:
-    edges, judged = cell_edges(asked.mean or 0.0, asked.deviation), slice(1, 3) if named == 2 else slice(1)
-    counts, (fine, shares) = totals.backed(least)[:, :-1], cells[..., CELLS:] if asked.cuts else cells[..., :CELLS]
+    edges, judged = asked.edges, slice(1, 3) if named == 2 else slice(1)
+    counts, (fine, shares) = totals.backed(least)[:, :-1], cells
     starts = list(range(fine.shape[1])) if asked.cuts else even_bins(fine[0])
     starts = merged_bins(shares[judged], starts, max(1, least) * PERSON)
     if asked.cuts:
@@ -119,7 +120,7 @@ def _add_bins(
 
 def _add_moments(column: ColumnStatistics, asked: AskedColumn, totals: ColumnTotals, cells: Counts, least: int) -> None:
     """A mean is hidden if few rows decide it, and if it would give away a hidden count of a column with two values."""
-    (cells, shares), edges = cells, cell_edges(asked.mean or 0.0, asked.deviation)
+    (cells, shares), edges = cells, asked.edges
     known: list[int] = totals.backed(least)[:, -1].tolist()
     elsewhere = (shares.sum(1) - shares[range(len(cells)), cells.argmax(1)]) // PERSON
     apart: list[int] = backed(cells.sum(1) - cells.max(1), elsewhere, least).tolist()

@@ -14,21 +14,23 @@ from numpy.typing import NDArray
 from p2pfl.data.names import matches, places_of, value_key
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.description import SiteFigures, SiteStatistics
-from p2pfl.learn.columns.distribution import CELLS, cell_edges, cells_of
-from p2pfl.learn.columns.persons import Persons, backed, persons_at, persons_in, row_shares, shares_at
+from p2pfl.learn.columns.distribution import CELLS, OCTAVES, cell_edges, cells_of
+from p2pfl.learn.columns.persons import PERSON, Persons, backed, persons_at, persons_in, row_shares, shares_at
 from p2pfl.learn.columns.products import exact_products, exact_squares
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteColumn, SiteTable
 from p2pfl.learn.columns.small_cells import HIDDEN, is_small, outlying, shown_count
 from p2pfl.privacy.protocols.exact import Summand, exact_sum
 
 __all__ = [
-    "MAX_CATEGORIES", "MAX_GROUPS", "OF_PERSONS", "AskedColumn", "Enquiry", "NamedColumn", "SiteNames", "names_of",
-    "own_statistics", "selected_rows", "summand_of", "usual_values",
+    "MAX_CATEGORIES", "MAX_GROUPS", "OF_OCTAVES", "OF_PERSONS", "AskedColumn", "Enquiry", "NamedColumn", "SiteNames",
+    "names_of", "own_statistics", "selected_rows", "summand_of", "usual_values",
 ]  # fmt: skip
 
 MAX_GROUPS, MAX_CATEGORIES = 20, 200
 OF_PERSONS = "\0"
 """With data.person, a column has a second vector under this prefix, which counts persons."""
+OF_OCTAVES = "\1"
+"""The prefix of a column's shares of persons between the powers of two."""
 _Names = Annotated[list[str], Meta(max_length=MAX_CATEGORIES)]
 _Numbers = Annotated[list[float], Meta(max_length=MAX_CATEGORIES)]
 
@@ -51,6 +53,13 @@ class AskedColumn(Struct, kw_only=True):
     """For rare_cells.py: the numbers that most of its rows may have."""
     merged: bool = False
     """For rare_cells.py: whether other values count as the first category."""
+    knots: _Numbers = []
+    """Rough quantiles that get further cells, if mean and deviation do not suit it; see distribution.py."""
+
+    @property
+    def edges(self) -> Numbers:
+        """Those of its cells."""
+        return cell_edges(self.mean or 0.0, self.deviation, self.knots)
 
     def is_beyond(self, cells: Numbers) -> NDArray[np.bool_]:
         """Whether each value lies beyond the bounds."""
@@ -77,6 +86,10 @@ class Enquiry(Struct, kw_only=True):
     """Whether the rows outside these groups form one more. Otherwise they are left out."""
     paired: list[str] = []
     """The columns whose products are added."""
+    graded: bool = False
+    """Whether all sites are `graded`; see SiteNames."""
+    octaves: bool = False
+    """Whether the stage `products` also counts the values between the powers of two."""
 
     @property
     def size(self) -> int:
@@ -105,6 +118,8 @@ class SiteNames(Struct, kw_only=True):
     columns: list[NamedColumn]
     screens: bool = False
     """Whether it knows the stages of screening.py and rare_cells.py. Earlier releases do not."""
+    graded: bool = False
+    """Whether it knows cells and times that follow the quantiles, and the counts of codings.py. The same holds."""
 
 
 def names_of(
@@ -124,7 +139,7 @@ def names_of(
         else:
             values = _frequent(column.as_categories(), table.persons, least) if name in agreed else []
             columns.append(NamedColumn(name=name, kind="categories", values=values))
-    return SiteNames(min_rows=least, columns=columns, screens=True)
+    return SiteNames(min_rows=least, columns=columns, screens=True, graded=True)
 
 
 def usual_values(cells: Numbers, persons: Persons, least: int) -> list[float]:
@@ -232,7 +247,19 @@ def _products(asked: Enquiry, table: SiteTable, groups: Counts) -> Summand:
                 reals[name] += [value for matrix in sums for value in matrix[place]]
             if shares is not None:
                 counts.setdefault(OF_PERSONS, []).extend((present.T * shares[rows] @ present).astype(np.int64).flat)
+    for column in asked.measured if asked.octaves else ():
+        counts[OF_OCTAVES + column.name] = _octaves(column, table).tolist()
     return Summand(counts, reals)
+
+
+def _octaves(asked: AskedColumn, table: SiteTable) -> Counts:
+    """The shares of persons in the cells of OCTAVES. An extreme value counts as its bound."""
+    cells, size = table.columns[asked.name].cells, len(OCTAVES) - 1
+    there = ~np.isnan(cells)
+    places = cells_of(cells[there].clip(*asked.bounds or (-np.inf, np.inf)), OCTAVES)
+    if table.persons is None:
+        return np.bincount(places, minlength=size) * PERSON
+    return shares_at(table.persons[there], places, size)
 
 
 def _cells(asked: Enquiry, table: SiteTable, groups: Counts) -> Summand:
@@ -241,8 +268,8 @@ def _cells(asked: Enquiry, table: SiteTable, groups: Counts) -> Summand:
     for column in asked.measured:
         there = ~np.isnan(table.columns[column.name].cells)
         values, own = table.columns[column.name].cells[there], groups[there]
-        fine = cells_of(values, cell_edges(column.mean or 0.0, column.deviation))
-        grids = (fine, CELLS), (np.searchsorted(column.cuts, values), len(column.cuts) + 1)
+        fine = cells_of(values, edges := column.edges)
+        grids = (fine, len(edges) - 1), (np.searchsorted(column.cuts, values), len(column.cuts) + 1)
         counts[column.name] = np.hstack([_tally(asked, own, *grid) for grid in grids]).ravel()
         if table.persons is not None:
             shares = (shares_at(table.persons[there], own * size + at, asked.size * size) for at, size in grids)

@@ -17,6 +17,7 @@ from p2pfl.algorithms.tables.publishing import ColumnTotals
 from p2pfl.algorithms.tables.questions import (
     MAX_CATEGORIES,
     MAX_GROUPS,
+    OF_OCTAVES,
     OF_PERSONS,
     AskedColumn,
     Enquiry,
@@ -25,6 +26,7 @@ from p2pfl.algorithms.tables.questions import (
 )
 from p2pfl.data.names import in_order, listed, matches, value_key
 from p2pfl.errors import CourseError
+from p2pfl.learn.columns.distribution import knots_of
 from p2pfl.learn.columns.persons import PERSON
 from p2pfl.learn.columns.site_table import Counts, SiteTable
 from p2pfl.privacy.protocols.exact import Total
@@ -86,6 +88,7 @@ def take_names(
     """Unite the names of the sites' categories."""
     sites, asked = [decoded(each, SiteNames) for each in told], state.asked
     state.site_count, asked.stage = len(sites), "counts"
+    asked.graded = asked.octaves = all(site.graded for site in sites)
     if (least := max(site.min_rows for site in sites)) > max(1, asked.min_rows):
         asked.min_rows = least
         state.notes.append(f"the policy of a site raises min_rows to {least}")
@@ -173,7 +176,7 @@ def _in_groups(persons: Counts, groups: Sequence[int]) -> Counts:
 
 
 def take_products(state: KnownTotals, total: Total) -> None:
-    """Find the deviations and the correlations."""
+    """Find the deviations, the cells and the correlations."""
     asked, sums = state.asked, {}
     for column, totals in zip(asked.columns, state.totals, strict=True):
         if column.mean is not None:
@@ -183,6 +186,9 @@ def take_products(state: KnownTotals, total: Total) -> None:
             groups = zip((sum(known), *known), sums[column.name], strict=True)
             totals.moments = [_moments(count, own[:3], column.unit) for count, own in groups]
             column.mean, column.deviation = totals.moments[0]
+            if asked.octaves:
+                octaves, whole = total.counts[OF_OCTAVES + column.name] / PERSON, not any(c[2] for c in totals.counts)
+                column.knots = knots_of(octaves, column.edges, asked.min_rows, whole=whole)
     width = len(asked.paired)
     shares = total.counts.get(OF_PERSONS, np.full(asked.size * width * width, asked.min_rows * PERSON))
     shares = shares.reshape(asked.size, width, width)

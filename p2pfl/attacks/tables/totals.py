@@ -17,7 +17,6 @@ from p2pfl.algorithms.tables.tree_sites import TreeQuestion
 from p2pfl.attacks.tables.guesses import Guess, alone, near, row_of, spans_of
 from p2pfl.attacks.tables.trees import HeardLevel, HistogramReader
 from p2pfl.learn.columns.design import Design, Feature
-from p2pfl.learn.columns.distribution import CELLS, cell_edges
 from p2pfl.learn.columns.regression.estimates import Term
 from p2pfl.learn.columns.regression.newton import Curvature
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, TimeIntervals
@@ -87,9 +86,8 @@ def _described(asked: Enquiry, total: Total, by: str) -> Iterator[Guess]:
             counts = total.counts[each.name].reshape(asked.size, -1)[:, :-2]
             yield from alone(counts, (groups, spans_of(columns[each.name])[:-2]))
         elif asked.stage == "cells" and each.mean is not None:
-            counts = total.counts[each.name].reshape(asked.size, -1)[:, :CELLS]
-            edges = cell_edges(each.mean, each.deviation)[1:-1].tolist()
-            yield from alone(counts, (groups, spans_of(columns[each.name], edges)[:-1]))
+            counts = total.counts[each.name].reshape(asked.size, -1)[:, : len(each.edges) - 1]
+            yield from alone(counts, (groups, spans_of(columns[each.name], each.edges[1:-1].tolist())[:-1]))
     if asked.stage != "products" or not asked.paired:
         return
     size, units = len(asked.paired), np.array([each.unit for each in asked.measured[: len(asked.paired)]])

@@ -68,6 +68,8 @@ class Design(Struct, kw_only=True):
     """Whether `data.person` is set, so that `min_rows` counts persons."""
     strict: bool = False
     """Whether the policy of a site forbids totals of single rows."""
+    graded: bool = False
+    """Whether all sites know grids of time that follow the quantiles. Earlier releases do not."""
     site_count: int = 0
     min_rows: int = 0
     """The highest limit of the course and of the sites' policies."""

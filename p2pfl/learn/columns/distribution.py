@@ -2,11 +2,15 @@
 
 The edges lie at mean + deviation × sinh(u) / 8, for u evenly from -8 to 8. So cells are 0.0005 deviations wide near the
 mean, and grow towards the tails. A cell includes its upper edge. The outermost cells also take all values beyond them.
+
+That is too coarse if a long tail or some far values decide the deviation. Up to 4,096 more edges then divide the
+powers of two that the quantiles lie between, which an earlier sum has found.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from fractions import Fraction
 
@@ -14,16 +18,44 @@ import numpy as np
 
 from p2pfl.learn.columns.site_table import Counts, Numbers
 
-__all__ = ["CELLS", "cell_edges", "cells_of", "even_bins", "even_cuts", "merged_bins", "quantile", "upper_edge"]
+__all__ = [
+    "CELLS", "OCTAVES", "cell_edges", "cells_of", "even_bins", "even_cuts", "knots_of", "merged_bins", "quantile",
+    "upper_edge",
+]  # fmt: skip
 
 CELLS = 4096
+_POWERS = np.ldexp(1.0, np.arange(-64, 129))
+OCTAVES: Numbers = np.concatenate([-_POWERS[::-1], [0.0], _POWERS])
+"""The edges of cells that suit any column roughly: 0, and the powers of two with both signs."""
+_QUANTILES = 33
+_CROWDED = 0.01  # the share of the rows in one cell
 _BINS = 10
 _FEW = 20  # a column with values in at most so many cells gets a bin for each
 
 
-def cell_edges(mean: float, deviation: float) -> Numbers:
-    """The 4,097 edges of the cells. Rounding removes the last bits of sinh, which differ between processors."""
-    return mean + deviation * np.sinh(np.linspace(-8, 8, CELLS + 1)).astype(np.float32).astype(np.float64) / 8
+def cell_edges(mean: float, deviation: float, knots: Sequence[float] = ()) -> Numbers:
+    """The edges of the cells. Rounding removes the last bits of sinh, which differ between processors."""
+    edges = mean + deviation * np.sinh(np.linspace(-8, 8, CELLS + 1)).astype(np.float32).astype(np.float64) / 8
+    if len(knots) < 2:
+        return edges
+    parts = CELLS // (len(knots) - 1)
+    between = (np.array(knots[:-1])[:, None] + np.diff(knots)[:, None] * np.arange(parts) / parts).ravel()
+    return np.sort(np.concatenate([edges, between, knots[:1], knots[-1:], knots[-1:]]))  # the outermost ones are open
+
+
+def knots_of(octaves: Numbers, edges: Numbers, least: int, *, whole: bool) -> list[float]:
+    """Rough quantiles that have `least` persons on each side, between powers of two; none if `edges` will do.
+
+    `octaves`: the persons in each cell of OCTAVES. `whole`: whether all values are whole numbers.
+    """
+    spread = np.where(OCTAVES[1:] == 0, 0, octaves)  # no finer cell parts the zeros
+    expected = np.diff(np.interp(edges, OCTAVES[1:], np.cumsum(spread)))
+    below = np.cumsum(octaves)
+    if expected[np.diff(edges) > whole].max(initial=0) <= 1 + _CROWDED * below[-1] or below[-1] < 2 * least:
+        return []
+    cells = np.searchsorted(below, np.linspace(max(least, 0.5), below[-1] - max(least - 1, 0.5), _QUANTILES))
+    found = ((*OCTAVES[cell : cell + 2].tolist(), parts) for cell, parts in Counter(cells.tolist()).items())
+    return sorted({low + (high - low) * part / parts for low, high, parts in found for part in range(parts + 1)})
 
 
 def cells_of(values: Numbers, edges: Numbers) -> Counts:

@@ -91,6 +91,8 @@ def curve_of(name: str, counts: Counts, grid: TimeGrid, least: int, shares: Coun
             steps.append(SurvivalStep(grid.time(cells[after - 1]), size, *values[:, after - 1].tolist()))
     firsts = [int((line > 0.5 + _ROUNDING).cumprod().sum()) for line in values]
     median, low, high = (grid.time(cells[at]) if at < len(cells) and so_far[at] >= least else None for at in firsts)
+    if median is not None and values[0, firsts[0]] > 0.5 - _ROUNDING and firsts[0] + 1 < len(cells):
+        median = (median + grid.time(cells[firsts[0] + 1])) / 2  # the curve stays at one half; as in R
     censored, happened = backed(counts.sum(1), shares.sum(1) // PERSON, least).tolist()
     return SurvivalCurve(
         name=name,

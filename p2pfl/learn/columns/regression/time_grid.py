@@ -8,8 +8,10 @@ from typing import Self
 
 import numpy as np
 from msgspec import Struct
+from numpy.typing import ArrayLike
 
 from p2pfl.errors import CourseError
+from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.distribution import merged_bins
 from p2pfl.learn.columns.persons import PERSON, Persons, shares_at
 from p2pfl.learn.columns.site_table import Counts, Numbers
@@ -26,25 +28,40 @@ def octave_counts(times: Numbers) -> Counts:
     return np.bincount(np.clip(np.frexp(times[times > 0])[1] - _LOWEST, 0, _OCTAVES - 1), minlength=_OCTAVES)
 
 
+def _usual_span(octaves: Counts, least: int) -> float:
+    """The time up to which cells are equal. It follows from the median and the lowest tenth, not from far times."""
+    rows = octaves.sum()
+    low, middle = np.searchsorted(np.cumsum(octaves), [max(rows / 10, least), max(rows / 2, least)]).tolist()
+    return math.ldexp(1.0, min(low + 4, middle + 1) + _LOWEST)
+
+
 def _round_above(least: float) -> float:
     return min(step for power in range(-20, 30) for digit in "125" if (step := float(f"{digit}e{power}")) >= least)
 
 
 class TimeGrid(Struct, frozen=True):
-    """The times 0, `step`, 2 `step`, and so on."""
+    """The times 0, `step`, 2 `step`, and so on. With `parts`, the cells grow after 4,096 steps."""
 
     step: float = 1.0
     size: int = 1
+    parts: int = 0
+    """The cells for each further doubling of the time."""
 
     def __post_init__(self) -> None:
-        if not (0 < self.step < math.inf and 0 < self.size <= _MAX_CELLS + 1):
+        most = min(_MAX_CELLS, _USUAL_CELLS + 2 * _OCTAVES * self.parts) if self.parts else _MAX_CELLS
+        if not (0 < self.step < math.inf and 0 < self.size <= most + 1 and 0 <= self.parts <= _USUAL_CELLS):
             raise ValueError("the grid of times is impossible")
 
     @classmethod
-    def over(cls, octaves: Counts, step: float, *, whole: bool) -> Self:
+    def over(cls, octaves: Counts, step: float, design: Design, *, whole: bool) -> Self:
         """The grid for the total of `octave_counts`. `step`: 0 chooses a round one. Raises CourseError."""
         span = math.ldexp(1.0, int(np.flatnonzero(octaves).max(initial=0)) + _LOWEST)
-        step = step or _round_above(max(span / _USUAL_CELLS, whole))
+        usual = min(span, _usual_span(octaves, design.min_rows)) if design.graded else span
+        chosen, step = step, step or _round_above(max(usual / _USUAL_CELLS, whole))
+        if not chosen and span / step > _USUAL_CELLS:
+            doublings = (math.ceil(span / step / _USUAL_CELLS) - 1).bit_length()
+            parts = _USUAL_CELLS // 2 >> (doublings // 16).bit_length()
+            return cls(step, _USUAL_CELLS + doublings * parts + 1, parts)
         if span / step > _MAX_CELLS:
             raise CourseError(
                 f"course.step is {step:g}, which divides the times into more than {_MAX_CELLS:,} cells; raise it to "
@@ -52,13 +69,20 @@ class TimeGrid(Struct, frozen=True):
             )
         return cls(step, math.ceil(span / step) + 1)
 
+    def _steps(self, cells: ArrayLike) -> Numbers:
+        """The upper edges of cells, in steps."""
+        if not self.parts:
+            return np.asarray(cells, np.float64)
+        doublings, part = np.divmod(np.subtract(cells, _USUAL_CELLS), self.parts)
+        return np.where(doublings < 0, cells, np.ldexp(_USUAL_CELLS * (1 + part / self.parts), doublings))
+
     def cells(self, times: Numbers) -> Counts:
         """The cell of each time."""
-        return np.clip(np.ceil(times / self.step - _SLACK), 0, self.size - 1).astype(np.int64)
+        return np.searchsorted(self._steps(np.arange(self.size - 1)), times / self.step - _SLACK)
 
     def time(self, cell: int) -> float:
         """The upper edge of a cell."""
-        return float(f"{cell * self.step:.12g}")
+        return float(f"{self._steps(cell) * self.step:.12g}")
 
     def counts(self, times: Numbers, events: Numbers) -> Counts:
         """The censorings in each cell, followed by the events."""

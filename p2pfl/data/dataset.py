@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
 
+from p2pfl.data.changes import DataRecord
 from p2pfl.data.described import ColumnRead
 from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.data.on_disk import changed
@@ -121,6 +122,7 @@ class Dataset:
     row_units: RowUnits | None = None  # the rows that are held out together, unless these are persons
     split: str = "the test part of the source"  # a few words for the rows that are held out
     origin: Origin | None = None  # set by a reader, until the parts are chosen
+    record: DataRecord = field(default_factory=DataRecord)  # of a table: what was changed as it was read
     stated: int = 0  # the training records before any was left out for its content; 0: not counted
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from p2pfl.data.changes import as_other
 from p2pfl.data.dataset import Dataset, Store
 from p2pfl.data.names import columns_of, lacking, listed, matches, places_of
 from p2pfl.data.schema import DataKind, FieldKind
@@ -167,7 +168,7 @@ def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
     """The examples with the features of `kind`, and with its values in missing cells."""
     own, theirs = _columns(dataset), columns_of(kind.features, _columns(dataset))
     sources, targets = ({name: place for place, name in enumerate(each.features)} for each in (dataset, kind))
-    moves, notes = {}, []
+    moves, notes, changes = {}, [], []
     for name, mine in matches(theirs, own).items():
         if (values := own[mine]) is None:
             moves[sources[mine]] = targets[name]
@@ -177,6 +178,7 @@ def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
         moves |= {sources[f"{mine}={value}"]: targets[f"{name}={theirs}"] for value, theirs in known}
         if other := [value for value, place in places.items() if place < 0]:
             notes.append(f"column {name!r} has {listed(other)}, which counts as other")
+            changes.append(as_other(name, int((dataset.x[:, [sources[f"{mine}={each}"] for each in other]] > 0).sum())))
     order, places_ = torch.tensor(list(moves), dtype=torch.int64), torch.tensor(list(moves.values()), dtype=torch.int64)
 
     def moved(x: Tensor) -> Tensor:
@@ -184,6 +186,7 @@ def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
 
     gaps = {moves[place]: rows for place, rows in dataset.gaps.items() if place in moves}
     dataset = replace(dataset.with_inputs(moved), features=kind.features, gaps=gaps, notes=(*dataset.notes, *notes))
+    dataset = replace(dataset, record=dataset.record.plus(changes))
     for place, rows in gaps.items() if kind.fills else ():
         dataset.x[torch.from_numpy(rows), place] = kind.fills[place]
     return dataset

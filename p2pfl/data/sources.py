@@ -30,6 +30,7 @@ from p2pfl.data.arrays.from_arrays import (
 from p2pfl.data.arrays.images import class_notes, even_depth, find_parts, level_notes, read_image_folder
 from p2pfl.data.arrays.saved import is_saved, read_saved
 from p2pfl.data.arrays.streams import Given
+from p2pfl.data.changes import DataChange
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.files import find_idx, idx_classes, is_idx, read_npz
 from p2pfl.data.generated.bookings import bookings
@@ -100,6 +101,11 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
     dataset = _with_units(dataset, spec) if spec.is_apart else dataset
     choose = _by_place if isinstance(spec, SiteSpec) and spec.by_place else _with_parts
     dataset = replace(choose(dataset, spec, seed), origin=None)
+    if dataset.record.rows_used == len(dataset.y):
+        unused = len(dataset.y) - len(dataset.train_indices) - len(dataset.test_indices)
+        setting = "data.subsample" if spec.subsample < 1 else "data.min_group" if spec.min_group > 1 else ""
+        change = DataChange("rows_dropped", None, unused, "neither the training nor the test takes them", setting)
+        dataset = replace(dataset, record=dataset.record.plus([change]))
     if len(dataset.train_indices) < 2 or len(dataset.test_indices) < 1:
         mend = "give rows of more persons" if spec.person else "give more examples"
         mend = "give rows of earlier and later times" if spec.holds_latest else mend

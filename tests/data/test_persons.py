@@ -120,7 +120,8 @@ def test_spellings_of_an_id_are_one_person_and_a_row_without_one_is_not_guessed(
         read({"patient": ids})
     dataset = read({"patient": ids}, missing="fill")
     assert (len(dataset.x), dataset.train.units + dataset.test.units) == (198, 41)
-    assert any("person is missing in 2 rows" in note for note in dataset.notes)
+    dropped = [(each.column, each.count) for each in dataset.record.changes if each.kind == "rows_dropped"]
+    assert dropped == [("patient", 2)]
 
 
 @pytest.mark.parametrize(

@@ -44,6 +44,8 @@ def data_command(arguments: list[str]) -> int:
         require(options.to is None, f"--to draws classes by seat, but {config.course.name} has none; leave --to out")
         held = [[str(seat), str(len(each)), ", ".join(each.columns)] for seat, each in setup.tables.items()]
         console.print(table(f"{len(held)} sites, by seat", ["seat", "rows", "columns"], held))
+        for note in data_notes(setup):
+            console.print(f"note: {one_line(note)}", markup=False)
         return 0
     _show_columns(console, setup)
     if setup.parts:

@@ -26,6 +26,7 @@ from p2pfl.attacks.poison import check_poison
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Compute
 from p2pfl.data.arrays.from_arrays import undivided
+from p2pfl.data.changes import DataRecord
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.described import reading_notes, summary
 from p2pfl.data.graphs.linked import crossing_notes
@@ -67,8 +68,8 @@ if TYPE_CHECKING:
     from p2pfl.privacy.report import PrivacyReport
 
 __all__ = [
-    "Setup", "attack_notes", "build_topology", "compression_notes", "data_notes", "hash_figures", "prepare",
-    "privacy_notes", "scaling_figures", "topology_notes", "training_notes", "with_budgets",
+    "Setup", "attack_notes", "build_topology", "compression_notes", "data_notes", "data_record", "hash_figures",
+    "prepare", "privacy_notes", "scaling_figures", "topology_notes", "training_notes", "with_budgets",
 ]  # fmt: skip
 
 _MANY = 10  # clients; fewer gain nothing by being trained together
@@ -416,11 +417,14 @@ def data_notes(setup: Setup) -> list[str]:
     dataset, config = setup.dataset, setup.config
     if setup.algorithm.of_tables:
         unused = config.train != TrainSpec() or config.model != ModelSpec() or config.data.standardise is True
-        return [f"[train], [model] and data.standardise have no effect on {config.course.name}"] * unused
+        notes = [*dict.fromkeys(note for table in setup.tables.values() for note in table.notes)]
+        idle = [f"[train], [model] and data.standardise have no effect on {config.course.name}"] * unused
+        return [*reading_notes((), notes, standardised=True), *data_record(setup).lines(), *idle]
     scaled = bool(config.data.standardise is True or setup.parts or dataset.scaling)
     hidden = config.data.standardise is not False and hides_figures(config) and not dataset.pooled_rows
     why_not = "as the course hides what others could learn, hosts share no means of features" if hidden else ""
     read = reading_notes(dataset.columns, dataset.notes, standardised=scaled, why_not=why_not)
+    read += data_record(setup).lines()
     scales = " and ".join(what for what, by in (("features", dataset.scaling), ("labels", dataset.label_scale)) if by)
     if scales:
         pooled = (
@@ -442,6 +446,17 @@ def data_notes(setup: Setup) -> list[str]:
     read += packing_notes(setup.model.module, dataset)
     read += private_notes(setup.model, dataset.train) if config.privacy.per_example else []
     return [*summary(dataset.columns), *read, *crossing_notes(dataset, config.partition), *_output_notes(setup)]
+
+
+def data_record(setup: Setup) -> DataRecord:
+    """The changes to the tables that this process has read: those of a host, or of all sites in a simulation."""
+    if setup.parts:  # the parties have the same rows, so those of the first count
+        first, *others = (shard.dataset.record for shard in setup.shards.values())
+        more = (each for other in others for each in other.changes if each.kind != "rows_dropped")
+        return first.plus(each for each in dict.fromkeys(more) if each not in first.changes)
+    has_files = setup.config.partition.scheme == "own" or setup.variants is not None
+    datasets = [shard.dataset for shard in setup.shards.values()] if has_files else []
+    return DataRecord.total(each.record for each in setup.tables.values() or datasets or [setup.dataset])
 
 
 def _output_notes(setup: Setup) -> list[str]:

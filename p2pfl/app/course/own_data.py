@@ -24,7 +24,10 @@ from p2pfl.learn.import_path import failure, load_callable, taken
 from p2pfl.learn.live_store import read_live
 from p2pfl.learn.seeded import seeded
 
-__all__ = ["OwnDataError", "given_by", "load_examples", "load_of_seat", "names_function", "own_places", "takes_seat"]
+__all__ = [
+    "OwnDataError", "given_by", "load_examples", "load_of_seat", "names_function", "own_places", "returned_by",
+    "takes_seat",
+]  # fmt: skip
 
 _SEAT_BITS = 40  # separates the random numbers of seats with the same seed
 
@@ -95,6 +98,13 @@ def given_by(source: str, seed: int) -> Given:
     function, what = load_callable("data.source", source), f"data.source {source!r}"
     arguments = dict.fromkeys(taken(what, function, {"seed": seed}), seed)
     return Given(_called(what, function, arguments), str(Path(source)), partial(_described, function))
+
+
+def returned_by(source: str, seed: int, seat: int | None) -> Any:
+    """The result of the function that `source` names, for a seat or for all. Raises ConfigError."""
+    values = {"seed": seed} if seat is None else {"seed": seed, "seat": seat}
+    names = taken(f"data.source {source!r}", load_callable("data.source", source), values)
+    return _called_again(source, seed ^ ((seat or 0) << _SEAT_BITS), {name: values[name] for name in names})
 
 
 def _called_again(source: str, seed: int, arguments: dict[str, int]) -> Any:

@@ -11,7 +11,9 @@ import numpy as np
 import torch
 
 from p2pfl.app.course.config import Config
+from p2pfl.app.course.own_data import names_function, returned_by, takes_seat
 from p2pfl.data.dataset import Dataset
+from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.names import matches
 from p2pfl.data.partition import partition
 from p2pfl.data.specs import DataSpec, SiteSpec, is_table
@@ -44,9 +46,13 @@ def site_tables(
         require(len(files) in (0, len(holders)), f"{several}; change topology.n, or name one file for each")
         sources = zip(wanted, files or [spec.source.replace("{seat}", str(each)) for each in wanted], strict=True)
         spec = SiteSpec.of(spec)  # a site need not have the columns that the course drops
-        tables = {each: _read(replace(spec, source=own), None if data is None else data[each]) for each, own in sources}
+        tables = {
+            each: _read(replace(spec, source=own), _frame(own, config.seed, each) if data is None else data[each])
+            for each, own in sources
+        }
     else:
-        dealt = dict(zip(holders, _dealt(config, _read(spec, data), len(holders)), strict=True))
+        whole = _read(spec, _frame(spec.source, config.seed, None) if data is None else data)
+        dealt = dict(zip(holders, _dealt(config, whole, len(holders)), strict=True))
         tables = {each: dealt[each] for each in wanted}
     is_person = spec.person and spec.person == spec.group
     ids = () if spec.group == getattr(config.course, "by", "") and not is_person else (spec.group,)
@@ -55,13 +61,23 @@ def site_tables(
 
 def _is_apart(spec: DataSpec) -> bool:
     """Whether a simulation has a file for each site. A single file is divided among them."""
-    return bool(spec.files) or "{seat}" in spec.source
+    return bool(spec.files) or "{seat}" in spec.source or takes_seat(spec.source)
+
+
+def _frame(source: str, seed: int, seat: int | None) -> Any:
+    """The data frame that a function of the user returns; None if `source` is a file."""
+    if not names_function(source):
+        return None
+    kind = type(frame := returned_by(source, seed, seat)).__name__
+    require(kind == "DataFrame", f"data.source {source!r} returns a {kind}; return a data frame of pandas or polars")
+    return frame
 
 
 def _read(spec: DataSpec, frame: Any) -> SiteTable:
-    from p2pfl.data.tables.features import persons_of, read_columns, take_timeline  # noqa: PLC0415 - loads polars
+    from p2pfl.data.tables.features import persons_of, read_recorded, take_timeline  # noqa: PLC0415 - loads polars
     from p2pfl.data.tables.frames import frame_grid  # noqa: PLC0415 - as above
     from p2pfl.data.tables.seasons import calendar_columns  # noqa: PLC0415 - as above
+    from p2pfl.data.tables.warnings import category_notes  # noqa: PLC0415 - as above
 
     path = Path(spec.source).expanduser()
     if frame is None:
@@ -73,14 +89,20 @@ def _read(spec: DataSpec, frame: Any) -> SiteTable:
     whole = replace(spec, label="", labels=(), text="", tokenizer="", task="regression", missing=missing)
     if isinstance(whole, SiteSpec):
         whole = replace(whole, own=replace(whole.own, missing=""))
-    columns = read_columns(path, whole, grid=None if frame is None else frame_grid(path, frame))
+    columns, record, notes = read_recorded(path, whole, grid=None if frame is None else frame_grid(path, frame))
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
         del columns[spec.person]
     timeline, listed = take_timeline(columns, spec), calendar_columns(spec) | spec.categories
     found = {name: _column(column, listed.get(name, ())) for name, column in columns.items()}
+    for name, column in found.items():
+        if column.values is None and name != spec.group:
+            notes += columns[name].warnings(column.cells[~np.isnan(column.cells)])
+        elif column.values and name not in listed and name != spec.group:
+            notes += (*category_notes(name, column.values), *alike_notes(ColumnRead(name, "categories", column.values)))
     if spec.labels and (label := matches([spec.label], found).get(spec.label)):
         found[label] = replace(found[label].as_categories(), listed=spec.labels)
-    return SiteTable(found, persons=None if persons is None else persons.view(np.uint64), timeline=timeline)
+    keys = None if persons is None else persons.view(np.uint64)
+    return SiteTable(found, persons=keys, timeline=timeline, record=record, notes=notes)
 
 
 def _column(column: Column, listed: Sequence[str]) -> SiteColumn:

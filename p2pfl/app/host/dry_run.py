@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from p2pfl.app.course.build import Setup
+from p2pfl.app.course.build import Setup, data_notes
 from p2pfl.app.course.config import Config, config_of
 from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.references import NeedsPermission
@@ -71,7 +71,8 @@ async def review_course(enrolment: Enrolment) -> Review:
             setup = await site.read(config, seat, likeness_of(course))
             facts = replace(site.facts(setup, seat, describes=course.draft), seat=options.seat)
             more += _budget(options, setup, seat)
-            more += (Breach("data", note, binding=False) for note in setup.dataset.notes)
+            notes = data_notes(setup) if setup.tables else (*setup.dataset.notes, *setup.dataset.record.lines())
+            more += (Breach("data", note, binding=False) for note in notes)
         except ConfigError as error:
             more.append(Breach("fitting data", f"the data of this site do not fit the course: {error}"))
     return Review(terms, facts, more, _notes(enrolment, config, options.seat))

@@ -23,6 +23,7 @@ from p2pfl.app.course.build import (
     attack_notes,
     compression_notes,
     data_notes,
+    data_record,
     hash_figures,
     privacy_notes,
     scaling_figures,
@@ -340,14 +341,14 @@ class TrainerNode:
         if (spent := enrolled.setup.report()) is not None:
             found["privacy"] = asdict(spent)
             self._display.line(str(spent))
-        report_result(enrolled.kept, self._display, played, found)
+        report_result(enrolled.kept, self._display, played, found | data_record(enrolled.setup).figures())
 
     def _report(
         self, enrolled: Enrolled, played: Played, params: Tensor, verdict: dict[str, Any], **more: object
     ) -> None:
         setup = enrolled.setup
         more |= scaling_figures(setup) | device_figures(self._compute, time.perf_counter() - self._started)
-        more |= hash_figures(setup)
+        more |= hash_figures(setup) | data_record(setup).figures()
         for line in device_lines(more):
             self._display.line(line)
         if (spent := setup.report()) is not None:

@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 import orjson
 
-from p2pfl.app.course.build import Setup, hash_figures, scaling_figures
+from p2pfl.app.course.build import Setup, data_record, hash_figures, scaling_figures
 from p2pfl.app.course.config import course_hash
 from p2pfl.app.runs.method_results import result_figures
 from p2pfl.app.simulation.run import Outcome
@@ -43,5 +43,6 @@ def figures_of(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, obje
         **({"importance": orjson.loads(str(leader["importance"]))} if "importance" in leader else {}),
         **scaling_figures(setup),
         **hash_figures(setup),
+        **data_record(setup).figures(),
         **({} if (privacy := setup.report()) is None else {"privacy": asdict(privacy)}),
     }

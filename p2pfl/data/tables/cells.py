@@ -26,6 +26,7 @@ import numpy as np
 import numpy.typing as npt
 import polars as pl
 
+from p2pfl.data.changes import DataChange
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
 from p2pfl.data.names import matches, name_key
 from p2pfl.data.tables.trial_read import Format, read_on_trial, unreadable
@@ -68,6 +69,8 @@ class Grid:
     """The character between the cells of a text; empty for other files."""
     stored: Mapping[str, pl.Series] = field(default_factory=dict)
     """For columns of text from Excel: whether the file stores each cell as a number."""
+    changes: tuple[DataChange, ...] = ()
+    """The columns that are left out already, and the cells that the file itself marks as missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,9 +133,9 @@ def _typed(path: Path, content: bytes, kind: Format, wanted: Collection[str]) ->
 def grid_of(frame: pl.DataFrame, wanted: Collection[str] = ()) -> Grid:
     """The cells of a data frame. `wanted`: columns that it should have."""
     index = [name for name in frame.columns if re.fullmatch(r"__index_level_\d+__", name) and name not in wanted]
-    notes = ("it has an index of pandas, which is left out",) if index else ()
+    changes = tuple(DataChange("column_dropped", name, None, "it is the index of pandas") for name in index)
     columns = {name: plain_types(column) for name, column in frame.drop(index).to_dict().items()}
-    return Grid(columns, np.arange(1, len(frame) + 1), notes)
+    return Grid(columns, np.arange(1, len(frame) + 1), changes=changes)
 
 
 def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:
@@ -269,6 +272,7 @@ def _sniff(path: Path, content: bytes, wanted: Collection[str], names: Sequence[
             rows = list(islice(_rows(text, separator), _FIRST))
         except csv.Error:
             continue
+        rows = rows if names else _with_row_names(rows)
         widths = Counter(len(row) for _, row in rows)
         width = max(widths, key=lambda each: (widths[each], each))
         if not names and wanted and (at := _header_of(rows, wanted)) is not None:
@@ -288,6 +292,14 @@ def _sniff(path: Path, content: bytes, wanted: Collection[str], names: Sequence[
     if separator != ",":
         notes = (f"it has {_SEPARATORS.get(separator, repr(separator))} between its cells", *notes)
     return replace(layout, separator=separator, notes=notes)
+
+
+def _with_row_names(rows: list[tuple[int, list[str]]]) -> list[tuple[int, list[str]]]:
+    """Adds an empty name to a header that is one cell shorter than all rows. R writes none for its row names."""
+    (line, header), below = rows[0] if rows else (0, []), [row for _, row in rows[1:]]
+    shorter = len(header) > 1 and {len(row) for row in below} == {len(header) + 1} and any(row[-1] for row in below)
+    named = shorter and len({row[0] for row in below}) == len(below) and any(map(_is_number, below[0]))
+    return [(line, ["", *header]), *rows[1:]] if named and not _is_data(header) else rows
 
 
 def _spaced(text: str) -> list[tuple[int, list[str]]] | None:
@@ -477,8 +489,6 @@ def _grid(
         if name in columns:
             raise ConfigError(f"{path} has two columns {name!r}; rename one of them")
         columns[name] = column if _is_void(column) else _without_formula(column)
-    if "" in columns:
-        notes += ('one column has no name; if it only numbers the rows, set data.drop to [""]',)
     return Grid(columns, lines, notes, layout.nameless, layout.separator)
 
 

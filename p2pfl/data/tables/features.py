@@ -16,6 +16,7 @@ import polars as pl
 
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.saved import Arrays
+from p2pfl.data.changes import DataChange, DataRecord, as_other
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.limits import require_features
@@ -24,7 +25,7 @@ from p2pfl.data.persons import persons_by_code
 from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
 from p2pfl.data.tables.cells import Grid, read_grid, read_names
 from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
-from p2pfl.data.tables.matching import fitted
+from p2pfl.data.tables.matching import fitted, without
 from p2pfl.data.tables.numerals import Figures, figures_of, plain_figures, settle_decimals, unsure_point
 from p2pfl.data.tables.seasons import calendar_columns
 from p2pfl.data.tables.warnings import category_notes, number_notes
@@ -32,10 +33,11 @@ from p2pfl.errors import ConfigError
 
 __all__ = [
     "MISSING", "Column", "Table", "column_names", "is_of_names", "labels_of", "persons_of", "read_columns", "read_csv",
-    "read_texts", "repeated", "take_timeline",
+    "read_recorded", "read_texts", "repeated", "take_timeline", "texts_of",
 ]  # fmt: skip
 
 MISSING = ("?", "na", "n/a", "nan", "null", "none")
+_FLAG = "(?i)^(true|false|yes|no)$"
 _MENDS = "fill the cell, or set data.missing to drop or fill"
 _FEW = 10  # this many values raise no doubt, however few rows there are
 _NAMED = 40  # columns that an error message lists
@@ -74,6 +76,7 @@ class Table:
     persons: npt.NDArray[np.int64] | None = None  # (rows,)
     all_lines: npt.NDArray[np.int64] | None = None  # also those of the rows that were left out
     timeline: RowUnits | None = None
+    record: DataRecord = field(default_factory=DataRecord)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -151,10 +154,30 @@ class Column:
         """The values that occur, sorted as numbers if all are numbers, otherwise as text."""
         return tuple(in_order({class_name(cell) for cell in self.cells.unique().drop_nulls().to_list()}))
 
+    def missing_texts(self) -> DataChange:
+        """The record of the cells that have a text, but count as missing."""
+        gaps = self.raw.filter(self.cells.is_null()) if self.cells.has_nulls() else self.raw.head(0)
+        texts = gaps.drop_nulls().cast(pl.String).str.strip_chars()
+        texts = texts.filter(texts != "")
+        reason = f"the text is {listed(texts.unique().sort().to_list())}"
+        return DataChange("read_as_missing", self.name, len(texts), reason, "data.missing_values")
+
+    def warnings(self, values: npt.NDArray[np.float64]) -> tuple[str, ...]:
+        """Notes on numbers and dates that may not mean what they are read as. `values`: those that are not missing."""
+        if self.dates is not None:
+            return tuple(self.dates.notes(self.name))
+        if self.figures is None or not len(values):
+            return ()
+        unit = f"column {self.name!r} is read without its unit, {self.figures.unit!r}; all hosts must have the same"
+        return (*number_notes(self.name, self.cells, values), *[unit] * bool(self.figures.unit))
+
     def other_notes(self, codes: npt.NDArray[np.int64]) -> tuple[str, ...]:
         """A note on the values that `codes` has found no place for."""
         other = self.cells.filter(pl.Series(codes < 0)).drop_nulls().unique(maintain_order=True).to_list()
         return (f"column {self.name!r} has {listed(other)}, which counts as other",) if other else ()
+
+
+_Recorded = tuple[dict[str, Column], DataRecord, tuple[str, ...]]
 
 
 def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
@@ -166,13 +189,8 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     number that is not finite, a class that `spec.labels` does not list, and a missing column.
     """
     grid, spec = _open(path, spec, grid)
-    columns = _columns(path, grid, spec)
-    told, notes = {name: ColumnRead(name, "dropped") for name in grid.columns}, grid.notes
-    if grid.separator == ";" and not spec.decimal:
-        notes += _point_note(columns)
-    if gone := len(grid.lines) - len(next(iter(columns.values())).lines):
-        what = "a cell" if spec.missing == "drop" else "the label or the person" if spec.person else "the label"
-        notes += (f"{what} is missing in {gone} rows; they are left out",)
+    columns, record, notes = _recorded(path, grid, spec)
+    told = {name: ColumnRead(name, "dropped") for name in (*grid.columns, *_dropped(grid))}
     every = grid.lines
     del grid  # frees the memory of each column once it is encoded
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
@@ -197,6 +215,8 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
         encoded.append(_encode(column, spec, persons))
         told[name] = encoded[-1].told
         notes += encoded[-1].notes
+        filled = DataChange("filled", name, told[name].missing, "the value is missing", "data.missing")
+        record = record.plus([filled, *encoded[-1].changes])
     require_features(path, len(lines), sum(len(each.features) for each in encoded))
     x = _side_by_side(encoded, len(lines))
     y, classes = (np.zeros(len(lines), np.float32), ()) if label is None else labels_of(label, spec)
@@ -208,9 +228,12 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     features = tuple(feature for each in encoded for feature in each.features)
     starts = accumulate((len(each.features) for each in encoded), initial=0)
     gaps = {start: each.gaps for start, each in zip(starts, encoded, strict=False) if each.gaps is not None}
-    return Table(
-        x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons, every, timeline
-    )
+    table = Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons)
+    return replace(table, all_lines=every, timeline=timeline, record=record)
+
+
+def _dropped(grid: Grid) -> list[str]:
+    return [each.column for each in grid.changes if each.kind == "column_dropped" and each.column is not None]
 
 
 def persons_of(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.int64] | None:
@@ -267,7 +290,11 @@ def read_texts(path: Path, spec: DataSpec, grid: Grid | None = None) -> Arrays:
 
     `grid` is that of `read_csv`. Raises the same errors as `read_csv`.
     """
-    columns = _columns(path, *_open(path, spec, grid))
+    return texts_of(read_recorded(path, spec, grid)[0], spec)
+
+
+def texts_of(columns: Mapping[str, Column], spec: DataSpec) -> Arrays:
+    """The result of `read_texts`, from columns that are read already."""
     if spec.missing != "fill":
         columns[spec.text].require()
     texts = np.array(columns[spec.text].cells.fill_null("").to_list(), object)  # str_ would pad all to the longest
@@ -289,7 +316,24 @@ def read_columns(path: Path, spec: DataSpec, header: Sequence[str] = (), grid: G
     `header`: the names, for a file without a header; `grid`: see `read_csv`. Raises ConfigError for a row of the wrong
     length, for a missing column that `spec` names, and if no row is left.
     """
-    return _columns(path, *_open(path, replace(spec, names=tuple(header) or spec.names), grid))
+    return _columns(path, *_open(path, replace(spec, names=tuple(header) or spec.names), grid))[0]
+
+
+def read_recorded(path: Path, spec: DataSpec, grid: Grid | None = None) -> _Recorded:
+    """The columns to learn from, the record of changes, and the reader's guesses. See `read_columns`."""
+    return _recorded(path, *_open(path, spec, grid))
+
+
+def _recorded(path: Path, grid: Grid, spec: DataSpec) -> _Recorded:
+    """Also leaves out the row names that R and pandas write, unless the course has a use for them."""
+    first = next(iter(grid.columns), None)
+    free = first == "" and "" not in (*spec.drop, *spec.categories) and _is_categorical("", spec) is None
+    if free and grid.columns[""].is_unique().all():
+        grid = without(grid, [""], "it has the row names of R or pandas")
+    columns, record = _columns(path, grid, spec)
+    notes = grid.notes + (_point_note(columns) if grid.separator == ";" and not spec.decimal else ())
+    unnamed = 'one column has no name; if it only numbers the rows, set data.drop to [""]'
+    return columns, record, notes + (unnamed,) * ("" in columns)
 
 
 def _open(path: Path, spec: DataSpec, grid: Grid | None = None) -> tuple[Grid, DataSpec]:
@@ -330,7 +374,7 @@ def _wanted(spec: DataSpec) -> list[tuple[str, str]]:
     return [(setting, name) for setting, name in (*used, ("data.text", spec.text), *named) if name]
 
 
-def _columns(path: Path, grid: Grid, spec: DataSpec) -> dict[str, Column]:
+def _columns(path: Path, grid: Grid, spec: DataSpec) -> tuple[dict[str, Column], DataRecord]:
     for setting, name in _wanted(spec):
         if name not in grid.columns:
             there = ", ".join(list(grid.columns)[:_NAMED])
@@ -346,10 +390,17 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> dict[str, Column]:
     left_out = set(spec.drop) - {person, spec.timeline or None}
     kept = [name for name in grid.columns if (name in used if spec.text_column else name not in left_out)]
     columns = {name: _column(path, name, grid, spec) for name in kept}
+    why = ("the course does not use it", "data.drop")
+    why = ("the model takes one column", "data.text" if spec.text else "data.smiles") if spec.text_column else why
+    changes = [*without(grid, [name for name in grid.columns if name not in columns], *why).changes]
+    changes += (column.missing_texts() for column in columns.values())
     needed = [column for name, column in columns.items() if spec.missing == "drop" or name in (spec.label, person)]
     if spec.missing != "refuse" and needed:  # neither a label nor a person can be filled
         whole = pl.Series([True]).new_from_index(0, len(grid.lines))
         for column in needed:
+            count = int((whole & column.cells.is_null()).sum())
+            setting = "" if column.name in (spec.label, person) else "data.missing"
+            changes.append(DataChange("rows_dropped", column.name, count, "the value is missing", setting))
             whole &= column.cells.is_not_null()
         if not whole.all():
             columns = {name: column.filter(whole) for name, column in columns.items()}
@@ -358,7 +409,8 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> dict[str, Column]:
     figures = {name: column.figures for name, column in columns.items() if column.figures is not None}
     settled = settle_decimals(figures, spec.decimal)
     dates = settle_orders({name: each.dates for name, each in columns.items() if each.dates is not None}, spec.dates)
-    return {name: replace(each, figures=settled.get(name), dates=dates.get(name)) for name, each in columns.items()}
+    columns = {name: replace(each, figures=settled.get(name), dates=dates.get(name)) for name, each in columns.items()}
+    return columns, DataRecord(len(grid.lines)).plus(changes)
 
 
 def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
@@ -385,6 +437,9 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
         return Column(path, name, dates.cells, grid.lines, None, raw, dates)
     if figures is not None and figures.cells.null_count() > cells.null_count():
         cells = cells.set(figures.cells.is_null(), None)
+    elif figures is None and not spec.missing_values and cells.null_count() > raw.null_count():
+        is_flag = cells.str.contains(_FLAG).all()
+        cells = cells if is_flag else _cells(raw, spec, ["none"])  # a level, as in None, Mild, Severe
     return Column(path, name, cells, grid.lines, None if named else figures, raw)
 
 
@@ -470,6 +525,7 @@ class _Encoded:
     told: ColumnRead
     notes: tuple[str, ...] = ()
     gaps: npt.NDArray[np.bool] | None = None  # the rows of a column of numbers that are filled
+    changes: tuple[DataChange, ...] = ()
 
 
 def _side_by_side(encoded: Sequence[_Encoded], rows: int) -> npt.NDArray[np.float32]:
@@ -504,8 +560,9 @@ def _one_hot(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | No
         raise column.error(len(column.cells) - 1, f"is {column.cells[-1]!r}, which looks like a total", mend)
     codes = column.codes(names)
     notes = tuple(category_notes(name, names)) if free else column.other_notes(codes)
+    merged = (as_other(name, int((codes < 0).sum()) - gaps),)
     told = ColumnRead(name, "categories", names, gaps, rows=tuple(persons_by_code(codes, len(names), persons)))
-    return _Encoded(tuple(f"{name}={each}" for each in names), codes, told, notes)
+    return _Encoded(tuple(f"{name}={each}" for each in names), codes, told, notes, changes=merged)
 
 
 def _encode(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | None) -> _Encoded:
@@ -527,14 +584,7 @@ def _encode(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | Non
     values = np.where(missing, there.mean(), values) if gaps else values
     if column.dates is not None:
         told = replace(told, values=(as_date(there.min()), as_date(there.max())), date=True)
-        return _Encoded(
-            (name,), values.astype(np.float32), told, tuple(column.dates.notes(name)), missing if gaps else None
-        )
-    assert column.figures is not None
-    notes = tuple(number_notes(name, column.cells, there))
-    if unit := column.figures.unit:
-        notes += (f"column {name!r} is read without its unit, {unit!r}; all hosts must have the same",)
-    return _Encoded((name,), values.astype(np.float32), told, notes, missing if gaps else None)
+    return _Encoded((name,), values.astype(np.float32), told, column.warnings(there), missing if gaps else None)
 
 
 def _is_total(cells: pl.Series) -> bool:

@@ -15,7 +15,7 @@ from p2pfl.data.arrays.from_arrays import of_arrays, undivided
 from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, grid_of
-from p2pfl.data.tables.features import read_csv, read_texts
+from p2pfl.data.tables.features import read_csv, read_recorded, texts_of
 from p2pfl.data.tables.smiles import read_molecules
 from p2pfl.errors import ConfigError, require
 
@@ -31,8 +31,9 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
     if spec.smiles:
         return read_molecules(path, spec, grid, train)
     if spec.text:
-        texts = read_texts(path, spec, grid)
-        dataset = of_arrays(path, texts.members, spec, texts.classes)
+        columns, record, _ = read_recorded(path, spec, grid)
+        texts = texts_of(columns, spec)
+        dataset = replace(of_arrays(path, texts.members, spec, texts.classes), record=record)
         by_row = spec.person and dataset.persons is None  # a text for a language model may have become several rows
         return replace(dataset, persons=torch.from_numpy(texts.members["persons"])) if by_row else dataset
     table = read_csv(path, spec, grid)
@@ -49,7 +50,7 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
         places = torch.from_numpy(every.searchsorted(table.lines))
         dataset = replace(dataset, origin=Origin(places, len(every), train or len(every)))
     dates = tuple(column.name for column in table.columns if column.date)
-    return replace(dataset, columns=table.columns, notes=table.notes, gaps=table.gaps, dates=dates)
+    return replace(dataset, columns=table.columns, notes=table.notes, gaps=table.gaps, dates=dates, record=table.record)
 
 
 def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:

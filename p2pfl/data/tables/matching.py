@@ -6,13 +6,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from p2pfl.data.changes import DataChange
 from p2pfl.data.names import columns_of, lacking, listed, matches
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.cells import Grid
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["fitted", "renamed"]
+__all__ = ["fitted", "renamed", "without"]
 
 
 def renamed(grid: Grid, wanted: Collection[str], names: Mapping[str, str]) -> Grid:
@@ -25,6 +26,13 @@ def renamed(grid: Grid, wanted: Collection[str], names: Mapping[str, str]) -> Gr
     kept = {name: new.get(name, name) for name in grid.columns if name in new or name not in given}
     stored = {kept[name]: cells for name, cells in grid.stored.items() if name in kept}
     return replace(grid, columns={kept[name]: grid.columns[name] for name in kept}, stored=stored)
+
+
+def without(grid: Grid, names: Collection[str], reason: str, setting: str = "") -> Grid:
+    """The table without some columns, and with a record of that."""
+    changes = {name: DataChange("column_dropped", name, None, reason, setting) for name in names}
+    columns = {name: cells for name, cells in grid.columns.items() if name not in changes}
+    return replace(grid, columns=columns, changes=(*grid.changes, *changes.values()))
 
 
 def fitted(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
@@ -41,7 +49,7 @@ def fitted(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
     odd = listed([name for name in spec.own.drop if name not in found])
     require(not odd, f"--data.drop has {odd}, but {path} has no such column; it has {listed(list(grid.columns))}")
     barred = set(found.values())
-    grid = replace(grid, columns={name: cells for name, cells in grid.columns.items() if name not in barred})
+    grid = without(grid, list(found.values()), "this site allows no use", "--data.drop or the policy")
     grid = with_calendar(path, grid, spec)
     used = columns_of(spec.features, [*grid.columns, *spec.own.names])
     grid = renamed(grid, [*named, *used, *spec.drop, *spec.categories], spec.own.names)
@@ -53,8 +61,7 @@ def fitted(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
     unused = [name for name in grid.columns if name not in known]
     if any(name not in grid.columns for name in named) or not any(name in grid.columns for name in used):
         raise ConfigError(lacking(str(path), [name for name in (*named, *used) if name not in grid.columns], unused))
-    if unused:
-        grid = replace(grid, notes=(*grid.notes, f"the course does not use {listed(unused)}, so it stays here"))
+    grid = without(grid, unused, "the course has no such column")
     categories = {name: values for name, values in spec.categories.items() if name in grid.columns}
     kinds = {name: bool(values) for name, values in used.items()}
-    return grid, replace(spec, drop=(*dropped, *unused), categories=categories, categorical=kinds)
+    return grid, replace(spec, drop=dropped, categories=categories, categorical=kinds)

@@ -12,12 +12,13 @@ import polars as pl
 import torch
 
 from p2pfl.data.arrays.from_arrays import undivided
+from p2pfl.data.changes import DataChange
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.described import ColumnRead
 from p2pfl.data.graphs.molecules import Molecules, parse_smiles
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid
-from p2pfl.data.tables.features import Column, labels_of, persons_of, read_columns
+from p2pfl.data.tables.features import Column, labels_of, persons_of, read_columns, read_recorded
 from p2pfl.errors import require
 
 __all__ = ["read_molecules", "read_unlabelled"]
@@ -31,12 +32,14 @@ def read_molecules(path: Path, spec: DataSpec, grid: Grid | None = None, train: 
     Unless `spec.missing` is `refuse`, rows without a readable molecule or without a label are left out. Raises
     ConfigError with line and column, as `read_csv` does.
     """
-    columns = read_columns(path, _keeping_all(spec), grid=grid)
-    molecules, notes = _parsed(columns[spec.smiles], spec.missing, "are left out")
+    columns, record, _ = read_recorded(path, _keeping_all(spec), grid)
+    molecules, _ = _parsed(columns[spec.smiles], spec.missing)
     known = _known(columns, spec)
     what = "the label, the group or the person" if spec.person else "the label or the group"
-    notes += () if known.all() else (f"{what} is missing in {(~known).sum()} rows; they are left out",)
     kept = molecules.readable & known
+    why = f"RDKit reads no molecule, first in line {columns[spec.smiles].lines[molecules.readable.argmin()]}"
+    unread = DataChange("rows_dropped", spec.smiles, int((~molecules.readable).sum()), why)
+    unknown = DataChange("rows_dropped", None, int((molecules.readable & ~known).sum()), f"{what} is missing")
     require(bool(kept.any()), f"{path} has no row with a molecule and a label; check data.smiles and data.label")
     columns = {name: column.filter(pl.Series(kept)) for name, column in columns.items()}
     numbers = np.flatnonzero(known[molecules.readable])
@@ -56,13 +59,14 @@ def read_molecules(path: Path, spec: DataSpec, grid: Grid | None = None, train: 
         dataset = replace(dataset, train_indices=rows[:size], test_indices=rows[size:])
     scaffolds = torch.from_numpy(np.unique(np.array(molecules.scaffolds, object), return_inverse=True)[1][numbers])
     task = "multilabel" if _has_flags(spec) else ""
-    return replace(dataset, store=molecules.graphs, scaffolds=scaffolds, task=task, columns=tuple(told), notes=notes)
+    dataset = replace(dataset, record=record.plus([unread, unknown]))
+    return replace(dataset, store=molecules.graphs, scaffolds=scaffolds, task=task, columns=tuple(told))
 
 
 def read_unlabelled(path: Path, spec: DataSpec, grid: Grid) -> tuple[Molecules, tuple[str, ...]]:
     """The molecules of a table that needs no label, and notes for the user."""
     alone = replace(_keeping_all(spec), label=spec.smiles, labels=(), targets=(), group="", person="")
-    return _parsed(read_columns(path, alone, grid=grid)[spec.smiles], spec.missing, "get no prediction")
+    return _parsed(read_columns(path, alone, grid=grid)[spec.smiles], spec.missing)
 
 
 def _keeping_all(spec: DataSpec) -> DataSpec:
@@ -70,7 +74,7 @@ def _keeping_all(spec: DataSpec) -> DataSpec:
     return replace(spec, missing="refuse", drop=())
 
 
-def _parsed(column: Column, missing: str, fate: str) -> tuple[Molecules, tuple[str, ...]]:
+def _parsed(column: Column, missing: str) -> tuple[Molecules, tuple[str, ...]]:
     molecules = parse_smiles(column.cells.to_list())
     if molecules.readable.all():
         return molecules, ()
@@ -80,7 +84,7 @@ def _parsed(column: Column, missing: str, fate: str) -> tuple[Molecules, tuple[s
         mend = "correct the cell, or set data.missing to drop"
         raise column.error(row, f"is {text!r}, which is no molecule that RDKit can read", mend)
     count, first = (~molecules.readable).sum(), column.lines[row]
-    return molecules, (f"{count} rows have no readable molecule, the first in line {first}; they {fate}",)
+    return molecules, (f"{count} rows have no readable molecule, the first in line {first}; they get no prediction",)
 
 
 def _has_flags(spec: DataSpec) -> bool:

@@ -93,7 +93,8 @@ def with_gaps(table: Dataset) -> Dataset:
     x = table.x.clone() if table.gaps else table.x
     for place, rows in table.gaps.items():
         x[torch.from_numpy(rows), place] = torch.nan
-    return replace(table, x=x)
+    kept = tuple(each for each in table.record.changes if each.kind != "filled")
+    return replace(table, x=x, record=replace(table.record, changes=kept))
 
 
 def _column(feature: str) -> str:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.data.changes import DataRecord
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import matches, places_of
 from p2pfl.errors import CourseError
@@ -68,6 +69,10 @@ class SiteTable:
     """While the site answers: whether its policy forbids totals with fewer rows than that, even for whoever adds."""
     persons: NDArray[np.uint64] | None = None
     """With data.person: a key for the person of each row, which follows from the id alone. No method reads the ids."""
+    record: DataRecord = field(default_factory=DataRecord, kw_only=True)
+    """The reader's changes to the file that these rows come from. No method reads them."""
+    notes: tuple[str, ...] = field(default=(), kw_only=True)
+    """The reader's guesses and warnings, for the user of this host."""
     timeline: RowUnits | None = None
     """The time of each row, if the latest are held out."""
 

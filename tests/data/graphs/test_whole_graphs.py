@@ -142,7 +142,8 @@ def test_unreadable_molecules_follow_data_missing(tmp_path, capfd, text):
     with pytest.raises(ConfigError, match="line 22, column 'smiles'"):
         smiles(source)
     dataset = smiles(source, missing="drop")
-    assert len(dataset.y) == 21 and len(dataset.notes) == 2 and not capfd.readouterr().err
+    assert len(dataset.y) == dataset.record.rows_used == 21 and not capfd.readouterr().err
+    assert [each.count for each in dataset.record.changes if each.kind == "rows_dropped"] == [1, 1]
     assert len(dataset.train.batch(torch.tensor([20])).inputs["x"]) == 6
 
 

@@ -168,8 +168,8 @@ def test_one_name_has_one_spelling(tmp_path: Path) -> None:
 
 def test_users_say_what_is_missing(tmp_path: Path) -> None:
     table = "drinks,label\nNone,1\nBeer,0\nx,1\n"
-    with pytest.raises(ConfigError, match=r"is 'None', which counts as missing; .*data.missing_values"):
-        read(tmp_path, table)
+    with pytest.raises(ConfigError, match=r"is 'NULL', which counts as missing; .*data.missing_values"):
+        read(tmp_path, table.replace("None", "NULL"))
     assert read(tmp_path, table, missing_values=("X",), missing="fill").features == ("drinks=Beer", "drinks=None")
 
 

@@ -87,7 +87,9 @@ async def test_hosts_print_one_line_per_round(tmp_path: Path, capsys: pytest.Cap
     assert not REPR.search(text)
     assert hub.node.id[:10] not in text and client.node.id[:10] not in text
     assert {"seat 0 joined", "seat 1 joined"} < set(lines)
-    assert [sum(f"round {round} " in line for line in lines) for round in (1, 2, 3)] == [2, 2, 2]
+    assert [sum(f"round {round} " in line for line in lines) for round in (1, 2, 3)] == [1, 1, 1], (
+        "only the hub has metrics"
+    )
     assert "gone" not in text and "left" not in text
     assert starts(lines[-3:]) == END[1:] and starts(lines).count("result:") == 1
     log = (tmp_path / "hub/runs/run/log.txt").read_text()

@@ -191,7 +191,7 @@ async def test_clients_do_not_wait_for_a_server_whose_settings_turn_out_wrong(tm
 async def test_an_interrupted_client_says_goodbye_even_in_the_midst_of_training(tmp_path: Path) -> None:
     course = written(tmp_path, BUSY)
     async with AsyncExitStack() as kept:
-        hub = await kept.enter_async_context(node(tmp_path / "hub", "--course", str(course), "--listen", ":0"))
+        hub = await kept.enter_async_context(node(tmp_path / "hub", "--course", str(course), "--listen", ":0", "-v"))
         address = await hub.address()
         polite, hasty = [
             await kept.enter_async_context(node(tmp_path / name, "--peers", address)) for name in ("polite", "hasty")

@@ -50,6 +50,7 @@ from p2pfl.app.terminal.console import Display, spread_table, table
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
+from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import command_line, counted, measured, measured_by_group
 from p2pfl.app.verdict.judge import Judge
 from p2pfl.compute.job import Compute
@@ -191,7 +192,7 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
                 setup,
                 compute,
                 lambda done: _show_round(display, folder, done, setup, missing),
-                _told(display, folder, losses, missing),
+                _told(display, folder, losses, missing, of_tables=bool(setup.tables)),
                 start,
                 lambda reached: reached.save(folder.path),
                 learned=ModelKeeper(folder, setup.layout, options.keep_every).keep if options.keep_every else None,
@@ -395,7 +396,8 @@ def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup, 
     folder.metrics(**asdict(done))
     display.row("round", **asdict(done))
     shown = measured(done.metrics)
-    display.progress(f"round {done.round:4d}  {done.virtual_seconds:10.2f} s  {done.bytes / 1e6:9.2f} MB  {shown}")
+    if not setup.tables or display.verbose:  # the rounds of a method on tables have no metrics
+        display.progress(f"round {done.round:4d}  {done.virtual_seconds:10.2f} s  {done.bytes / 1e6:9.2f} MB  {shown}")
     for line in measured_by_group(done.metrics) if setup.variants is not None else ():
         display.progress(f"  of {line}")
     display.step(done.round, f"round {done.round}  {measured(done.metrics, 2)}")
@@ -403,7 +405,9 @@ def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup, 
         display.line(warning)
 
 
-def _told(display: Display, folder: RunFolder, losses: LossHistory, missing: MissingLines) -> Observer:
+def _told(
+    display: Display, folder: RunFolder, losses: LossHistory, missing: MissingLines, *, of_tables: bool
+) -> Observer:
     """Log and print events. `losses` gets them too."""
     distortions: Counter[str] = Counter()  # by setting
 
@@ -412,7 +416,8 @@ def _told(display: Display, folder: RunFolder, losses: LossHistory, missing: Mis
             folder.log(f"{seconds:.6f} {event}")
             display.line(f"{seconds:.2f} s  {event}")
             return
-        folder.log(f"{seconds:.6f} seat {seat}: {event}")
+        if not only_counts_round(event, of_tables=of_tables) or display.verbose:
+            folder.log(f"{seconds:.6f} seat {seat}: {event}")
         if isinstance(event, ClientsEvaluated):
             folder.clients(event.round, event.clients)
         losses.notice(event)

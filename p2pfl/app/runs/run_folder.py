@@ -5,7 +5,7 @@ runs/fedavg-1a2b3c-20260102-030405/
     course.seal          only for a course with code: proves that this user has started the course; see seal.py
     metrics.jsonl        one object per round
     clients.jsonl        one object per client and evaluation, if `metrics.clients` has `each`
-    log.txt              one line per event
+    log.txt              one line per event, except those that only count a round
     status.json, sent.jsonl    hosts and `simulate --live`: the latest status, and what has left; see app/status
     checkpoint.safetensors    simulation only: the last checkpoint, from which `--resume` continues
     run.json, run-copy.json    host only: name of the run, node and seat; the same command resumes the run until its end

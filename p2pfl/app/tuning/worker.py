@@ -22,9 +22,11 @@ from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.report import figures_of
 from p2pfl.app.simulation.run import simulate
+from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.compute.daemons import spawning
 from p2pfl.compute.forked import settle
 from p2pfl.errors import P2pflError
+from p2pfl.node.events import Event
 from p2pfl.sim.report import Round
 
 __all__ = ["Answer", "TrialFailed", "TrialJob", "TrialPlayed", "TrialWorker", "play"]
@@ -78,10 +80,14 @@ def play(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
             folder.metrics(**asdict(done))
             ended(done)
 
+        def log(seconds: float, seat: int, event: Event) -> None:
+            if not only_counts_round(event, of_tables=bool(setup.tables)):
+                folder.log(f"{seconds:.6f} seat {seat}: {event}")
+
         outcome = simulate(
             setup,
             ended=tell,
-            told=lambda seconds, seat, event: folder.log(f"{seconds:.6f} seat {seat}: {event}"),
+            told=log,
             start=start,
             saved=lambda reached: reached.save(path),
             until=task.rounds,

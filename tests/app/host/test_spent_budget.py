@@ -73,7 +73,7 @@ async def test_a_site_that_runs_out_says_so_once_and_counts_its_rounds(
     async with asyncio.timeout(120), asyncio.TaskGroup() as group:
         group.create_task(hub.run())
         await until(lambda: hub.node.seat is not None)
-        await host("a", "--peers", hub.node.addresses[0], "--example-epsilon-max", "1.8").run()
+        await host("a", "--peers", hub.node.addresses[0], "--example-epsilon-max", "1.8", "--verbose").run()
     out = capsys.readouterr().out
     assert (out.count("stops training"), out.count("trained in"), out.count("training for round 6")) == (1, 1, 0)
     assert "trained in 2 of 6 rounds" in out

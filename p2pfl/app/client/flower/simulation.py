@@ -14,6 +14,7 @@ from p2pfl.app.client.flower.project import Setting
 from p2pfl.app.client.flower.roles import AppClient, AppServer
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import measured, round_of
 from p2pfl.compute.daemons import Daemons
 from p2pfl.link.base import LinkLimits
@@ -79,7 +80,8 @@ class _Recording:
     metrics: dict[str, float] = field(default_factory=dict)
 
     def push(self, event: Event) -> None:
-        self.folder.log(str(event))
+        if not only_counts_round(event):
+            self.folder.log(str(event))
         if isinstance(event, Trouble):
             self.display.line(str(event))
         elif isinstance(event, RoundEnded):

@@ -1,4 +1,4 @@
-"""Tells people what happens at a node: a few calm lines by default, and every event with -v and in log.txt."""
+"""Tells people what happens at a node: a few calm lines by default, more in log.txt, and every event with -v."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from contextlib import asynccontextmanager, suppress
 from p2pfl.app.host.service.logs import Patience
 from p2pfl.app.status.turnover import NeighbourNews
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.terminal.words import measured, round_of
+from p2pfl.app.terminal.round_counts import only_counts_round
+from p2pfl.app.terminal.words import measured, round_of, span
 from p2pfl.errors import LinkClosed, NotAdmitted
 from p2pfl.node import events
 from p2pfl.node.introductions import PeerRouted
@@ -47,10 +48,12 @@ class Narrator:
         rounds: Callable[[], int],
         endless: Callable[[], bool] = lambda: False,
         stored: Collection[str] = (),
+        of_tables: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._endless, self._stored = endless, stored
+        self._endless, self._stored, self._of_tables = endless, stored, of_tables
         self._unreached: set[str] = set()  # stored addresses that were reported
         self._printed = -math.inf  # the time of the last line of a round, on the loop's clock
+        self._began: float | None = None  # that of the first round
         self._node, self._display, self._rounds = node, display, rounds
         self._patience = Patience()
         self._nameless: list[str] = []  # peers that have joined, and have neither a name nor a seat yet
@@ -67,7 +70,8 @@ class Narrator:
         if self._spent and isinstance(event, events.RoundAsked):
             self._active = time.monotonic()
             return
-        display.log(line)
+        if not (is_bare := only_counts_round(event, of_tables=self._of_tables())) or display.verbose:
+            display.log(line)
         if isinstance(event, (events.Trouble, events.Waiting)) and not self._over:
             self._tell_goodbyes()
         if not self._patience.tells(event):
@@ -76,7 +80,7 @@ class Narrator:
             display.line(line)
         elif not (self._is_busy(event) or self._is_upkeep(event) or self._is_repeated(event)):
             self._greet()
-            self._tell(event)
+            self._tell(event, is_bare=is_bare)
 
     def finish(self) -> None:
         """Called by the node after its last event."""
@@ -133,7 +137,7 @@ class Narrator:
         self._unreached.add(event.address)
         return told
 
-    def _tell(self, event: events.Event) -> None:
+    def _tell(self, event: events.Event, *, is_bare: bool) -> None:
         members = self._node.members
         match event:
             case events.PeerJoined(peer):
@@ -147,7 +151,7 @@ class Narrator:
                 self._goodbyes.append(f"{called(peer, members) or peer[:10]} has left")
             case events.RoundEnded(round, participants, metrics):
                 self._ended = round
-                self._round(round, "", metrics, f"round {round} ended with {participants}")  # scripts wait for it
+                self._round(round, "", metrics, "" if is_bare else f"round {round} ended with {participants}")
             case events.RoundAsked(round) if self._ended != round - 1:  # else the end of the round gives its line
                 self._round(round, "training for ", {})
             case QuestionAnswered(round):
@@ -159,12 +163,15 @@ class Narrator:
                 self._display.line(without_ids(event, members))
 
     def _round(self, round: int, verb: str, metrics: dict[str, float], line: str = "") -> None:
+        """Show a round. Without a `line`, it gets one only after a long silence."""
         total, self._active = self._rounds(), time.monotonic()
         if verb or round < total or not total:
             self._tell_goodbyes()
-        line = line or f"{verb}round {round_of(round, total)}"
         now = asyncio.get_running_loop().time()
-        if now >= self._printed + _LINE_SECONDS or not self._endless():
+        began = self._began = now if self._began is None else self._began
+        if not line and now >= max(began, self._printed) + _QUIET_SECONDS:
+            line = f"{verb}round {round_of(round, total)}, after {span(now - began)}"
+        if line and (now >= self._printed + _LINE_SECONDS or not self._endless()):
             self._printed = now
             self._display.progress(f"{line}  {measured(metrics)}".rstrip())
         self._display.step(round, f"{verb}round {round}  {measured(metrics, 2)}".rstrip(), total)

@@ -91,7 +91,7 @@ class ProcessOptions(IdentityOptions):
     json: bool = False
     """One JSON object per line on stdout instead of text."""
     verbose: bool = field(default=False, kw_only=True)
-    """Print every event, with peer ids. The run's log.txt always has them."""
+    """Print every event, with peer ids. The run's log.txt always has those that do more than count a round."""
     logs: Annotated[LogOptions, tyro.conf.arg(name="")] = field(default_factory=LogOptions)
     monitor: Annotated[MonitorOptions, tyro.conf.arg(name="")] = field(default_factory=MonitorOptions)
     loop: Literal["uvloop", "asyncio"] = "uvloop"
@@ -191,7 +191,14 @@ class NodeProcess:
         """Run the node during the block. Raises PeersLost in the block after too long without any peer."""
         with self._held, self.display, showing_long_rounds(self.display), self.node.events() as events:
             stored = self._remembered.keys() - set(self._options.peers)
-            narrator = Narrator(self.node, self.display, lambda: self.board.tracker.facts.rounds, self._endless, stored)
+            narrator = Narrator(
+                self.node,
+                self.display,
+                lambda: self.board.tracker.facts.rounds,
+                self._endless,
+                stored,
+                lambda: self.board.tracker.facts.of_tables,
+            )
             self.node.observe(narrator)
             watching = asyncio.create_task(self._watch(events))
             try:

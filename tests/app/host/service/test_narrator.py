@@ -1,4 +1,4 @@
-"""The narrator prints one line per round, names instead of ids, and every loss in the middle of a run."""
+"""The narrator prints one line per round with news, names instead of ids, and every loss in the middle of a run."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ ID = "abcdefghijklmnop"
 
 @asynccontextmanager
 async def linked(
-    name: str = "", *, verbose: bool = False, endless: bool = False
+    name: str = "", *, verbose: bool = False, endless: bool = False, of_tables: bool = False
 ) -> AsyncIterator[tuple[Node, Node, list[str]]]:
     """A narrated node in a course of three rounds, its peer in seat 2, and its log."""
     network, log = MemoryNetwork(), list[str]()
     hub = Node(transport=network.transport("hub"), listen="hub", name="hub", settings=QUIET)
     display = Display(as_json=False, total=0, verbose=verbose)
-    hub.observe(narrator := Narrator(hub, display, lambda: 3, lambda: endless, ["old:1"]))
+    hub.observe(narrator := Narrator(hub, display, lambda: 3, lambda: endless, ["old:1"], lambda: of_tables))
     peer = Node(transport=network.transport(ID), peers="hub", name=name, settings=QUIET)
     async with hub, peer, narrator.telling():
         await asyncio.sleep(1)
@@ -62,7 +62,7 @@ async def test_two_nodes_of_one_name_differ_by_their_seats(capsys: pytest.Captur
 
 
 @pytest.mark.parametrize("verbose", [False, True])
-async def test_a_round_is_one_line_and_the_log_has_all(verbose: bool, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_only_verbose_lines_count_rounds(verbose: bool, capsys: pytest.CaptureFixture[str]) -> None:
     told = [
         event
         for round in (1, 2, 3)
@@ -72,9 +72,19 @@ async def test_a_round_is_one_line_and_the_log_has_all(verbose: bool, capsys: py
         lines(capsys)
         for event in told:
             hub.emit(event)
-        assert lines(capsys) == list(map(str, told if verbose else told[::3]))
+        assert lines(capsys) == list(map(str, told * verbose))
     assert str(events.PeerJoined(ID)) in log, "it happened before there was a log"
-    assert set(map(str, told)) < set(log)
+    assert set(map(str, told)) & set(log) == set(map(str, told * verbose))
+
+
+async def test_rounds_without_news_get_a_line_only_after_a_long_silence(capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked(of_tables=True) as (hub, _, log):
+        lines(capsys)
+        for round in range(1, 7):
+            hub.emit(events.RoundEnded(round, 2))
+            await asyncio.sleep(12)
+        [late] = lines(capsys)
+    assert late.startswith("round 4") and late.endswith("after 36 s") and not any("round" in line for line in log)
 
 
 async def test_goodbyes_at_the_end_are_only_logged(capsys: pytest.CaptureFixture[str]) -> None:
@@ -97,7 +107,7 @@ async def test_a_goodbye_is_shown_if_the_run_goes_on(then: events.Event, capsys:
         lines(capsys)
         await peer.stop()
         hub.emit(then)
-        assert lines(capsys)[:-1] == ["seat 2 has left"]
+        assert lines(capsys)[0] == "seat 2 has left"
 
 
 async def test_a_goodbye_is_shown_if_the_run_fails(capsys: pytest.CaptureFixture[str]) -> None:

@@ -272,13 +272,17 @@ class Shard:
 
         `by_class`: with `share` of each class, up to one example. Rows that belong together stay so: see `held_out`.
         """
-        units = replace(self.row_units, start=None)
+        units = self.row_units.unfixed
         classes = self.dataset.y[self.indices].numpy() if by_class and self.dataset.row_classes else None
         order = torch.randperm(len(self), generator=torch.Generator().manual_seed(seed)).numpy()
         if classes is not None and units.kind != "persons":
             order, classes = order[_spread(classes[order], round(share * len(self)))], None
-        held = torch.from_numpy(held_out(units, share, seed, strata=classes, order=order[::-1]))
-        return replace(self, indices=self.indices[~held]), replace(self, indices=self.indices[held])
+        held = held_out(units, share, seed, strata=classes, order=order[::-1])
+        return self.take(~held), self.take(held)
+
+    def take(self, kept: npt.NDArray[np.bool_]) -> Shard:
+        """The shard with only these of its examples."""
+        return replace(self, indices=self.indices[torch.from_numpy(kept)])
 
     def __repr__(self) -> str:
         shift = f", {self.shift}" if self.shift is not None else ""

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.data.draws import Flags, drawn_rows
+from p2pfl.data.draws import Flags, Keys, drawn_rows
 
-__all__ = ["RowUnits", "held_out"]
+__all__ = ["RowUnits", "copies", "held_out"]
 
 _Integers = NDArray[np.int64]
 
 _STREAM, _KEYED = 1, -1  # seeds of the two draws; those of trees are their numbers
+_FEW_KINDS = 30  # of different rows, which cannot be divided fairly
 _PERIODS = 8  # into which held-out times are cut for an interval; longer ones depend less on each other
 _WORDS = {
     "rows": "rows drawn at random",
@@ -49,6 +51,11 @@ class RowUnits:
         times, ranks = np.unique(self.keys, return_inverse=True)
         return ranks * _PERIODS // max(len(times), 1)
 
+    @property
+    def unfixed(self) -> RowUnits:
+        """The same without a fixed start, for holding out some more of the training rows."""
+        return replace(self, start=None)
+
     def take(self, rows: _Integers | Flags) -> RowUnits:
         """The units of some rows."""
         return replace(self, keys=self.keys[rows])
@@ -60,6 +67,21 @@ class RowUnits:
         times = np.sort(self.keys[np.isfinite(self.keys)])
         later = times[-max(1, round(share * len(times))) :]
         return float(later[later > times[:1].min(initial=math.inf)].min(initial=math.inf))
+
+
+def copies(keys: Keys, columns: Iterable[NDArray[np.floating]]) -> RowUnits | None:
+    """The groups of rows with equal hashes; None if there are none. `columns`: the cells of a sample of the rows.
+
+    It is None too if the columns have so few values that rows are equal by chance, as new rows will be.
+    """
+    kinds, twins = 1 + np.count_nonzero(np.diff(np.sort(keys))), float(len(keys))
+    if kinds == len(keys) or kinds < min(_FEW_KINDS, len(keys) / 2):
+        return None
+    for column in columns:  # the twins that a row would have if the columns were independent
+        twins *= np.square(np.unique(column, return_counts=True)[1] / len(column)).sum()
+        if twins < 1:
+            return RowUnits("equal rows", keys)
+    return None
 
 
 def held_out(

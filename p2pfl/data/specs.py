@@ -17,8 +17,8 @@ from typing import Literal
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
-    "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec", "choose", "is_import_path",
-    "is_leaf_file", "is_table",
+    "PARTS", "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec", "calendar_columns",
+    "choose", "is_import_path", "is_leaf_file", "is_table",
 ]  # fmt: skip
 
 TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json")
@@ -30,6 +30,11 @@ TASK_NAMES = (
 """The built-in values of `data.task`; learn/tasks/table.py has the task of each."""
 _AUGMENTATIONS = ("crop", "flip", "colour", "grey", "blur", "affine", "noise")
 TRANSFORMS = ("log", "min-max", "bins", "row-norm")
+PARTS = {
+    "weekday": ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"),
+    "season": ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"),
+}
+"""The categories of each part of a date."""
 _OF_A_FILE = ("missing", "missing_values", "decimal", "dates")
 _ALSO = (".tab", ".dat", ".xls", ".ndjson")
 _LEAF = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*"(users|num_samples|user_data|hierarchies)"')
@@ -43,6 +48,11 @@ Option = bool | int | float | str | tuple[int, ...]
 def choose(field_name: str, value: str, choices: tuple[str, ...]) -> None:
     """Raise ConfigError unless the field's value is one of `choices`."""
     require(value in choices, f"{field_name} is {value!r}; it must be one of {', '.join(choices)}")
+
+
+def calendar_columns(spec: DataSpec) -> dict[str, tuple[str, ...]]:
+    """The columns that data.calendar adds, with their categories."""
+    return {f"{part} of {name}": values for name in spec.calendar for part, values in PARTS.items()}
 
 
 def is_import_path(text: str) -> bool:

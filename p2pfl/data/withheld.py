@@ -13,7 +13,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.names import in_order
 from p2pfl.data.persons import persons_by_code
 from p2pfl.data.schema import DataKind, is_withheld, placeholder
-from p2pfl.data.specs import DataSpec
+from p2pfl.data.specs import DataSpec, calendar_columns
 
 __all__ = ["Values", "guesses", "matched", "unlisted_values", "withhold"]
 
@@ -38,7 +38,7 @@ def _counted(dataset: Dataset, spec: DataSpec) -> Iterator[tuple[str | None, str
         counts = persons_by_code(dataset.y.flatten().long().numpy(), len(dataset.classes), persons)
         yield from ((None, name, rows) for name, rows in zip(dataset.classes, counts, strict=True))
     for column in dataset.columns:
-        if column.kind == "categories" and not spec.categories.get(column.name):
+        if column.kind == "categories" and not (calendar_columns(spec) | spec.categories).get(column.name):
             yield from ((column.name, *each) for each in zip(column.values, column.rows, strict=True))
 
 

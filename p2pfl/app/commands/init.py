@@ -43,7 +43,15 @@ _PATIENCE_SECONDS = 5
 _MEASURED = 3 * MIN_ROWS  # rows or persons that a site should hold out
 _ALIASES = ("--data.source", "--data.label", "--data.time")  # of the command's own options
 # Guesses that the user should see at once
-_TOLD = ("course.privacy", "data.label", "data.task", "data.person", "data.drop", "data.missing_values")
+_TOLD = (
+    "course.privacy",
+    "data.label",
+    "data.task",
+    "data.person",
+    "data.timeline",
+    "data.drop",
+    "data.missing_values",
+)
 _OF_SITES = (
     Decision("course.server_trains", True, "The hub trains on its own rows, too."),
     Decision("partition.scheme", "own", "Each site has its own file. A simulation divides a single file among them."),
@@ -72,7 +80,7 @@ _PEERS = Decision("topology.family", "full", "There is no server: each site adds
 _LINEAR = Decision("model.name", "logistic", "A linear model. Each weight gets noise, so few of them learn best.")
 _FILLED = Decision("data.missing", "fill", 'Empty cells get the middle of their range; "drop" would leave rows out.')
 _POOLING = ("data.standardise", "metrics.pooled")  # proposals that a course with noise cannot use
-_PUBLIC = ("data.ranges", "data.categories", "data.labels")
+_PUBLIC = ("data.ranges", "data.categories", "data.labels", "data.test_from")
 _TREES = "For a table, boosted trees usually predict better; p2pfl init --algorithm boost writes their course."
 _PLAIN = Decision("course.privacy", "plain", "Masks need three sites. So whoever adds sees the sums of each site.")
 _FINISH = Decision("course.finish", "agree", "After the last round, all nodes take the mean of their models.")
@@ -336,6 +344,9 @@ def _of_table(path: Path, given: Mapping[str, Any], options: argparse.Namespace)
     decisions = [Decision(f"data.{each.field}", each.value, each.reason) for each in found]
     decisions += () if of_tables or spec.text_column else _OF_TABLES
     fixed = {f"data.{name}" for name in given} - {"data.drop", "data.categories", "data.missing_values"}
+    fixed |= (
+        {"data.timeline", "data.test_from", "data.calendar"} if of_tables and algorithm not in TREE_SIZES else set()
+    )
     return [each for each in decisions if each.field not in fixed and not (of_tables and each.field == "data.missing")]
 
 

@@ -40,6 +40,7 @@ from p2pfl.app.runs.run_folder import RunFolder, set_aside
 from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers, tracked
 from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.folds import check_folds, cross_validation
 from p2pfl.app.simulation.missing_lines import MissingLines
 from p2pfl.app.simulation.profile import Profile, profile_table, profiling
 from p2pfl.app.simulation.report import figures_of
@@ -137,11 +138,18 @@ class SimulateOptions(Generic[SettingsT]):
     compare_alone: Literal["auto", "always", "never"] = "auto"
     """After the run, train each site alone and all rows in one place, to show whether the sites have gained. auto: only
     if that takes a few seconds."""
+    folds: int = 0
+    """After the run, cross-validate it in so many folds of whole persons, or else of rows. Each fold of a series in
+    data.timeline is a period, which is predicted from the earlier ones."""
+    leave_site_out: bool = False
+    """After the run, repeat it without each site, and measure on all rows of that site."""
 
     def __post_init__(self) -> None:
         sentence = f"--checkpoint-every is {self.checkpoint_every}; it must not be negative"
         require(self.checkpoint_every >= 0, sentence)
         require(self.keep_every >= 0, f"--keep-every is {self.keep_every}; it must not be negative")
+        require(self.folds == 0 or self.folds > 1, f"--folds is {self.folds}; give 2 or more, such as 5")
+        require(not (self.folds and self.leave_site_out), "--folds and --leave-site-out are both given; choose one")
         check_trackers(self.track)
         pace = f"--live-round-seconds is {self.live_round_seconds}; it must be between 0 and 3600"
         require(0 <= self.live_round_seconds <= 3600, pace)
@@ -171,6 +179,8 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
     setup = prepare(options.config)
     modelless = f"--keep-every is set, but {setup.algorithm.name} has no weights to keep; leave it out"
     require(setup.algorithm.has_model or not options.keep_every, modelless)
+    if options.folds or options.leave_site_out:
+        check_folds(setup, options.folds)
     # Check the availability trace now, because the next step deletes files of an earlier run with this name.
     Availability(options.config.availability, options.config.seed, setup.topology.n)
     display = Display(as_json=options.json, total=options.config.course.rounds, verbose=options.verbose)
@@ -215,6 +225,9 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
         else:
             results |= _table_verdict(options, setup, results)
         folder.report(results)
+        if options.folds or options.leave_site_out:
+            long_rounds.end_course(folds=True)
+            _cross_validate(display, folder, setup, compute, results, options.folds)
         if reached := results["seconds_to_accuracy"]:
             display.detail("accuracy " + ", ".join(f"{level} after {at:.2f} s" for level, at in reached.items()))
     _show_end(display, outcome, results, folder)
@@ -232,6 +245,24 @@ def _started(compute: Compute, setup: Setup) -> Iterator[None]:
         yield
     finally:
         asyncio.run(compute.close())
+
+
+def _cross_validate(
+    display: Display, folder: RunFolder, setup: Setup, compute: Compute, results: dict[str, Any], folds: int
+) -> None:
+    """Add the folds to the results and to their report."""
+
+    def step(name: str, done: Round) -> None:
+        if done.round == 1:
+            display.progress(f"cross-validation: training without {name}")
+        display.step(done.round, f"without {name}, round {done.round}")
+
+    try:
+        results["cross_validation"] = cross_validation(setup, compute, results, folds, step)
+    except KeyboardInterrupt:
+        display.line(f"interrupted; the run is complete in {folder.path}, without its cross-validation")
+        raise
+    folder.report(results)
 
 
 def _last_metrics(outcome: Outcome) -> dict[str, float]:

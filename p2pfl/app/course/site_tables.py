@@ -16,7 +16,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.names import matches
 from p2pfl.data.partition import partition
-from p2pfl.data.specs import DataSpec, SiteSpec, is_table
+from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table
 from p2pfl.errors import require
 from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
 
@@ -76,7 +76,6 @@ def _frame(source: str, seed: int, seat: int | None) -> Any:
 def _read(spec: DataSpec, frame: Any) -> SiteTable:
     from p2pfl.data.tables.features import persons_of, read_recorded, take_timeline  # noqa: PLC0415 - loads polars
     from p2pfl.data.tables.frames import frame_grid  # noqa: PLC0415 - as above
-    from p2pfl.data.tables.seasons import calendar_columns  # noqa: PLC0415 - as above
     from p2pfl.data.tables.warnings import category_notes  # noqa: PLC0415 - as above
 
     path = Path(spec.source).expanduser()

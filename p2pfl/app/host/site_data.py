@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import filterfalse
 from pathlib import Path
@@ -30,7 +30,7 @@ from p2pfl.data.likeness import Likeness
 from p2pfl.data.names import matches, name_key
 from p2pfl.data.schema import DataKind, is_withheld
 from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, is_table
+from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, calendar_columns, is_table
 from p2pfl.data.withheld import Values, unlisted_values, withhold
 from p2pfl.errors import require
 
@@ -158,7 +158,7 @@ class SiteData:
         if (table := setup.tables.get(seat)) is None:
             return SiteFacts(seat=seat, trains=False, own_course=self.own_course)
         names = self.export(setup.config, None).names
-        columns = [names.get(name, name) for name in table.columns]
+        columns = [names.get(name, name) for name in _in_file(setup.config.data, table.columns)]
         facts = self._known(setup.config.data, seat, trains=True, columns=(*columns, *self._person(setup.config.data)))
         values = tuple(f"{names.get(column, column)}={value}" for column, value in self._named_values(setup, seat))
         doubtful = self._has_doubtful_names(setup.config, seat, columns)
@@ -222,7 +222,7 @@ class SiteData:
         if self._hides_values(setup, seat) and config.partition.scheme == "own":
             unlisted = {column or label: rest for column, rest in withheld.items()}
             facts = replace(facts, unlisted=unlisted, label=label)
-        read = [self._mine(each.name) for each in dataset.columns]
+        read = [self._mine(each.name) for each in dataset.columns if each.name not in calendar_columns(config.data)]
         return replace(facts, doubtful_names=self._has_doubtful_names(config, seat, read))
 
     def _own(self, config: Config[Any]) -> DataSpec:
@@ -233,7 +233,8 @@ class SiteData:
 
     def _used(self, spec: DataSpec, features: Sequence[str], *, labelled: bool) -> tuple[str, ...]:
         named = (*(spec.label_columns if labelled else ()), spec.group, spec.text_column)
-        return (*map(self._mine, (*columns_of(features, self.options), *filter(None, named))), *self._person(spec))
+        read = _in_file(spec, columns_of(features, self.options))
+        return (*map(self._mine, (*read, *filter(None, named))), *self._person(spec))
 
     def _person(self, spec: DataSpec) -> list[str]:
         """The column of persons, if the policy's `columns` must allow it. Its own `person` needs no second mention."""
@@ -253,9 +254,15 @@ class SiteData:
         if _is_of_tables(config):
             named_by_course = (getattr(config.course, role, "") for role in ("by", "weight", "offset"))
             used = (*[spec.label, spec.time] * has_label(config.course.name), spec.group, *named_by_course)
-        named = [self._mine(name) for name in (*used, spec.person) if name]
+        named = [self._mine(name) for name in (*used, spec.person, spec.timeline, *spec.calendar) if name]
         there = spec.names or _column_names(path, named)
         return tuple(name for name in there if not (name in named or self.options.allows_column(name)))
+
+
+def _in_file(spec: DataSpec, columns: Iterable[str]) -> list[str]:
+    """The columns of the file that these need: the dates in place of their calendar, and the timeline."""
+    named = (name.partition(" of ")[2] if name in calendar_columns(spec) else name for name in columns)
+    return [*dict.fromkeys((*named, *filter(None, [spec.timeline])))]
 
 
 def _is_of_tables(config: Config[Any]) -> bool:

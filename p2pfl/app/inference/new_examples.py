@@ -201,7 +201,7 @@ def _as_graph(dataset: Dataset, trained: TrainedModel) -> Dataset:
 def _loaded(source: str, trained: TrainedModel) -> Dataset:
     """A data set with the classes of the model, not scaled."""
     own = replace(trained.config.data, source=source, subsample=1.0, min_group=1, standardise=False, labels=())
-    own = own if own.task == "links" else replace(_anonymous(own), train_per_class=0)
+    own = own if own.task == "links" else replace(_anonymous(own), train_per_class=0, timeline="", test_from="")
     if not (trained.kind.fields and names_function(source)):
         own = replace(own, live=False, collate="")
     own = SiteSpec.of(own, trained.inputs.own) if own.smiles else own

@@ -16,9 +16,9 @@ WARNING = "WARNING: "
 """The start of a line that warns."""
 
 
-def verdict_lines(report: Mapping[str, Any]) -> list[str]:
+def verdict_lines(report: Mapping[str, Any], entry: str = "verdict") -> list[str]:
     """The sentences of the verdict in a report.json; none if the run has not ended, or is of an older release."""
-    verdict = report.get("verdict")
+    verdict = report.get(entry)
     lines = verdict.get("lines") if isinstance(verdict, Mapping) else None
     return [str(line) for line in lines] if isinstance(lines, list) else []
 
@@ -32,8 +32,9 @@ def verdict_value(report: Mapping[str, Any]) -> tuple[str, float | None]:
 
 
 def print_verdict(display: Display, report: Mapping[str, Any]) -> None:
-    """Print the verdict in a report.json as one block."""
-    for line in as_block("verdict", verdict_lines(report)):
+    """Print the verdict in a report.json as one block, and a cross-validation as another."""
+    folds = as_block("cross-validation", verdict_lines(report, "cross_validation"))
+    for line in (*as_block("verdict", verdict_lines(report)), *folds):
         display.line(line)
 
 

@@ -17,6 +17,7 @@ __all__ = ["LongRounds", "showing_long_rounds"]
 _FIRST_SECONDS = 10.0  # of a round, before its first line; the pauses then double
 _MAX_SECONDS = 60.0  # between two lines
 _REPLIES = frozenset({"update", "evaluation"})  # what a server with very many clients counts
+_AFTERWARDS = ("comparison with training alone", "cross-validation")
 
 
 class LongRounds(logging.Handler):
@@ -31,9 +32,9 @@ class LongRounds(logging.Handler):
         self._ended = mmap.mmap(-1, 1)  # a flag that forked processes see too
         self._comparing = False
 
-    def end_course(self) -> None:
-        """Show all further trainings as those of the verdict, which belong to no round."""
-        self._ended[0] = 1
+    def end_course(self, *, folds: bool = False) -> None:
+        """Show all further trainings as those of the verdict, or of its folds, which belong to no round."""
+        self._ended[0] = 1 + folds
 
     def emit(self, record: logging.LogRecord) -> None:
         """Called by the thread or the forked process that trains."""
@@ -50,7 +51,7 @@ class LongRounds(logging.Handler):
         if now >= self._due:
             self._due = now + min(now - self._began, _MAX_SECONDS)
             places = ", ".join(f"{each.unit} {each.number} of {each.total}" for each in self._beats.values())
-            what = "comparison with training alone" if self._comparing else f"round {self._round + 1}"
+            what = _AFTERWARDS[self._ended[0] - 1] if self._comparing else f"round {self._round + 1}"
             with suppress(OSError):  # a closed output must not fail the training
                 self._show(f"{what} after {now - self._began:.0f} s: {places}")
 

@@ -157,7 +157,10 @@ class _TableJudge:
             config = replace(config, course=replace(config.course, holdout=0.0))
         roles = replace(self.setup, config=config, budgets=None).roles(seat, Inline())
         method = next(role.method for role in roles if isinstance(role, TableNode))
-        return msgspec.json.decode(run_alone(method, [replace(table, timeline=None)]), type=type(self.model))
+        return msgspec.json.decode(
+            run_alone(method, [replace(table, timeline=table.timeline and table.timeline.unfixed)]),
+            type=type(self.model),
+        )
 
     def _gain(self, seat: int, alone: TableModel, rows: SiteTable, by: str) -> SiteGain:
         labels = self.model.design.labels(rows)

@@ -7,12 +7,11 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.data.dataset import Dataset, Shard
-from p2pfl.data.held_out import RowUnits
+from p2pfl.data.held_out import RowUnits, copies
 
 __all__ = ["equal_rows", "row_hashes"]
 
 _AT_ONCE = 1 << 20  # numbers
-_FEW_KINDS = 30  # of different rows, which cannot be divided fairly
 
 
 def row_hashes(shard: Shard) -> npt.NDArray[np.uint64]:
@@ -24,23 +23,12 @@ def row_hashes(shard: Shard) -> npt.NDArray[np.uint64]:
 
 
 def equal_rows(dataset: Dataset) -> RowUnits | None:
-    """The groups of equal rows; None if there are none, or if the columns have so few values that chance explains them.
-
-    Such rows are different cases, and new rows will equal them too.
-    """
+    """The `copies` among the examples; None also for those of a store, and for the nodes of a graph."""
     if dataset.store is not None or dataset.edges is not None or len(dataset.y) < 2:
         return None
     rows = torch.arange(len(dataset.y))
-    keys = row_hashes(Shard(dataset, rows))
-    kinds = 1 + np.count_nonzero(np.diff(np.sort(keys)))
-    if kinds == len(keys) or kinds < min(_FEW_KINDS, len(keys) / 2):
-        return None
-    twins = float(len(keys))  # of a row, if the columns were independent
-    for column in _cells(dataset, rows[:: 1 + dataset.x.numel() // _AT_ONCE]).T:
-        twins *= np.square(np.unique(column, return_counts=True)[1] / len(column)).sum()
-        if twins < 1:
-            return RowUnits("equal rows", keys)
-    return None
+    sample = rows[:: 1 + dataset.x.numel() // _AT_ONCE]
+    return copies(row_hashes(Shard(dataset, rows)), _cells(dataset, sample).T)
 
 
 def _cells(dataset: Dataset, rows: torch.Tensor) -> npt.NDArray[np.float32]:

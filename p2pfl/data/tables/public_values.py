@@ -38,7 +38,7 @@ def public_values(
     ranges = {found: list(spec.ranges[name]) for name, found in matches(spec.ranges, columns).items()}
     has_classes = bool(spec.label) and spec.task != "regression"
     classes = _classes(columns[spec.label], persons, min_rows, unit) if has_classes and not spec.labels else []
-    apart = (*filter(None, [spec.group, spec.person, spec.label * has_classes]), *ranges)
+    apart = (*filter(None, [spec.group, spec.person, spec.label * has_classes]), *ranges, *spec.drop)
     categories, rare = {}, []
     for name, column in ((name, each) for name, each in columns.items() if name not in apart):
         numbers = None if name in spec.categories else column.numbers()

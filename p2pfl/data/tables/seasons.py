@@ -10,23 +10,12 @@ import numpy.typing as npt
 import polars as pl
 
 from p2pfl.data.names import matches
-from p2pfl.data.specs import DataSpec, SiteSpec
+from p2pfl.data.specs import PARTS, DataSpec, SiteSpec, calendar_columns
 from p2pfl.data.tables.cells import Grid
 from p2pfl.data.tables.dates import dates_of, settle_orders
 from p2pfl.errors import ConfigError
 
 __all__ = ["PARTS", "calendar_columns", "date_parts", "with_calendar"]
-
-PARTS = {
-    "weekday": ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"),
-    "season": ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"),
-}
-"""The categories of each part of a date."""
-
-
-def calendar_columns(spec: DataSpec) -> dict[str, tuple[str, ...]]:
-    """The columns that data.calendar adds, with their categories."""
-    return {f"{part} of {name}": values for name in spec.calendar for part, values in PARTS.items()}
 
 
 def date_parts(days: npt.NDArray[np.int64]) -> dict[str, npt.NDArray[np.int64]]:

@@ -17,6 +17,8 @@ from p2pfl.data.tables.decision import Decision
 from p2pfl.data.tables.features import MISSING, Column, is_of_names, read_columns
 from p2pfl.data.tables.ids import is_id, person_column
 from p2pfl.data.tables.numerals import GAPS
+from p2pfl.data.tables.seasons import with_calendar
+from p2pfl.data.tables.series import time_settings
 
 __all__ = ["survey"]
 
@@ -47,6 +49,7 @@ def survey(path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0, 
     Raises ConfigError if the file cannot be read, or if it lacks a column that `spec` names.
     """
     grid = read_grid(path, [label] if label else (), spec.names)
+    grid = with_calendar(path, grid, spec)
     unreadable = [name for name, cells in grid.columns.items() if cells.dtype.is_nested() or cells.dtype == pl.Binary]
     left_out = (*unreadable, *matches(spec.drop, grid.columns).values())
     times = matches(filter(None, [spec.time]), grid.columns).values()
@@ -64,6 +67,7 @@ def survey(path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0, 
     reading = replace(spec, label=label, drop=(*spec.drop, *unreadable), missing="fill", task="classification")
     columns = read_columns(path, reading, grid=grid)
     decisions += _task(columns.pop(label), spec, 2 if binary else _CLASSES) if label else ()
+    decisions += time_settings(columns, spec, persons=bool(person), noisy=bool(min_rows))
     named = {*matches(filter(None, [spec.group, spec.person]), columns).values(), *times, *spec.categories}
     columns = {name: column for name, column in columns.items() if name not in named}
     dropped = dict.fromkeys(unreadable, "has lists or bytes in its cells")

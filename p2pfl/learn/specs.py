@@ -14,8 +14,8 @@ from p2pfl.data.specs import Option, choose
 from p2pfl.errors import ConfigError, require, unknown
 
 __all__ = [
-    "BY_CLIENTS", "CLIENT", "OF_ANSWERS", "OF_CLASSES", "OF_NUMBERS", "OF_TOKENS", "PROBE", "RANKING", "UNSEEN",
-    "MetricsSpec", "ModelSpec", "TrainSpec", "metric_name",
+    "BY_CLIENTS", "CLIENT", "OF_ANSWERS", "OF_TOKENS", "PROBE", "RANKING", "UNSEEN", "MetricsSpec", "ModelSpec",
+    "TrainSpec", "metric_name",
 ]  # fmt: skip
 
 CLIENT = "client_"
@@ -24,12 +24,8 @@ UNSEEN = "unseen_"
 """Prefix of a metric that was measured by clients that never train."""
 BY_CLIENTS = (CLIENT, UNSEEN)
 
-OF_CLASSES = ("auc", "calibration", "f1", "precision", "recall")
-"""The built-in metrics of classifiers; see learn/evaluation/builtin.py."""
-OF_NUMBERS = ("mae", "rmse")
-"""Those of regressions."""
 OF_ANSWERS = ("exact_match", "multiple_choice", "rouge_1", "rouge_2", "rouge_l")
-"""Those of instructions; see learn/evaluation/answers.py."""
+"""The metrics of instructions; see learn/evaluation/answers.py."""
 OF_TOKENS = ("perplexity", *OF_ANSWERS)
 """Those of language models."""
 RANKING = re.compile(r"(hit_rate|ndcg)_[1-9]\d*", re.ASCII)
@@ -254,10 +250,12 @@ class MetricsSpec:
         require(named, "metrics.clients has 'groups', but metrics.groups is empty; set it, as in {north = [1, 2]}")
         names = ["accuracy", "loss", *map(metric_name, self.own)]
         for path in self.own:
+            from p2pfl.learn.metrics.definitions import metrics_for  # noqa: PLC0415 - commands start without numpy
+
             require(path not in ("accuracy", "loss"), f"metrics.own {path!r} is always measured; leave it out")
+            built_in = (*metrics_for("classes", "labels", "numbers"), *OF_TOKENS, "hit_rate_10", "ndcg_10", "probe")
             numbered = RANKING.fullmatch(path) or PROBE.fullmatch(path)
-            if ":" not in path and not numbered and path not in (*OF_CLASSES, *OF_NUMBERS, *OF_TOKENS):
-                built_in = (*OF_CLASSES, *OF_NUMBERS, *OF_TOKENS, "hit_rate_10", "ndcg_10", "probe")
+            if ":" not in path and not numbered and path not in built_in:
                 raise ConfigError(
                     f"{unknown('metrics.own', path, built_in)} (for one of your own, write ./file.py:function)"
                 )

@@ -16,14 +16,13 @@ USUAL = ("accuracy", f"{CLIENT}accuracy", "loss", f"{CLIENT}loss")
 """The metrics to judge by if the settings name none; the first one that was measured is used."""
 
 _SUMMARY = r"(_(mean|min|max|bottom_decile|top_decile|bottom10|top10)|@.*)?"
-_LOW = re.compile(
-    rf".*_std|(.*loss|(.*_)?(r?mse|mae|mape|calibration|perplexity|cross_entropy|brier(_score)?|errors?(_rate)?|cost))"
-    rf"{_SUMMARY}",
-    re.IGNORECASE,
-)
-"""Metrics that are better if they are low: errors, their summaries over clients, and the spread of any metric."""
-_HIGH = re.compile(rf"(.*_)?(accuracy|auc|f1|precision|recall|sensitivity|specificity|r2|dice|iou){_SUMMARY}", re.I)
-"""Names that show that a metric of the user's own is better if it is high."""
+
+
+def _direction(name: str) -> str:
+    """The best value of a metric, or of its summary over clients; empty if the name does not tell it."""
+    from p2pfl.learn.metrics.definitions import direction_of  # noqa: PLC0415 - commands start without numpy
+
+    return "lowest" if name.lower().endswith("_std") else direction_of(re.sub(f"{_SUMMARY}$", "", name))
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +53,7 @@ class Goal:
         >>> [Goal().falls(name) for name in ("client_rmse_mean", "loss@north", "accuracy_std", "f1")]
         [True, True, True, False]
         """
-        return _LOW.fullmatch(name) is not None if self.better == "auto" else self.better == "lowest"
+        return (_direction(name) if self.better == "auto" else self.better) == "lowest"
 
     def check_direction(self, own: Sequence[str], setting: str = "course.best_is") -> None:
         """Raise ConfigError if the metric is a function of the user, and neither its name nor `setting` says whether
@@ -63,7 +62,7 @@ class Goal:
         names = "|".join(re.escape(metric_name(path)) for path in own if ":" in path)
         if self.better != "auto" or not names or not re.fullmatch(f"({CLIENT}|{UNSEEN})?({names}){_SUMMARY}", self.by):
             return
-        if not (_LOW.fullmatch(self.by) or _HIGH.fullmatch(self.by)):
+        if not _direction(self.by):
             raise ConfigError(
                 f"{self.by!r} is a metric of your own, and its name does not show which value is best; set {setting} "
                 "to 'lowest' or 'highest'"

@@ -30,7 +30,7 @@ from p2pfl.algorithms.tables.regressing import (
     published_fit,
 )
 from p2pfl.errors import CourseError, require
-from p2pfl.learn.columns.measuring import concordance_quality, concordance_totals
+from p2pfl.learn.columns.measuring import concordance_quality, concordance_totals, event_units
 from p2pfl.learn.columns.persons import persons_in
 from p2pfl.learn.columns.regression.estimates import CoxResult, coefficients_of
 from p2pfl.learn.columns.regression.newton import Curvature
@@ -93,7 +93,8 @@ class CoxLearner(RegressionLearner):
             return Summand({"octaves": octave_counts(times)} if self._common else {})
         if asked.stage == "last":
             enough = persons_in(rows.persons, rows.labels > 0) >= asked.design.merged_rows  # else they tell few ranks
-            return Summand(reals={"quality": concordance_totals(rows.linear, times, rows.labels) * enough})
+            units = event_units(rows.labels, rows.units, enough=enough)
+            return Summand(reals={"quality": concordance_totals(rows.linear, times, rows.labels) * enough, **units})
         if asked.stage == "step" and not self._common:
             found, overshot = own_curvature(rows.terms, rows.linear, times, rows.labels)
             return Summand({"overshot": [overshot]}, found.reals())
@@ -146,7 +147,7 @@ class CoxLearner(RegressionLearner):
         state.notes += [REPEATS_NOTE] * state.repeats
         for term in asked.terms if state.moments and not state.few_dropped else ():  # else a mean would count those
             term.centre = state.moments[term.feature][0] if term.kind == "number" else term.centre
-        quality = concordance_quality(np.array(total.reals["quality"], np.float64))
+        quality = concordance_quality(np.array(total.reals["quality"], np.float64), total.reals)
         return CoxResult(
             **published_fit(state),
             baseline=self._settings.baseline,

@@ -28,7 +28,7 @@ from p2pfl.algorithms.tables.regressing import (
 from p2pfl.data.names import listed
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design
-from p2pfl.learn.columns.measuring import pooled_quality, quality_totals
+from p2pfl.learn.columns.measuring import pooled_quality, quality_totals, quality_units
 from p2pfl.learn.columns.portable import combined, gram, portable_exp, portable_log
 from p2pfl.learn.columns.regression.estimates import GlmResult, Term, coefficients_of, event_of
 from p2pfl.learn.columns.regression.families import MAX_LOG, Family, row_fit
@@ -131,6 +131,7 @@ class GlmLearner(RegressionLearner):
         scores = portable_exp(linear) if family == "poisson" else centre + scale * linear
         scores = np.stack([0 * scores, scores], 1) if family == "binomial" else scores
         reals = {"quality": quality_totals(scores, rows.labels, asked.design.merged_rows, rows.persons)}
+        reals |= quality_units(scores, rows.labels, rows.units, asked.design.merged_rows)
         if self._settings.errors == "robust" and rows.persons is not None:
             owners = np.unique(rows.persons, return_inverse=True)[1]
             summed = np.array([np.bincount(owners, each * weights * residuals) for each in rows.terms.T], float).T
@@ -188,7 +189,8 @@ class GlmLearner(RegressionLearner):
             state.notes += _dispersion_notes(float(total.reals["pearson"][0]), state.rows - len(asked.terms))
         if state.repeats and self._settings.errors != "robust":
             state.notes.append(f'{REPEATS_NOTE}; set course.errors = "robust"')
-        quality = pooled_quality(np.array(total.reals["quality"], np.float64), 2 * (family == "binomial"))
+        totals = np.array(total.reals["quality"], np.float64)
+        quality = pooled_quality(totals, 2 * (family == "binomial"), design, total.reals)
         return GlmResult(
             **published_fit(state),
             family=family,

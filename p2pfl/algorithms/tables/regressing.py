@@ -24,9 +24,11 @@ from msgspec.structs import replace
 from p2pfl.algorithms.tables.outcomes import OutcomeSettings, own_limit, with_event
 from p2pfl.algorithms.tables.preparing import TableLearner
 from p2pfl.algorithms.tables.questions import OF_PERSONS
+from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import listed
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design, Feature
+from p2pfl.learn.columns.measuring import related_rows
 from p2pfl.learn.columns.persons import Persons, backed, persons_in
 from p2pfl.learn.columns.portable import combined
 from p2pfl.learn.columns.regression.estimates import Term, check_terms, term_matrix
@@ -107,6 +109,7 @@ class FitRows:
     linear: Numbers
     site: int
     persons: Persons = None
+    units: RowUnits | None = None
 
 
 def next_question(state: FitState) -> Question:
@@ -157,7 +160,9 @@ class RegressionLearner(TableLearner):
         centres, scales = np.array([(term.centre, term.scale) for term in asked.terms]).reshape(-1, 2).T
         terms = (term_matrix(asked.terms, cells, table.place) - centres) / scales
         roles = {role: column[used] for role, column in roles.items()}
-        rows = FitRows(labels, roles, terms, combined(terms, asked.fitted), table.place, persons)
+        units = related_rows(table)
+        linear = combined(terms, asked.fitted)
+        rows = FitRows(labels, roles, terms, linear, table.place, persons, units and units.take(used))
         own = self.share(asked, rows, least)
         if asked.stage != "census":
             return own

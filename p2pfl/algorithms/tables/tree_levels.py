@@ -297,11 +297,12 @@ def _with_siblings(growth: _Growth, sums: Counts) -> tuple[Counts, Counts]:
 def _quality(task: TreeTask, total: Total) -> Quality | None:
     """The metrics, unless fewer than `min_rows` rows are behind them, without those that count a small class."""
     if task.label.values is not None:
-        found = pooled_quality(total.counts["metrics"].astype(np.float64), len(task.label.values))
+        totals = total.counts["metrics"].astype(np.float64)
     else:
         step = task.units[1]
         scales = (1, 1, step, step * step, step * step, step)
-        found = pooled_quality([float(each) * by for each, by in zip(total.reals["metrics"], scales, strict=True)], 0)
+        totals = np.array([float(each) * by for each, by in zip(total.reals["metrics"], scales, strict=True)])
+    found = pooled_quality(totals, len(task.label.values or ()), task.design, total.reals)
     if found is None:
         return None
     rows = total.counts.get("metrics", np.zeros(0, np.int64))[2:][: len(task.label.values or ())].tolist()
@@ -321,6 +322,7 @@ def _quality(task: TreeTask, total: Total) -> Quality | None:
         guessing={name: round(value, 2) for name, value in found.guessing.items() if name in shown},
         chance=math.ceil(10 * found.chance) / 10,
         rare=None,
+        interval=found.interval and (math.floor(10 * found.interval[0]) / 10, math.ceil(10 * found.interval[1]) / 10),
     )
 
 

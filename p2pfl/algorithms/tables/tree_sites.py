@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.binned_rows import TreeNodes, binned_cells, held_rows, keys_of, layout_of
-from p2pfl.learn.columns.measuring import quality_totals
+from p2pfl.learn.columns.measuring import quality_totals, quality_units, related_rows
 from p2pfl.learn.columns.persons import persons_in, row_shares
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
 from p2pfl.learn.columns.tree_growing import drawn_rows, histograms
@@ -145,6 +145,7 @@ class TreeSite:
         self.labels = self.task.labels(table)
         held, known = held_rows(design, table, self.task.holdout), ~np.isnan(self.labels)
         self._training, self._held = (_ScoredRows(self, np.flatnonzero(known & part)) for part in (~held, held))
+        self._units = (units := related_rows(table)) and units.take(known & held)
         self._derived: tuple[object, list[Counts], list[NDArray[np.bool_]]] = None, [], []
         self._turn = threading.Lock()  # the thread of a cancelled answer may still run
 
@@ -203,9 +204,11 @@ class TreeSite:
         persons = self._held.keys if design.by_person else None
         members = [np.ones(len(labels), bool), *(labels == at for at in range(len(classes)))]
         counts = {} if persons is None else {"persons": [persons_in(persons, rows) for rows in members]}
+        outputs = self.task.logits(scores) if classes else scores[:, 0]
+        units = quality_units(outputs, labels, self._units, design.merged_rows)
         if classes:
-            metrics = quality_totals(self.task.logits(scores), labels, design.merged_rows, persons)
-            return Summand({"metrics": metrics.astype(np.int64), **counts}, loss)
+            metrics = quality_totals(outputs, labels, design.merged_rows, persons)
+            return Summand({"metrics": metrics.astype(np.int64), **counts}, {**loss, **units})
         errors = np.abs(scores[:, 0] - labels)
         sums = [exact_sum(each, name) for each in (errors, errors * errors, labels * labels, labels)]
-        return Summand(counts, {"metrics": [len(labels), 0, *sums], **loss})
+        return Summand(counts, {"metrics": [len(labels), 0, *sums], **loss, **units})

@@ -8,11 +8,17 @@ from dataclasses import asdict, dataclass, field
 from statistics import fmean
 from typing import Any
 
+import numpy as np
+
 from p2pfl.app.runs.verdict_lines import WARNING
 from p2pfl.app.terminal.words import counted, short
+from p2pfl.data.held_out import RowUnits
+from p2pfl.data.specs import DataSpec
+from p2pfl.learn.evaluation.intervals import lead_of
+from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality
 
-__all__ = ["FEW_ROWS", "FORCE", "MAX_SITES", "Comparison", "SiteGain", "Verdict"]
+__all__ = ["FEW_ROWS", "FORCE", "MAX_SITES", "Comparison", "SiteGain", "Verdict", "split_of"]
 
 MAX_SITES = 20  # that are trained alone, unless the user asks for more
 FEW_ROWS = 100
@@ -42,6 +48,16 @@ class SiteGain:
     rows: int
     own_rows: bool  # False: the site holds no rows out, so these are the common test rows
 
+    @classmethod
+    def of(cls, seat: int, ours: Predictions, alone: Predictions, quality: Quality, *, own_rows: bool) -> SiteGain:
+        """Compare two models on the same rows. A difference that the verdict's interval has room for is no lead."""
+        by = "accuracy" if quality.by == "auc" and len(np.unique(ours.targets)) < 2 else quality.by
+        values, lead = (ours.value(by), alone.value(by)), lead_of(ours, alone, by)
+        if quality.interval is not None and ours.finite and alone.finite:
+            shifted = quality.metrics[quality.by] + values[1] - values[0]
+            lead *= by == quality.by and not quality.interval[0] <= shifted <= quality.interval[1]
+        return cls(seat, by, *values, lead, len(ours.targets), own_rows)
+
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
@@ -59,6 +75,8 @@ class Verdict:
     quality: Quality | None = None
     scope: str = ""
     """Whose rows were measured, such as "pooled over 3 sites"; without a quality, the reason for that."""
+    split: str = ""
+    """The rows that were held out, such as "whole persons"."""
     on_training_rows: bool = False
     """Whether the model has learned from the measured rows, as a regression does."""
     cause: str = ""
@@ -89,7 +107,7 @@ class Verdict:
         values = [f"{names.get(name, name)} {_number(v)}{guessed.get(name, '')}" for name, v in quality.metrics.items()]
         kind = "training row" if self.on_training_rows else "held-out row"
         rows = f"{counted(quality.rows, kind)} {self.scope}".rstrip()
-        yield f"{', '.join(values) or 'no usable predictions'} on {rows}"
+        yield f"{', '.join(values) or 'no usable predictions'} on {rows}{f' ({self.split})' * bool(self.split)}"
 
     def _comparison(self, seat: int | None) -> Iterator[str]:
         sites, pooled = self.comparison.sites, self.comparison.pooled_model
@@ -131,6 +149,12 @@ class Verdict:
                 f"{WARNING}{self.repeated_share:.0%} of the held-out rows here also occur among the training rows; if "
                 "they are copies, as from a sampler that repeats rows, the metrics are too good, so remove the copies"
             )
+
+
+def split_of(data: DataSpec) -> str:
+    """The words for the split that these settings ask for; empty if they leave it to the data."""
+    units = RowUnits("times" if data.holds_latest else "persons", np.zeros(0))
+    return units.words if data.holds_latest or data.person else ""
 
 
 def _summary(sites: Sequence[SiteGain]) -> str:

@@ -20,14 +20,15 @@ from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.runs.verdict_lines import training_rows_note
 from p2pfl.app.verdict.alone import in_one_place, steps_of, trained_alone
-from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, SiteGain, Verdict
+from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, SiteGain, Verdict, split_of
 from p2pfl.compute.job import Compute
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ComputeError, P2pflError
 from p2pfl.learn.evaluation.evaluate import evaluate
+from p2pfl.learn.evaluation.intervals import Evidence, area_trials, largest_effect, trials_of
 from p2pfl.learn.evaluation.outputs import predictions_of
-from p2pfl.learn.evaluation.predictions import Predictions, lead_of
+from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.repeats import repeated_share
 from p2pfl.learn.evaluation.totals import Quality, quality_of
 from p2pfl.learn.training.flops import longest_flops
@@ -47,6 +48,7 @@ _MAX_OWN_MODELS = 1000
 _SAMPLE = 2000  # training rows that are measured to find out why a model is bad
 _LEAST_SAMPLE = 50  # if fewer are affordable, none are measured
 _UNBALANCED = 0.75  # the accuracy of guessing
+_USUAL_MAE = 0.75  # as a share of the RMSE, between normal errors and those of Laplace
 _COMPARED = 64  # examples of two stores
 
 
@@ -56,6 +58,7 @@ class Pooled(NamedTuple):
     quality: Quality | None = None
     sites: int = 0
     reason: str = ""
+    min_rows: int = 0  # of this host
 
 
 @dataclass(frozen=True)
@@ -212,7 +215,9 @@ class Judge:
         if pooled.quality is not None:
             quality, scope = pooled.quality, f"pooled over {pooled.sites} sites"
         elif isinstance(found, Predictions):
-            quality, scope = quality_of(found, config.metrics.own), self._scope(len(self._measured))
+            most = int(np.unique(self.person_keys, return_counts=True)[1].max())  # rows of one person
+            quality = quality_of(found, config.metrics.own, (pooled.min_rows - 1) * most + 1)
+            scope = self._scope(len(self._measured))
         else:
             quality = None if self._is_personal else _of_last_round(self.metrics, self.setup.dataset)
             scope = found if quality is None else f"{self._scope(0)} in the last round".lstrip()
@@ -228,7 +233,15 @@ class Judge:
         if quality is not None and self._is_undecided(quality):
             notes.append('accuracy says little about rare labels; add "auc" to metrics.own')
         share = None if isinstance(found, str) else repeated_share([rows for _, rows in self._measured], self._trained)
-        return Verdict(quality=quality, scope=scope, repeated_share=share, notes=tuple(filter(None, notes)))
+        split = "" if quality is None else self._split()
+        return Verdict(quality=quality, scope=scope, split=split, repeated_share=share, notes=(*filter(None, notes),))
+
+    def _split(self) -> str:
+        """Words for the way in which the measured rows were held out."""
+        rows = self._measured[0][1] if self._measured else self.setup.dataset.test
+        if not len(rows):
+            return split_of(self.setup.config.data) or "as each site has split its rows"
+        return rows.dataset.split if rows.indices[0] in rows.dataset.test_indices else rows.row_units.words
 
     def _is_undecided(self, quality: Quality) -> bool:
         """Whether several labels are so unbalanced that even a useful model may have the accuracy of guessing."""
@@ -268,7 +281,7 @@ class Judge:
             models = await trained_alone([*self._sites, *pooled], config.course.rounds)
         except P2pflError as error:
             return Comparison(skipped=str(error))
-        return await asyncio.to_thread(self._comparison, models, quality.by)
+        return await asyncio.to_thread(self._comparison, models, quality)
 
     def _affords(self) -> bool:
         """Whether the models for the comparison are cheap to train, or the user wants them in any case."""
@@ -290,21 +303,19 @@ class Judge:
         """The rows on which a site's two models are compared: its own, or else the common ones."""
         return self._held_out(site) or (None if self._is_personal or len(self._measured) > 1 else self._measured[0][1])
 
-    def _comparison(self, models: list[Tensor], by: str) -> Comparison:
+    def _comparison(self, models: list[Tensor], quality: Quality) -> Comparison:
         """`models`: that of each site alone, and then perhaps the one from all rows."""
         model, gains, last = self.setup.model, [], self.setup.config.course.rounds - 1
         for number, (site, alone) in enumerate(zip(self._sites, models, strict=False), 1):
             Pulse().report(TrainingBeat(last, "evaluation", number, len(models)))
             if rows := self._compared_on(site):
                 ours, theirs = (predictions_of(p, model, rows) for p in (self.own.get(site.seat, self.params), alone))
-                metric = "accuracy" if by == "auc" and len(np.unique(ours.targets)) < 2 else by
-                values = ours.value(metric), theirs.value(metric), lead_of(ours, theirs, metric)
-                gains.append(SiteGain(site.seat, metric, *values, len(rows), self._held_out(site) is not None))
+                gains.append(SiteGain.of(site.seat, ours, theirs, quality, own_rows=self._held_out(site) is not None))
         if len(models) == len(self._sites):
             return Comparison(tuple(gains))
         Pulse().report(TrainingBeat(last, "evaluation", len(models), len(models)))
         pooled = Predictions.joined([predictions_of(models[-1], model, rows) for _, rows in self._measured])
-        return Comparison(tuple(gains), pooled.value(by))
+        return Comparison(tuple(gains), pooled.value(quality.by))
 
     # -- the cause of a bad result -----------------------------------------------------------------------------------
 
@@ -317,12 +328,14 @@ class Judge:
         diverged |= bool(self.divergence) or any(math.isnan(site.alone) for site in verdict.comparison.sites)
         pooled = verdict.comparison.pooled_model
         reference = quality if pooled is None else replace(quality, metrics={quality.by: pooled})
+        units = len(np.unique(found.clusters)) if isinstance(found := self.predictions, Predictions) else 0
+        few = quality.rows < FEW_ROWS or (0 < units < FEW_ROWS and bool(split_of(config.data)))
         causes = (
             (quality.guessing[quality.by] == (quality.by == "accuracy"), "all held-out rows have the same label"),
             (config.attack.name, "the course has attackers; try a rule of course.robust"),
             (not config.privacy.plain, "the noise may be too strong; raise privacy.epsilon, or add sites"),
             (not quality.metrics or diverged, "training has diverged; lower train.lr"),
-            (quality.lead > 0 and quality.rows < FEW_ROWS, "there are too few held-out rows to tell; bring more rows"),
+            (quality.lead > 0 and few, "too few rows, persons or periods are held out to tell; bring more of them"),
             (
                 reference.lead > 2 * quality.chance or any(site.lead < 0 for site in verdict.comparison.sites),
                 "the rows can be learned, but not yet together; raise course.rounds, or train less in each round",
@@ -365,24 +378,27 @@ def _of_last_round(metrics: Mapping[str, float], dataset: Dataset) -> Quality | 
     rows = len(dataset.test_indices)
     if not rows:
         return None
-    if dataset.vocabulary:
-        by, guessing, chance = "loss", math.log(dataset.vocabulary), 0.0  # all tokens are equally likely
-    elif dataset.task in ("multilabel", "masks"):
-        y = dataset.test.labels
+    if dataset.vocabulary:  # to guess is to find all tokens equally likely
+        guess = {"loss": math.log(dataset.vocabulary)}
+        return Quality(rows, "loss", {"loss": metrics["loss"]}, guess) if "loss" in metrics else None
+    y, trials, has_auc = dataset.test.labels, float(rows), math.isfinite(metrics.get("auc", math.nan))
+    if dataset.task in ("multilabel", "masks"):
         shares = y.nanmean(0)  # NaN: not measured
         by, guessing = "accuracy", float(torch.maximum(shares, 1 - shares).nanmean())
-        chance = 2 * math.sqrt(guessing * (1 - guessing) / rows)
-        if dataset.task == "multilabel" and math.isfinite(metrics.get("auc", math.nan)):
-            with_it, without = (y > 0.5).sum(0).double(), (y <= 0.5).sum(0).double()
-            variances = ((with_it + without + 1) / (12 * with_it * without))[with_it * without > 0]  # of the U test
-            by, guessing, chance = "auc", 0.5, 2 * float(variances.sum().sqrt()) / max(1, len(variances))
-    elif (y := dataset.test.labels).is_floating_point():
-        by, guessing, chance = "rmse", float(dataset.in_label_units(y).var(0, correction=0).mean().sqrt()), 0.0
+        if dataset.task == "multilabel" and has_auc:
+            counts = zip((y > 0.5).sum(0).tolist(), (y <= 0.5).sum(0).tolist(), strict=True)
+            by, guessing, trials = "auc", 0.5, area_trials([each for each in counts if all(each)] or [(1, 1)])
+    elif y.is_floating_point():
+        by, guessing = "rmse", float(dataset.in_label_units(y).var(0, correction=0).mean().sqrt())
+        rmse = metrics.get("rmse", 0.0)
+        trials = trials_of(by, np.array([1, metrics.get("mae", _USUAL_MAE * rmse), rmse * rmse]), rows)
     else:
         y = y[y >= 0]  # the others are ignored
         by, guessing = "accuracy", int(np.unique(y.numpy(), return_counts=True)[1].max(initial=0)) / max(1, len(y))
-        chance = 2 * math.sqrt(guessing * (1 - guessing) / rows)
-        if len(dataset.classes) == 2 and _UNBALANCED < guessing < 1 and math.isfinite(metrics.get("auc", math.nan)):
-            pairs = guessing * (1 - guessing) * rows**2  # even a useful model may never predict the rare class
-            by, guessing, chance = "auc", 0.5, 2 * math.sqrt((rows + 1) / (12 * pairs))
-    return Quality(rows, by, {by: metrics[by]}, {by: guessing}, chance) if by in metrics else None
+        if len(dataset.classes) == 2 and _UNBALANCED < guessing < 1 and has_auc:  # a useful model may ignore a class
+            by, guessing, trials = "auc", 0.5, area_trials([(guessing * rows, (1 - guessing) * rows)])
+    if not math.isfinite(value := metrics.get(by, math.nan)):
+        return Quality(rows, by, {}, {by: guessing}) if by in metrics else None
+    clusters = dataset.test.row_units.clusters  # without the predictions, the rows of a unit count as copies
+    evidence = Evidence(len(np.unique(clusters)), largest_effect(clusters, np.ones(rows)))
+    return Quality(rows, by, {by: value}, {by: guessing}).with_interval(trials, evidence)

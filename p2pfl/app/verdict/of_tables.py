@@ -14,15 +14,15 @@ import numpy as np
 from p2pfl.app.course.build import Setup
 from p2pfl.app.runs.method_results import method_of, reading_result, result_of
 from p2pfl.app.terminal.words import counted
-from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, SiteGain, Verdict
+from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, SiteGain, Verdict, split_of
 from p2pfl.compute.inline import Inline
+from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import places_of
 from p2pfl.errors import P2pflError
-from p2pfl.learn.columns.measuring import label_predictions
+from p2pfl.learn.columns.measuring import label_predictions, related_rows
 from p2pfl.learn.columns.results import TableModel
 from p2pfl.learn.columns.shown import ForestPlot
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
-from p2pfl.learn.evaluation.predictions import lead_of
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.sums.engine import TableNode
@@ -92,6 +92,7 @@ class _TableJudge:
         return Verdict(
             quality=quality,
             scope=f"pooled over {counted(self.model.design.site_count, 'site')}{', with noise' * noisy}",
+            split=(split_of(self.setup.config.data) or RowUnits("equal rows", np.zeros(0)).words) * self._holds_out,
             on_training_rows=not self._holds_out,
             cause=self._cause(quality),
             comparison=comparison,
@@ -131,7 +132,7 @@ class _TableJudge:
                 failures.append((seat, f"alone, {str(error).partition('; ')[0]}"))
                 continue
             if held is not None:
-                gains.append(self._gain(seat, alone, table.take(held), quality.by))
+                gains.append(self._gain(seat, alone, table.take(held), quality))
             elif (ratio := _widening(self.model, alone)) is not None:
                 ratios.append(ratio)
         return Comparison(tuple(gains), skipped=self._failed(failures)), self._interval_notes(ratios)
@@ -162,12 +163,11 @@ class _TableJudge:
             type=type(self.model),
         )
 
-    def _gain(self, seat: int, alone: TableModel, rows: SiteTable, by: str) -> SiteGain:
+    def _gain(self, seat: int, alone: TableModel, rows: SiteTable, quality: Quality) -> SiteGain:
         labels = self.model.design.labels(rows)
-        ours = label_predictions(self.model.scores(rows), labels)
+        ours = label_predictions(self.model.scores(rows), labels, related_rows(rows))
         theirs = label_predictions(self._with_all_classes(alone, alone.scores(rows)), labels)
-        by = "accuracy" if by == "auc" and len(np.unique(ours.targets)) < 2 else by
-        return SiteGain(seat, by, ours.value(by), theirs.value(by), lead_of(ours, theirs, by), len(ours.targets), True)
+        return SiteGain.of(seat, ours, theirs, quality, own_rows=True)
 
     def _with_all_classes(self, alone: TableModel, scores: Numbers) -> Numbers:
         ours, theirs = self.model.design.label, alone.design.label

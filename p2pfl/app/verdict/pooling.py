@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import math
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 
@@ -20,12 +21,14 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.course.seat_data import training_seats
 from p2pfl.app.site.terms import Terms
+from p2pfl.app.verdict.findings import split_of
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.errors import ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.columns.small_cells import outlying
+from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
-from p2pfl.learn.evaluation.totals import Quality, quality_from, totals_of, totals_size
+from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, quality_from, totals_of, totals_size
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.floors import Floors
@@ -50,7 +53,7 @@ def _guarded_totals(found: Predictions, persons: npt.NDArray[np.int64], least: i
         kept &= ~outlying(column, persons.astype(np.uint64), least)
     if len(np.unique(persons[kept])) < least:
         return np.zeros(0)
-    totals = totals_of(Predictions(found.outputs[kept], found.targets[kept]), least, persons[kept])
+    totals = totals_of(found.take(kept), least, persons[kept])
     totals[0] += _INEXACT * (found.of_classes or not kept.all())
     return totals
 
@@ -74,6 +77,9 @@ class MetricsPool:
         self._floors = floors or Floors(min_rows=min_rows, needs_masks=bool(self._terms.sums))
         self._masked = self._terms.pooling == "masked"
         self._seats = training_seats(setup.config, setup.topology.union)
+        self._related = UNIT_TOTALS * bool(split_of(setup.config.data))  # further totals, about persons or periods
+        least = self._floors.min_rows
+        self._least = math.inf if setup.config.data.person and least > 1 else least  # the totals count only rows
         self._count = 0  # of the sites in the sum
         self._told: asyncio.Future[Quality | None] = asyncio.get_running_loop().create_future()
         if self._terms.pooling:
@@ -84,6 +90,11 @@ class MetricsPool:
 
     async def pooled(self, judge: Judge) -> Pooled:
         """Take part in the sum. This ends within about a minute, whatever the other nodes do."""
+        found = await self._pooled(judge)
+        quality = found.quality and found.quality.without_small_counts(self._least)
+        return found._replace(quality=quality, min_rows=self._floors.min_rows)
+
+    async def _pooled(self, judge: Judge) -> Pooled:
         if not self._terms.pooling:
             return Pooled(reason=self._why_not())
         if judge.seat != _ADDER and judge.seat not in self._seats:
@@ -126,6 +137,9 @@ class MetricsPool:
             refusal = "" if len(totals) else f"this site holds out fewer than {least} rows without extreme values"
         else:
             totals = await asyncio.to_thread(totals_of, found)
+        if self._related and len(totals) and isinstance(found, Predictions):
+            ranked = found.outputs.shape[1] <= MAX_RANKED
+            totals = np.append(totals, await asyncio.to_thread(unit_totals, found, ranked=ranked))
 
         async def check(sites: tuple[str, ...], masked: bool) -> None:
             if refusal or masked != self._masked or not self._is_whole(sites):
@@ -197,8 +211,10 @@ class MetricsPool:
     def _quality(self, totals: npt.NDArray[np.float64]) -> Quality:
         """Raises CourseError if the totals cannot be those of honest sites."""
         dataset = self._setup.dataset
-        if len(totals) == totals_size(len(dataset.classes), dataset.y[:1].numel()) and 1 <= totals[0] < 2**53:
-            quality = quality_from(totals, len(dataset.classes), self._setup.config.metrics.own)
+        classes, own = len(dataset.classes), self._setup.config.metrics.own
+        size = totals_size(classes, dataset.y[:1].numel())
+        if len(totals) == size + self._related and 1 <= totals[0] < 2**53:
+            quality = quality_from(totals[:size], classes, own, totals[size:] if self._related else None, self._least)
             if self._is_sound(quality):
                 return quality.of_merged_rows() if totals[0] % 1 else quality
         raise CourseError("the totals of the sites are malformed")

@@ -15,6 +15,8 @@ from typing import NamedTuple, Self
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.learn.metrics.definitions import METRICS
+
 __all__ = ["LOGISTIC", "SQUARED", "Block", "Coefficients", "Floats", "figures", "momentum", "sigmoid"]
 
 Floats = npt.NDArray[np.float64]
@@ -72,15 +74,10 @@ def sigmoid(z: Floats) -> Floats:
 def figures(z: Floats, y: Floats) -> dict[str, float]:
     """Accuracy, mean loss and area under the ROC curve (`auc`) of scores, for targets of 0 and 1.
 
-    The area is the share of pairs, one row of each class, that are in the right order. Ties count half.
-
     >>> figures(np.array([-1.0, 2.0, 1.0, 1.0]), np.array([0.0, 1.0, 0.0, 1.0]))["auc"]
     0.875
     """
     loss = float(np.mean(np.logaddexp(0, z) - y * z))
-    found = {"accuracy": float(np.mean((z > 0) == (y > 0.5))), "loss": loss}
-    lower, higher = np.sort(z[y < 0.5]), z[y > 0.5]
-    if len(lower) and len(higher):
-        below = np.searchsorted(lower, higher, "left") + np.searchsorted(lower, higher, "right")
-        found["auc"] = float(below.mean() / (2 * len(lower)))
-    return found
+    logits, classes = np.column_stack([np.zeros(len(z)), z]), (y > 0.5).astype(np.int64)
+    accuracy, auc = (METRICS[name].of(logits, classes) for name in ("accuracy", "auc"))
+    return {"accuracy": accuracy, "loss": loss} | ({} if np.isnan(auc) else {"auc": auc})

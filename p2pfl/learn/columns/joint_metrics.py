@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
-
 import numpy as np
 
 from p2pfl.learn.columns.block_logistic import Floats, figures
 from p2pfl.learn.columns.tree_objectives import TreeObjective
+from p2pfl.learn.metrics.definitions import METRICS
 
 __all__ = ["joint_metrics"]
 
@@ -22,8 +21,8 @@ def joint_metrics(scores: Floats, y: Floats, classes: int, *, absolute: bool = F
     """
     if classes > 2:
         loss = TreeObjective.of(classes).losses(scores, y).mean()
-        return {"accuracy": float(np.mean(scores.argmax(1) == y)), "loss": float(loss)}
+        return {"accuracy": METRICS["accuracy"].of(scores, y.astype(np.int64)), "loss": float(loss)}
     if classes:
         return figures(scores, y)
-    squared, mean = float(np.mean((scores - y) ** 2)), float(np.mean(np.abs(scores - y)))
-    return {"loss": mean if absolute else squared, "rmse": math.sqrt(squared), "mae": mean}
+    errors = {name: METRICS[name].of(scores, y) for name in ("rmse", "mae")}
+    return {"loss": errors["mae"] if absolute else float(np.mean((scores - y) ** 2)), **errors}

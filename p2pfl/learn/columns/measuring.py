@@ -3,27 +3,42 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
 
 import numpy as np
 
+from p2pfl.data.held_out import RowUnits
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.persons import Persons, persons_in
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
+from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, Evidence, largest_effect, unit_sums, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
-from p2pfl.learn.evaluation.totals import Quality, quality_from, totals_of, totals_size
+from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, quality_from, totals_of, totals_size
 
 __all__ = [
-    "concordance_quality", "concordance_totals", "label_predictions", "pooled_quality", "quality_totals", "risk_totals",
+    "concordance_quality", "concordance_totals", "event_units", "label_predictions", "pooled_quality", "quality_totals",
+    "quality_units", "related_rows", "risk_totals",
 ]  # fmt: skip
 
+_UNITS = "units"  # the name of the `unit_totals` among the reals of a sum
+_PER_EVENT = 2.25  # trials of a concordance, as of Kendall's tau without censoring
 
-def label_predictions(scores: Numbers, labels: Numbers) -> Predictions:
+_Reals = Mapping[str, Sequence[Fraction]]
+
+
+def related_rows(table: SiteTable) -> RowUnits | None:
+    """The time or the person of each row; None if the course names neither."""
+    return table.timeline or (None if table.persons is None else RowUnits("persons", table.persons))
+
+
+def label_predictions(scores: Numbers, labels: Numbers, units: RowUnits | None = None) -> Predictions:
     """The rows that have a label and a prediction. `scores`: as from `TableModel.scores`."""
     outputs = scores if scores.ndim == 2 else scores[:, None]
     known = ~np.isnan(labels) & ~np.isnan(outputs).any(axis=1)
-    return Predictions(outputs[known], labels[known].astype(np.int64) if scores.ndim == 2 else labels[known, None])
+    targets = labels[known].astype(np.int64) if scores.ndim == 2 else labels[known, None]
+    return Predictions(outputs[known], targets, units and units.take(known))
 
 
 def quality_totals(scores: Numbers, labels: Numbers, least: int = 0, persons: Persons = None) -> Numbers:
@@ -38,10 +53,28 @@ def quality_totals(scores: Numbers, labels: Numbers, least: int = 0, persons: Pe
     return totals_of(found, least, None if persons is None else persons[known])
 
 
-def pooled_quality(totals: Sequence[float] | Numbers, classes: int) -> Quality | None:
+def quality_units(scores: Numbers, labels: Numbers, units: RowUnits | None, least: int) -> dict[str, Numbers]:
+    """The reals that a site adds for the interval, if its rows are related. They are 0 with fewer than `least` keys."""
+    if units is None:
+        return {}
+    found = label_predictions(scores, labels, units)
+    enough = len(np.unique(found.clusters if units.kind == "persons" else np.arange(len(found.targets)))) >= least
+    return {_UNITS: unit_totals(found, ranked=found.outputs.shape[1] <= MAX_RANKED) * enough}
+
+
+def event_units(events: Numbers, units: RowUnits | None, *, enough: bool) -> dict[str, Numbers]:
+    """The same for a concordance. The events of a unit count as copies."""
+    if units is None:
+        return {}
+    effect = largest_effect(units.clusters, (events > 0) * 1.0)
+    return {_UNITS: unit_sums(units, effect, effect) * (enough and len(events) > 0)}
+
+
+def pooled_quality(totals: Sequence[float] | Numbers, classes: int, design: Design, reals: _Reals) -> Quality | None:
     """The metrics from the totals of all sites; None without rows. `classes`: 0 for numbers. Raises CourseError."""
     found = _checked(totals, totals_size(classes, 1))
-    return quality_from(found, classes) if found[0] >= 1 else None
+    least = math.inf if design.by_person and design.min_rows > 1 else design.min_rows  # the totals count only rows
+    return quality_from(found, classes, (), _units(reals), least) if found[0] >= 1 else None
 
 
 def concordance_totals(risks: Numbers, times: Numbers, events: Numbers) -> Numbers:
@@ -67,13 +100,17 @@ def risk_totals(design: Design, risks: Numbers, table: SiteTable) -> Numbers:
     return concordance_totals(risks, design.column("time", table), design.labels(table))
 
 
-def concordance_quality(totals: Sequence[float] | Numbers) -> Quality | None:
+def concordance_quality(totals: Sequence[float] | Numbers, reals: _Reals | None = None) -> Quality | None:
     """The concordance over the pairs within each site; None without such pairs. Raises CourseError."""
     rows, events, pairs, right = _checked(totals, 4).tolist()
     if min(rows, events, pairs) < 1:
         return None
-    chance = 2 / math.sqrt(12 * events)  # without information, the rank of each event's risk is uniform
-    return Quality(int(rows), "concordance", {"concordance": right / pairs}, {"concordance": 0.5}, chance)
+    quality = Quality(int(rows), "concordance", {"concordance": right / pairs}, {"concordance": 0.5})
+    return quality.with_interval(_PER_EVENT * events, Evidence.of(quality.rows, quality.by, _units(reals or {})))
+
+
+def _units(reals: _Reals) -> Numbers | None:
+    return _checked([*map(float, reals[_UNITS])], UNIT_TOTALS) if _UNITS in reals else None
 
 
 def _checked(totals: Sequence[float] | Numbers, size: int) -> Numbers:

@@ -29,23 +29,23 @@ from p2pfl.errors import ComputeError, ConfigError, require
 from p2pfl.learn.evaluation.builtin import builtin
 from p2pfl.learn.evaluation.ranking import ranked
 from p2pfl.learn.import_path import load_callable
-from p2pfl.learn.specs import OF_CLASSES, OF_NUMBERS, OF_TOKENS, PROBE, RANKING, metric_name
+from p2pfl.learn.metrics.definitions import metrics_for
+from p2pfl.learn.specs import OF_TOKENS, PROBE, RANKING, metric_name
 from p2pfl.learn.tasks.table import task_name
 
 __all__ = ["check_metrics", "measure", "own_metric", "warn_left_out"]
 
 log = logging.getLogger("p2pfl.learn")
 
-_YES_OR_NO = ("auc", "f1", "precision", "recall")
 _FITTING: Mapping[str, tuple[str, tuple[str, ...]]] = {
-    "classification": ("whose targets are classes", OF_CLASSES),
-    "regression": ("whose targets are numbers", OF_NUMBERS),
+    "classification": ("whose targets are classes", metrics_for("classes")),
+    "regression": ("whose targets are numbers", metrics_for("numbers")),
     "language": ("whose targets are tokens", OF_TOKENS),
-    "links": ("which are links", (*OF_CLASSES, "hit_rate_10")),
-    "ratings": ("which are ratings", (*OF_NUMBERS, "hit_rate_10", "ndcg_10")),
-    "multilabel": ("which have several labels for each row", _YES_OR_NO),
+    "links": ("which are links", (*metrics_for("classes"), "hit_rate_10")),
+    "ratings": ("which are ratings", (*metrics_for("numbers"), "hit_rate_10", "ndcg_10")),
+    "multilabel": ("which have several labels for each row", metrics_for("labels")),
     "contrastive": ("whose task is contrastive", ("probe", "probe_50")),
-    "masks": ("whose targets are masks", _YES_OR_NO),
+    "masks": ("whose targets are masks", metrics_for("labels")),
 }
 
 

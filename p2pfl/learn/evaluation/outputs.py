@@ -96,9 +96,9 @@ def predictions_of(params: Tensor, model: Model, shard: Shard) -> Predictions:
         outputs = outputs.double()
         if y.is_floating_point() and outputs.numel() == y.numel() and model.loss is not LOSSES["bce"]:
             numbers = (dataset.in_label_units(each).reshape(rows, -1).numpy() for each in (outputs, y.double()))
-            return Predictions(*numbers)
+            return Predictions(next(numbers), next(numbers), shard.row_units)
         if classes == 2 and outputs.numel() == rows:  # the logit of the second class
             outputs = torch.stack([outputs.new_zeros(rows), outputs.reshape(rows)], dim=1)
         if classes > 1 and y.dim() == 1 and outputs.shape == (rows, classes):
-            return Predictions(outputs.numpy(), y.long().numpy())
+            return Predictions(outputs.numpy(), y.long().numpy(), shard.row_units)
     raise ComputeError("the model's outputs are neither one logit for each class nor one number for each target")

@@ -1,4 +1,4 @@
-"""A model's predictions for held-out rows, and the comparison of two models on the same rows. Needs no torch."""
+"""A model's predictions for held-out rows. Needs no torch."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["Predictions", "lead_of"]
+from p2pfl.data.held_out import RowUnits
+from p2pfl.learn.metrics.definitions import METRICS, Floats, log_odds, placements, tally
 
-Floats = npt.NDArray[np.float64]
+__all__ = ["Predictions"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -20,11 +21,24 @@ class Predictions:
 
     outputs: Floats
     targets: npt.NDArray[np.int64] | Floats
+    units: RowUnits | None = None
+    """The person or the time of each row. None: the rows are independent."""
 
     @classmethod
     def joined(cls, parts: Sequence[Predictions]) -> Predictions:
-        """The rows of all parts, of which there is at least one."""
-        return cls(np.concatenate([each.outputs for each in parts]), np.concatenate([each.targets for each in parts]))
+        """The rows of all parts, of which there is at least one. Parts share their times, and no other units."""
+        units = parts[0].units
+        if units is not None and units.kind == "times":
+            units = RowUnits("times", np.concatenate([each.units.keys for each in parts if each.units]))
+        else:
+            keys = [np.unique(each.clusters, return_inverse=True)[1] * len(parts) + at for at, each in enumerate(parts)]
+            units = RowUnits(units.kind if units else "rows", np.concatenate(keys))
+        outputs, targets = zip(*((each.outputs, each.targets) for each in parts), strict=True)
+        return cls(np.concatenate(outputs), np.concatenate(targets), units)
+
+    def take(self, rows: npt.NDArray[np.bool_]) -> Predictions:
+        """The predictions for some of the rows."""
+        return Predictions(self.outputs[rows], self.targets[rows], self.units and self.units.take(rows))
 
     @property
     def of_classes(self) -> bool:
@@ -36,44 +50,26 @@ class Predictions:
         """Whether all outputs are finite numbers."""
         return bool(np.isfinite(self.outputs).all())
 
-    def rankings(self) -> list[tuple[Floats, npt.NDArray[np.bool_]]]:
-        """For each class, or only the second of two: the log-odds of each row, and whether the row has this class."""
-        classes, found = self.outputs.shape[1], []
-        for each in range(int(classes == 2), classes):
-            others = np.logaddexp.reduce(np.delete(self.outputs, each, axis=1), axis=1)
-            found.append((self.outputs[:, each] - others, self.targets == each))
-        return found
+    @property
+    def clusters(self) -> npt.NDArray[np.int64]:
+        """The key of each row's unit, as an interval counts them."""
+        return np.arange(len(self.targets)) if self.units is None else self.units.clusters
 
     def value(self, metric: str) -> float:
-        """The `accuracy`, `auc` or `rmse`. NaN if it is not defined for these rows."""
-        mean = float(self.by_row(metric).mean())
-        return math.sqrt(-mean) if metric == "rmse" else mean
+        """The metric with this name. NaN if it is not defined for these rows."""
+        return METRICS[metric].of(self.outputs, self.targets)
 
     def by_row(self, metric: str) -> Floats:
-        """The part that each row has in a metric. Higher is better; for `rmse`, it is the negative squared error."""
+        """The part that each row has in `accuracy`, `auc` or, as its negative squared error, in `rmse`."""
         if not self.finite:
             return np.full(len(self.targets), math.nan)
         if metric == "rmse":
             return np.asarray(-np.square(self.outputs - self.targets).mean(axis=1))
         if metric == "accuracy":
             return np.asarray(self.outputs.argmax(axis=1) == self.targets, dtype=np.float64)
-        areas = [_area_by_row(scores, has) for scores, has in self.rankings() if 0 < has.sum() < len(has)]
+        ranked = ((odds, self.targets == each) for each, odds in log_odds(self.outputs).items())
+        areas = [_area_by_row(odds, has) for odds, has in ranked if 0 < has.sum() < len(has)]
         return np.mean(areas, axis=0) if areas else np.full(len(self.targets), math.nan)
-
-
-def lead_of(first: Predictions, second: Predictions, metric: str) -> int:
-    """1 if the first model is better by more than two standard errors, -1 if the second is, and else 0.
-
-    Both have predicted the same rows, so the errors are those of the paired differences. A model whose outputs are not
-    finite is the worse one.
-    """
-    if not (first.finite and second.finite):
-        return first.finite - second.finite
-    differences = first.by_row(metric) - second.by_row(metric)
-    if len(differences) < 2:
-        return 0
-    mean, error = float(differences.mean()), float(differences.std(ddof=1)) / math.sqrt(len(differences))
-    return (mean > 2 * error) - (mean < -2 * error)
 
 
 def _area_by_row(scores: Floats, positive: npt.NDArray[np.bool_]) -> Floats:
@@ -82,9 +78,8 @@ def _area_by_row(scores: Floats, positive: npt.NDArray[np.bool_]) -> Floats:
     They are made of each row's share of correctly ordered pairs, as in the test of DeLong and others (1988).
     """
     _, place = np.unique(scores, return_inverse=True)
-    good = np.bincount(place, positive)
-    bad = np.bincount(place) - good
-    beaten, beating = (bad.cumsum() - bad / 2) / bad.sum(), 1 - (good.cumsum() - good / 2) / good.sum()
+    good, bad = tally(place, positive, len(scores))
+    beaten, beating = placements(good, bad)
     shares = np.where(positive, beaten[place], beating[place])
     area = shares[positive].mean()
     return np.asarray(area + (shares - area) * len(scores) / np.where(positive, good.sum(), bad.sum()))

@@ -6,26 +6,25 @@ To guess is to give the same answer for every row: the most common class, or the
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.learn.evaluation.intervals import Evidence, trials_of, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
+from p2pfl.learn.metrics import definitions
+from p2pfl.learn.metrics.definitions import BINS, METRICS, Floats, class_counts, error_sums, histograms
 
-__all__ = ["METRICS", "Quality", "quality_from", "quality_of", "totals_of", "totals_size"]
+__all__ = ["MAX_RANKED", "Quality", "quality_from", "quality_of", "totals_of", "totals_size"]
 
-Floats = npt.NDArray[np.float64]
 Keys = npt.NDArray[np.integer]
 
-METRICS = frozenset(("accuracy", "auc", "f1", "mae", "precision", "rare_recall", "recall", "rmse"))
-"""All that can follow from totals."""
-
+MAX_RANKED = 20
+"""With more classes than this, there is no AUC, no rare class and no confusion matrix."""
 _OF_RISKS = frozenset(("concordance",))
-_BINS = 512  # of the log-odds, for the AUC; they are narrowest near 0
-_REACH = 6.0  # arsinh(200): log-odds beyond 200 share the outermost bins
-_MAX_RANKED = 20  # classes; with more, there is no AUC and no rare class
+_GROUPS, _FEWEST_IN_GROUP = 10, 10  # the points of a calibration plot, and their rows
 _RARE = 0.5  # of the share that a class would have if all were equally common
 _LARGEST = 1e14  # a larger output counts as a failed prediction, and so cannot overflow a sum
 
@@ -48,6 +47,10 @@ class Quality:
     """The 95 % interval of the metric `by`, if it is known."""
     merged: bool = False
     """Whether a site has merged rows of similar scores, or left out extreme ones, so that the metrics are not exact."""
+    confusion: list[list[int]] | None = None
+    """The rows of each true class by their predicted class. None if it is not known, or would have a small count."""
+    calibration: list[tuple[float, float, int]] | None = None
+    """Of two classes, for groups of rows: the mean probability of the second, its observed share, and the rows."""
 
     @property
     def lead(self) -> float:
@@ -55,26 +58,51 @@ class Quality:
         if self.by not in self.metrics:
             return -math.inf
         difference = self.metrics[self.by] - self.guessing[self.by]
-        return -difference if self.by in ("rmse", "loss") else difference
+        return -difference if definitions.direction_of(self.by) == "lowest" else difference
+
+    def with_interval(self, trials: float, evidence: Evidence) -> Quality:
+        """The same with the interval and the `chance` that these units give. `trials`: see `trials_of`."""
+        value, guess = self.metrics[self.by], self.guessing[self.by]
+        low, high = evidence.interval(self.by, value, trials)
+        if self.by == "rmse":  # outputs that are unrelated to the label correlate with it by reach / sqrt(rows)
+            chance = min(high - value, guess * (1 - math.sqrt(max(0.0, 1 - evidence.reach**2 / self.rows))))
+        else:
+            chance = evidence.reach * math.sqrt(max(0.0, guess * (1 - guess)) / max(trials, 1e-3))
+        return replace(self, chance=float(f"{chance:.6g}"), interval=(low, high))
+
+    def without_small_counts(self, least: float) -> Quality:
+        """The same without a confusion matrix or a calibration that has a count from 1 to below `least`."""
+        events = [(round(share * rows), rows) for _, share, rows in self.calibration or ()]
+        small = any(_has_small((hits, rows - hits), least) for hits, rows in events)
+        confusion = None if any(_has_small(row, least) for row in self.confusion or ()) else self.confusion
+        return replace(self, confusion=confusion, calibration=None if small else self.calibration)
 
     def of_merged_rows(self) -> Quality:
         """The same after a site has merged rows. It may then have hidden its few predictions of a rare class."""
         metrics = {name: value for name, value in self.metrics.items() if name != "rare_recall"}
-        return replace(self, metrics=metrics, rare=None, merged=True)
+        return replace(self, metrics=metrics, rare=None, merged=True, confusion=None, calibration=None)
 
     def is_sound(self, classes: int, *, risks: bool = False) -> bool:
         """Whether metrics from a peer can be those of a model with so many classes, or of one that predicts `risks`."""
-        names, by = (METRICS, ("accuracy", "auc") if classes else ("rmse",)) if not risks else (_OF_RISKS, _OF_RISKS)
+        usual = {*METRICS, "rare_recall"}, ("accuracy", "auc") if classes else ("rmse",)
+        names, by = (_OF_RISKS, _OF_RISKS) if risks else usual
         values = (*self.metrics.values(), *self.guessing.values(), self.chance, *(self.interval or ()))
         known = {*self.metrics, *self.guessing} <= names and self.by in by and self.by in self.guessing
         rare = "rare_recall" not in self.metrics if self.rare is None else 0 <= self.rare < classes
-        return known and rare and self.rows > 0 and all(map(math.isfinite, values))
+        square = self.confusion is None or [*map(len, self.confusion)] == [classes] * classes
+        points = self.calibration or ()
+        groups = all(0 <= said <= 1 and 0 <= seen <= 1 and 0 < rows <= self.rows for said, seen, rows in points)
+        return known and rare and square and groups and self.rows > 0 and all(map(math.isfinite, values))
+
+
+def _has_small(counts: Iterable[float], least: float) -> bool:
+    return any(0 < count < least for count in counts)
 
 
 def totals_size(classes: int, outputs: int) -> int:
     """The length of the totals for this many classes or, without classes, numbers in a target."""
-    ranked = 0 if classes > _MAX_RANKED else 1 if classes == 2 else classes
-    return 2 + (3 * classes + 2 * _BINS * ranked if classes else 3 + outputs)
+    ranked = 0 if classes > MAX_RANKED else 1 if classes == 2 else classes
+    return 2 + (3 * classes + 2 * BINS * ranked if classes else 3 + outputs)
 
 
 def totals_of(found: Predictions, least: int = 0, persons: Keys | None = None) -> Floats:
@@ -92,18 +120,17 @@ def totals_of(found: Predictions, least: int = 0, persons: Keys | None = None) -
     found = replace(found, outputs=np.zeros_like(found.outputs)) if failed else found
     y = found.targets
     if not found.of_classes:
-        errors = np.abs(found.outputs - y)
-        return np.array([rows, failed, errors.sum(), np.square(errors).sum(), np.square(y).sum(), *y.sum(axis=0)])
+        return np.array([rows, failed, *error_sums(found.outputs, y)[1:], np.square(y).sum(), *y.sum(axis=0)])
     said, keys = found.outputs.argmax(axis=1), np.arange(rows) if persons is None else persons
     if least > 1:
         behind = np.array([len(np.unique(keys[said == each])) for each in range(width)])
         said = np.where(behind[said] < least, behind.argmax(), said)
-    counts = [np.bincount(each.astype(np.int64), minlength=width) for each in (y, said, said[said == y])]
-    for each, (scores, has) in enumerate(found.rankings() if width <= _MAX_RANKED else (), width == 2):
-        bins = np.clip((np.arcsinh(scores) / _REACH + 1) * _BINS / 2, 0, _BINS - 1)
+    counts = [class_counts(said[:, None] == np.arange(width), y).ravel()]
+    for each, odds in definitions.log_odds(found.outputs).items() if width <= MAX_RANKED else ():
+        bins = definitions.score_bins(odds)
         for side in (said == each, said != each) if least > 1 else ():  # a group across them would show as a difference
             bins[side] = _merged(bins[side], keys[side], least)
-        counts += [np.bincount(bins[which].astype(np.int64), minlength=_BINS) for which in (has, ~has)]
+        counts += [definitions.tally(bins, y == each).ravel()]
     return np.concatenate([[rows, failed], *counts], dtype=np.float64)
 
 
@@ -119,51 +146,91 @@ def _merged(scores: Floats, persons: Keys, least: int) -> Floats:
     return np.asarray((np.bincount(groups, scores) / np.bincount(groups))[groups])
 
 
-def quality_of(found: Predictions, wanted: Collection[str] = ()) -> Quality:
-    """The quality on rows that are all here. Unlike that of `quality_from`, its AUC is exact."""
-    quality = quality_from(totals_of(found), found.outputs.shape[1] if found.of_classes else 0, wanted)
-    if "auc" not in quality.metrics:
+def quality_of(found: Predictions, wanted: Collection[str] = (), least: float = 0) -> Quality:
+    """The quality on rows that are all here. Unlike `quality_from`, it has the exact AUC and any confusion matrix."""
+    classes = found.outputs.shape[1] if found.of_classes else 0
+    units = unit_totals(found, ranked=classes <= MAX_RANKED)
+    quality = quality_from(totals_of(found), classes, wanted, units, least, found)
+    if not quality.metrics or not 2 < classes <= MAX_RANKED:
         return quality
-    return replace(quality, metrics=quality.metrics | {"auc": found.value("auc")})
+    pairs = np.bincount(found.targets.astype(np.int64) * classes + found.outputs.argmax(axis=1), minlength=classes**2)
+    return replace(quality, confusion=pairs.reshape(classes, classes).tolist()).without_small_counts(least)
 
 
-def quality_from(totals: Floats, classes: int, wanted: Collection[str] = ()) -> Quality:
+def quality_from(
+    totals: Floats,
+    classes: int,
+    wanted: Collection[str] = (),
+    units: Floats | None = None,
+    least: float = 0,
+    found: Predictions | None = None,
+) -> Quality:
     """The quality that follows from totals of at least one row. `classes`: 0 for numbers.
 
-    `wanted`: names of further metrics; `precision`, `recall` and `f1` are added.
+    `wanted`: names of further metrics. `units`: the `unit_totals`, if rows belong together. `least`: the smallest count
+    that may be shown. `found`: the rows themselves, if they are all here.
     """
-    rows, failed = int(totals[0]), totals[1] > 0
-    quality = _of_classes(rows, totals[2:], classes, wanted) if classes else _of_numbers(rows, totals[2:])
-    return replace(quality, metrics={}) if failed else quality
+    rows, rest = int(totals[0]), totals[2:]
+    if classes:
+        counts, ranked = rest[: 3 * classes].reshape(3, classes), rest[3 * classes :].reshape(-1, 2, BINS).clip(0)
+        known, quality = {class_counts: counts, histograms: ranked}, _of_classes(rows, counts, ranked, "auc" in wanted)
+    else:
+        known, quality = {error_sums: np.array([rows * len(rest[3:]), *rest[:2]])}, _of_numbers(rows, *rest[2:])
+    if totals[1] > 0:
+        return replace(quality, metrics={})
+    kind, values = "classes" if classes else "numbers", {}
+    shown = {*quality.guessing, "mae", *({*wanted} - {"auc"})}
+    for name, metric in METRICS.items():
+        if kind in metric.applies and name in shown:
+            if found is not None and (metric.exact or metric.totals not in known):
+                values[name] = found.value(name)
+            elif metric.totals in known:
+                values[name] = metric.value(known[metric.totals])
+    values = {name: value for name, value in values.items() if math.isfinite(value)}
+    if quality.by not in values:
+        return replace(quality, metrics={})
+    quality = replace(quality, metrics={name: values[name] for name in quality.guessing} | quality.metrics | values)
+    trials = trials_of(quality.by, known[METRICS[quality.by].totals], rows)
+    quality = quality.with_interval(trials, Evidence.of(rows, quality.by, units))
+    return _with_plots(quality, counts, ranked[0], least) if classes == 2 else quality
 
 
-def _of_numbers(rows: int, totals: Floats) -> Quality:
-    absolute, squared, squares, *sums = totals.tolist()
-    count = rows * len(sums)
-    spread = math.sqrt(max(0.0, squares - sum(each * each for each in sums) / rows) / count)
-    metrics = {"rmse": math.sqrt(max(0.0, squared) / count), "mae": absolute / count}
-    # Outputs that are unrelated to the label have a correlation below 2 / sqrt(rows), which explains this much.
-    return Quality(rows, "rmse", metrics, {"rmse": spread}, spread * (1 - math.sqrt(max(0.0, 1 - 4 / rows))))
+def _of_numbers(rows: int, squares: float, *sums: float) -> Quality:
+    spread = math.sqrt(max(0.0, squares - sum(each * each for each in sums) / rows) / (rows * len(sums)))
+    return Quality(rows, "rmse", {}, {"rmse": spread})
 
 
-def _of_classes(rows: int, totals: Floats, classes: int, wanted: Collection[str]) -> Quality:
-    there, said, correct = totals[: 3 * classes].reshape(3, classes)
-    usual = float(there.max() / rows)
-    metrics, guessing = {"accuracy": float(correct.sum() / rows)}, {"accuracy": usual}
-    by, chance = "accuracy", 2 * math.sqrt(max(0.0, usual * (1 - usual)) / rows)
+def _of_classes(rows: int, counts: Floats, ranked: Floats, wants_auc: bool) -> Quality:
+    """The metric to judge by, the values of guessing, and the recall of a rare class."""
+    (there, _, correct), classes = counts, counts.shape[1]
     rarest = int(np.where(there > 0, there, math.inf).argmin())
-    rare = rarest if classes <= _MAX_RANKED and 0 < there[rarest] < _RARE * rows / classes else None
-    ranked = [(good, bad) for good, bad in totals[3 * classes :].reshape(-1, 2, _BINS) if good.sum() * bad.sum() > 0]
-    if ranked and (classes == 2 or rare is not None or "auc" in wanted):
-        pairs = np.array([good.sum() * bad.sum() for good, bad in ranked])
-        areas = np.array([(good * (bad.cumsum() - bad / 2)).sum() for good, bad in ranked]) / pairs
-        metrics, guessing = {"auc": float(areas.mean()), **metrics}, {"auc": 0.5, **guessing}
-        if classes == 2 or rare is not None:
-            by, chance = "auc", 2 * math.sqrt(((rows + 1) / (12 * pairs)).sum()) / len(pairs)  # as in the U test
-    if rare is not None:
-        metrics["rare_recall"] = float(correct[rare] / there[rare])
-    counted = (there + said > 0) & (np.arange(classes) >= (classes == 2))  # as in builtin.py
-    for name, of in {"precision": said, "recall": there, "f1": (said + there) / 2}.items():
-        if name in wanted and counted.any():
-            metrics[name] = float((correct / np.maximum(of, 0.5))[counted].mean())
-    return Quality(rows, by, metrics, guessing, chance, rare)
+    rare = rarest if classes <= MAX_RANKED and 0 < there[rarest] < _RARE * rows / classes else None
+    has_auc = any(good.any() and bad.any() for good, bad in ranked)
+    by = "auc" if has_auc and (classes == 2 or rare is not None) else "accuracy"
+    guessing = {"auc": 0.5} if has_auc and (by == "auc" or wants_auc) else {}
+    metrics = {} if rare is None else {"rare_recall": float(correct[rare] / there[rare])}
+    return Quality(rows, by, metrics, guessing | {"accuracy": float(there.max() / rows)}, rare=rare)
+
+
+def _with_plots(quality: Quality, counts: Floats, tallies: Floats, least: float) -> Quality:
+    """Add the confusion matrix and the calibration of two classes."""
+    (no, yes), _, (right_no, right_yes) = counts.astype(np.int64).tolist()
+    quality = replace(quality, confusion=[[right_no, no - right_no], [yes - right_yes, right_yes]])
+    quality = quality.without_small_counts(least)
+    cells = np.column_stack([*tallies, tallies.sum(0) / (1 + np.exp(-definitions.BIN_CENTRES))])
+    sides = np.split(cells, 2 if quality.confusion else 1)  # a group across both classes would show as a difference
+    size = max(_FEWEST_IN_GROUP, quality.rows / _GROUPS)
+    groups = [(said, good, good + bad) for side in sides for good, bad, said in _groups(side, size, least)]
+    calibration = [(round(said / rows, 3), good / rows, int(rows)) for said, good, rows in groups]
+    return replace(quality, calibration=calibration).without_small_counts(least)
+
+
+def _groups(cells: Floats, size: float, least: float) -> Iterator[list[float]]:
+    """Sums of runs of bins with about `size` rows. The first two columns count rows; no run makes these small."""
+    done, summed = np.zeros(3), cells.cumsum(axis=0)
+    for upto in summed:
+        group, rest = (upto - done)[:2], (summed[-1] - upto)[:2]
+        full = group.sum() >= size and rest.sum() >= size / 2 and not _has_small((*group, *rest), least)
+        if full or (group.any() and not rest.any()):
+            yield (upto - done).tolist()
+            done = upto

@@ -12,6 +12,7 @@ from torch import Tensor
 from p2pfl.data.schema import DataKind
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.stores.linked import NO_LINK
+from p2pfl.learn.metrics.definitions import METRICS
 from p2pfl.learn.tasks.task import Loss, Task
 from p2pfl.learn.tasks.usual import ClassificationTask
 
@@ -44,9 +45,6 @@ class LinksTask(ClassificationTask):
             if name.startswith("hit_rate_") and ":" not in name:
                 found[name] = (ranks <= int(name.rpartition("_")[2])).double().mean().item() if len(true) else math.nan
             elif name == "auc" and self.negatives:
-                scores = logits[:, 1:].logsumexp(1) - logits[:, 0]
-                links, others = scores[targets > 0], scores[targets == 0].sort().values
-                below = torch.searchsorted(others, links) + torch.searchsorted(others, links, right=True)
-                area = below.double().mean() / (2 * len(others))  # a tie counts half
-                found[name] = area.item() if scores.isfinite().all() else math.nan
+                either = torch.stack([logits[:, 0], logits[:, 1:].logsumexp(1)], 1)
+                found[name] = METRICS[name].of(either.double().numpy(), (targets > 0).long().numpy())
         return found

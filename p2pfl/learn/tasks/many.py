@@ -17,6 +17,7 @@ from p2pfl.data.schema import DataKind
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.stores.small_graphs import SmallGraphs
 from p2pfl.data.tokens import PADDING
+from p2pfl.learn.metrics.definitions import f1_parts
 from p2pfl.learn.tasks.task import LOSSES, Loss, Task, ratio
 from p2pfl.learn.tasks.usual import ClassificationTask
 
@@ -117,7 +118,7 @@ class MultiLabelTask(Task):
         return {"accuracy": ratio(((said == true) & known).sum(), known.sum()), **self._by_label(said, true)}
 
     def _by_label(self, said: Tensor, true: Tensor) -> Mapping[str, Tensor]:
-        f1 = ratio(2 * (said & true).sum(0), said.sum(0) + true.sum(0))
+        f1 = ratio(*f1_parts(true.sum(0), said.sum(0), (said & true).sum(0)))
         return {"f1": f1, "subset_accuracy": (said == true).all(1).sum()}
 
 
@@ -159,4 +160,4 @@ def _by_pixel(masks: Tensor) -> Tensor:
 
 def _overlaps(both: Tensor, said: Tensor, true: Tensor) -> Mapping[str, Tensor]:
     """Dice and IoU, from the pixels of each class that are predicted, present, or both."""
-    return {"dice": ratio(2 * both, said + true), "iou": ratio(both, said + true - both)}
+    return {"dice": ratio(*f1_parts(true, said, both)), "iou": ratio(both, said + true - both)}

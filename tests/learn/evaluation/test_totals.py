@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 from sklearn import metrics
 
-from p2pfl.learn.evaluation.predictions import Predictions, lead_of
+from p2pfl.learn.evaluation.intervals import lead_of
+from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import quality_from, quality_of, totals_of, totals_size
 
 

@@ -12,7 +12,8 @@ from p2pfl.app.commands.predict import SEAT_HELP
 from p2pfl.app.course.options import add_code
 from p2pfl.app.course.run_files import EXPORT
 from p2pfl.app.inference.offsite import put_into, save_pretrained
-from p2pfl.app.inference.predictor import open_model, tell_notes
+from p2pfl.app.inference.predictions import tell_notes
+from p2pfl.app.inference.predictor import open_model
 from p2pfl.app.inference.trained_model import open_run
 from p2pfl.app.terminal.console import writing
 from p2pfl.atomic import whole_file
@@ -25,8 +26,9 @@ _ONNX = ("onnx>=1.17", "onnxscript>=0.6", "onnxruntime>=1.20")
 
 
 def export_command(arguments: list[str]) -> int:
-    """Write the final model of a run with the preparation of its inputs, as ONNX and as a torch.export program. Both
-    take raw columns, and need no p2pfl. Trees become a model for XGBoost, and a regression its coefficients."""
+    """Write the final model of a run with the preparation of its inputs, as ONNX, which takes raw columns and needs no
+    p2pfl. A network also becomes a torch.export program, trees a model for XGBoost, and a regression its coefficients.
+    Each model is first tried on made-up rows against p2pfl predict."""
     parser = argparse.ArgumentParser("p2pfl export", description=export_command.__doc__, allow_abbrev=False)
     parser.add_argument("run", type=Path, metavar="RUN", help="the folder of a run, such as runs/NAME")
     parser.add_argument("--to", type=Path, metavar="FOLDER", help=f"write the files here, not in RUN/{EXPORT}")

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.app.course.options import add_code, parse
-from p2pfl.app.inference.predictions import Predictions, predictions, write_table
-from p2pfl.app.inference.predictor import open_model, tell_notes
+from p2pfl.app.inference.predictions import Predictions, predictions, tell_notes, write_table
+from p2pfl.app.inference.predictor import open_model
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.terminal.console import writing
 from p2pfl.data.names import matches

@@ -15,7 +15,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.errors import require
 from p2pfl.learn.tasks.task import WrappedTask
 
-__all__ = ["has_pixels", "pixel_predictions", "token_predictions"]
+__all__ = ["has_pixels", "mask_chances", "pixel_predictions", "token_predictions"]
 
 _Columns = Mapping[str, Sequence[object]]
 _Notes = tuple[str, ...]
@@ -26,13 +26,18 @@ def has_pixels(trained: TrainedModel) -> bool:
     return trained.kind.task in ("segmentation", "masks")
 
 
+def mask_chances(outputs: Tensor, trained: TrainedModel) -> Tensor:
+    """The probability of each pixel in a batch of masks, in the shape of the labels."""
+    return (outputs.squeeze(1) if outputs.dim() > len(trained.kind.targets) + 1 else outputs).sigmoid()
+
+
 def pixel_predictions(source: str, trained: TrainedModel) -> Predictions:
     """The arrays of the file with the predictions. Raises ConfigError."""
     classes, targets = trained.kind.classes, trained.kind.targets
 
     def said(outputs: Tensor) -> Tensor:
         if not classes:
-            return (outputs.squeeze(0) if outputs.dim() > len(targets) else outputs).gt(0).byte()
+            return mask_chances(outputs[None], trained)[0].gt(0.5).byte()
         logits = _classes_last(outputs, trained, len(targets) - (len(targets) > 2 and targets[0] == 1))
         found = logits[..., 0] > 0 if logits.shape[-1] == 1 else logits.argmax(-1)
         return found.byte() if len(classes) <= 256 else found

@@ -7,39 +7,29 @@ import logging
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, redirect_stderr
-from dataclasses import dataclass
-from typing import Literal
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
 from p2pfl.app.course.build import keeps_missing
+from p2pfl.app.inference.by_place import mask_chances
 from p2pfl.app.inference.predictions import chances_of, ends_with_softmax
+from p2pfl.app.inference.raw_table import CYCLE, RawColumn, RawTable
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.names import columns_of
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import one_line
 
-__all__ = ["RawColumn", "WholeModel", "exporting", "program_of"]
+__all__ = ["TableProgram", "WholeModel", "exporting", "program_of"]
 
 _MEND = "apply it in Python, with p2pfl.load_run"
 _PROBES = 8  # examples that show whether a model ends with a softmax
 
 
-@dataclass(frozen=True, slots=True)
-class RawColumn:
-    """A column of the table that an exported model takes."""
-
-    name: str
-    kind: Literal["number", "date", "category"]
-    categories: tuple[str, ...] = ()
-    fill: float | None = None
-    """The number that replaces a missing one. None: a row with a missing number gets NaN, unless trees take it."""
-
-
 class WholeModel(nn.Module):
-    """Maps raw examples to the probabilities of the classes, or to numbers in the label's units.
+    """Maps raw examples to the probabilities of classes or labels, or to numbers in the label's units.
 
     A table is (rows, columns), with dates as days since 1970 and categories as their places in `RawColumn.categories`.
     """
@@ -51,6 +41,10 @@ class WholeModel(nn.Module):
             tensor.data = tensor.data.clone(memory_format=torch.contiguous_format)
         self.model.requires_grad_(False)
         self.columns, sources, codes = _encoding(trained)
+        self.table = RawTable(self.columns, trained.config.data)
+        own = trained.inputs.own.missing or trained.config.data.missing
+        self.missing = "keep" if keeps_missing(trained.config) else own
+        self.has_flags = trained.kind.task in ("multilabel", "masks")
         self.classes = () if trained.kind.vocabulary else trained.kind.classes
         fills = [-1 if each.categories else torch.nan if each.fill is None else each.fill for each in self.columns]
         self.fills = nn.Buffer(torch.tensor(fills, dtype=torch.float32))
@@ -63,13 +57,17 @@ class WholeModel(nn.Module):
         self._normalised = ends_with_softmax(outputs)
 
     def forward(self, x: Tensor) -> Tensor:
-        """(rows, classes) or (rows, targets)."""
+        """(rows, classes) or (rows, targets); masks keep their shape."""
         outputs: Tensor = self.model(self._prepared(x))
         if self.classes:
             outputs = chances_of(outputs, self.classes, normalised=self._normalised)
+        elif self._trained.kind.task == "masks":
+            outputs = mask_chances(outputs, self._trained)
+        elif self.has_flags:
+            outputs = outputs.sigmoid().reshape(x.shape[0], -1)
         elif not self._trained.kind.vocabulary:
             outputs = self._trained.in_label_units(outputs).reshape(x.shape[0], -1)
-        if not self.columns or keeps_missing(self._trained.config):
+        if not self.columns or self.missing == "keep":
             return outputs
         lacking = (x.isinf() | (x.isnan() & self.fills.isnan())).any(1, keepdim=True)  # ReLU may lose a NaN in ONNX
         return torch.where(lacking, torch.nan, outputs)
@@ -99,6 +97,32 @@ class WholeModel(nn.Module):
         return torch.stack([each.float() for each in cells], 1)
 
 
+class TableProgram(nn.Module):
+    """Applies a `WholeModel` to (rows, inputs) of its `RawTable`: finds empty cells, and the parts of dates."""
+
+    def __init__(self, model: WholeModel) -> None:
+        super().__init__()
+        self.model, table = model, model.table
+        places = {each.name: at for at, each in enumerate(table.inputs)}
+        sources = [table.derived.get(each.name, [each.name])[0] for each in table.columns]
+        derived = {at: each for at, each in enumerate(table.columns) if each.name in table.derived}
+        self._codes, self._derived = table.missing_numbers, list(derived)
+        self.sources = nn.Buffer(torch.tensor([places[name] for name in sources]))
+        self.numbers = nn.Buffer(torch.tensor([each.kind == "number" for each in table.columns]))
+        self.by_day = nn.Buffer(torch.tensor(np.array([*map(table.places_by_day, derived.values())], np.int8)))
+
+    def forward(self, x: Tensor) -> Tensor:
+        """See `WholeModel`."""
+        x = x.index_select(1, self.sources)
+        for code in self._codes:
+            x = torch.where(self.numbers & (x == code), torch.nan, x)
+        for number, at in enumerate(self._derived):
+            found = self.by_day[number][x[:, at].nan_to_num(0, 0, 0).floor().long() % CYCLE]
+            x[:, at] = torch.where(x[:, at].isfinite(), found, x[:, at])
+        outputs: Tensor = self.model(x)
+        return outputs
+
+
 def _encoding(trained: TrainedModel) -> tuple[Sequence[RawColumn], list[int], list[float]]:
     """The columns, and for each feature the place of its column and of its category; NaN for a number."""
     kind, inputs = trained.kind, trained.inputs
@@ -114,17 +138,16 @@ def _encoding(trained: TrainedModel) -> tuple[Sequence[RawColumn], list[int], li
     return columns, [places[name][0] for name in kind.features], [places[name][1] for name in kind.features]
 
 
-def program_of(model: WholeModel, name: str) -> ExportedProgram:
-    """The program for any number of rows. Raises ConfigError if torch cannot trace the model `name`."""
-    with exporting(name, "a torch.export program"):
-        program = torch.export.export(model.eval(), (model.examples(3),), dynamic_shapes=({0: Dim.DYNAMIC},))
+def program_of(model: nn.Module, examples: Tensor) -> ExportedProgram:
+    """The program for any number of rows."""
+    program = torch.export.export(model.eval(), (examples,), dynamic_shapes=({0: Dim.DYNAMIC},))
     for node in program.graph.nodes:
         node.meta.pop("stack_trace", None)  # has paths and source lines of this host
     return program
 
 
 @contextmanager
-def exporting(name: str, target: str) -> Iterator[None]:
+def exporting(subject: str, target: str) -> Iterator[None]:
     """Silence the advice that exporters give to developers of torch, and turn their errors into a ConfigError."""
     before = logging.root.manager.disable
     logging.disable(logging.ERROR)
@@ -138,6 +161,6 @@ def exporting(name: str, target: str) -> Iterator[None]:
         while cause.__cause__ is not None:
             cause = cause.__cause__
         reason = one_line(str(cause).strip().partition("\n")[0])[:300]
-        raise ConfigError(f"model.name {name!r} cannot be written as {target} ({reason}); {_MEND}") from error
+        raise ConfigError(f"{subject} cannot be written as {target} ({reason}); {_MEND}") from error
     finally:
         logging.disable(before)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import math
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, count
@@ -18,17 +19,12 @@ from torch import Tensor
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.dataset import Batch, widened
 from p2pfl.errors import ConfigError
-from p2pfl.text import cell, name_cell, printable
+from p2pfl.text import cell, name_cell, one_line, printable
 
 __all__ = [
-    "Predictions",
-    "chances_of",
-    "ends_with_softmax",
-    "named_outputs",
-    "outputs_of",
-    "predictions",
+    "Predictions", "chances_of", "ends_with_softmax", "named_outputs", "outputs_of", "predictions", "tell_notes",
     "write_table",
-]
+]  # fmt: skip
 
 _BATCH = 512
 _DIGITS = 6
@@ -47,6 +43,13 @@ class Predictions:
     whole: npt.NDArray[np.bool_]  # (rows,) which rows these are
     notes: Sequence[str] = ()
     arrays: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)  # for pixels, instead of `found`
+
+    def numbers(self) -> npt.NDArray[np.float64]:
+        """(rows, columns) The probabilities or predicted numbers; NaN for a row without them."""
+        columns = [each for each in self.found.values() if not any(isinstance(value, str) for value in each)]
+        found = np.full((len(self.whole), len(columns)), np.nan)
+        found[self.whole] = np.array(columns, np.float64).T
+        return found
 
 
 def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
@@ -108,6 +111,12 @@ def chances_of(outputs: Tensor, classes: Sequence[str], *, normalised: bool) -> 
             "each class (see model.parameters), or get its outputs in Python, with p2pfl.load_run"
         )
     return outputs if normalised else outputs.softmax(1)
+
+
+def tell_notes(notes: Sequence[str]) -> None:
+    """Print notes about data. They may quote names that a peer chose."""
+    for note in notes:
+        sys.stderr.write(f"note: {one_line(note)}\n")
 
 
 def write_table(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import io
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -12,7 +10,6 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
-import orjson
 import torch
 from torch import Tensor
 
@@ -22,12 +19,12 @@ from p2pfl.app.course.new_rows import numbers_of
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.run_files import is_of_hosts
 from p2pfl.app.inference.by_place import has_pixels, pixel_predictions, token_predictions
-from p2pfl.app.inference.exported import WholeModel, program_of
+from p2pfl.app.inference.export_files import network_files, table_files
 from p2pfl.app.inference.joined_trees import open_joined
 from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_parts, own_tests
 from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_molecules, stored_examples
 from p2pfl.app.inference.offsite import put_into
-from p2pfl.app.inference.predictions import Predictions, named_outputs, outputs_of, predictions
+from p2pfl.app.inference.predictions import Predictions, named_outputs, outputs_of, predictions, tell_notes
 from p2pfl.app.inference.table_run import TableRun, has_table_result, open_table_run
 from p2pfl.app.inference.trained_model import (
     TrainedModel,
@@ -38,7 +35,6 @@ from p2pfl.app.inference.trained_model import (
     weights_of,
 )
 from p2pfl.app.inference.user_models import has_user_models, outputs_by_user
-from p2pfl.app.runs.method_results import reading_result
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Dataset, Shard
@@ -53,9 +49,8 @@ from p2pfl.learn.evaluation.outputs import outputs_for
 from p2pfl.learn.model import Model
 from p2pfl.learn.models.pretrained import check_texts
 from p2pfl.learn.specs import OF_ANSWERS, MetricsSpec
-from p2pfl.text import one_line
 
-__all__ = ["Predictor", "Scoring", "open_model", "tell_notes"]
+__all__ = ["Predictor", "Scoring", "open_model"]
 
 Measured = tuple[int, Mapping[str, float]]
 """The number of examples, and the metrics by name."""
@@ -118,25 +113,6 @@ class Predictor(ABC):
         sentence = f"--metrics and --untrained need a single model, but {self.folder} has several parts; leave them out"
         require(not (asked.metrics or asked.untrained), sentence)
 
-    def _network_files(self, trained: TrainedModel, formats: Collection[str]) -> dict[str, bytes]:
-        sentence = (
-            f"{self.folder} has a model for examples that are put together for each batch, which cannot be exported"
-        )
-        require(not trained.kind.fields, f"{sentence}; load it with p2pfl.load_run, and export it with torch")
-        model, name = WholeModel(trained), trained.config.model.name
-        described = {"columns": model.columns, "classes": model.classes, "shape": model.examples(1).shape[1:]}
-        description = orjson.dumps(described, default=list, option=orjson.OPT_INDENT_2).decode()
-        program = program_of(model, name)
-        contents = {"columns.json": description.encode()}
-        if "torch" in formats:
-            torch.export.save(program, saved := io.BytesIO(), extra_files={"columns.json": description})
-            contents["model.pt2"] = saved.getvalue()
-        if "onnx" in formats:
-            from p2pfl.app.inference.onnx_model import onnx_of  # noqa: PLC0415 - needs the extra
-
-            contents["model.onnx"] = onnx_of(model, program, name, description)
-        return contents
-
 
 def open_model(
     folder: Path, code: Collection[str] = (), seat: int | None = None, dates: str | None = None
@@ -150,16 +126,10 @@ def open_model(
     return _JointPredictor(folder, code, seat, dates)
 
 
-def tell_notes(notes: Sequence[str]) -> None:
-    """Print notes about data. They may quote names that a peer chose."""
-    for note in notes:
-        sys.stderr.write(f"note: {one_line(note)}\n")
-
-
 class _TablePredictor(Predictor):
     """The result of a method on tables."""
 
-    formats = ("native",)
+    formats = ("native", "onnx")  # native: the files of its result
 
     @cached_property
     def _run(self) -> TableRun:
@@ -207,9 +177,7 @@ class _TablePredictor(Predictor):
         return run.measured([table if held is None else table.take(held) for table, held in tables], own)
 
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
-        run = self._run
-        with reading_result(run.config.course.name):
-            return {"columns.json": run.preparation(), **run.model.files()}
+        return table_files(self._run, formats, self.predict)
 
 
 class _JointPredictor(Predictor):
@@ -246,7 +214,7 @@ class _JointPredictor(Predictor):
         return len(scores), {**usual, **measure(model.config.metrics.own, scores, y)}
 
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
-        return self._network_files(open_joined(self.folder, self.code), formats)
+        return network_files(open_joined(self.folder, self.code), formats, self.predict)
 
 
 class _NetworkPredictor(Predictor):
@@ -327,7 +295,7 @@ class _NetworkPredictor(Predictor):
         return len(y), {"loss": float(trained.model.loss(outputs, y)), **own}
 
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
-        return self._network_files(open_run(self.folder, self.code, self.seat), formats)
+        return network_files(open_run(self.folder, self.code, self.seat), formats, self.predict)
 
 
 def _read(source: str, trained: TrainedModel) -> Dataset:

@@ -31,6 +31,7 @@ from p2pfl.learn.evaluation.metrics import measure
 
 if TYPE_CHECKING:
     from p2pfl.app.course.new_rows import NewTable
+    from p2pfl.app.inference.raw_table import RawTable
 
 __all__ = ["TableModule", "TableRun", "has_table_result", "open_table_run"]
 
@@ -57,9 +58,23 @@ class TableRun:
         return label.values or [] if label is not None and self.model.predicts == "label" else []
 
     @property
-    def _inputs(self) -> list[Feature]:
+    def inputs(self) -> list[Feature]:
+        """The features, and any offset."""
         design = self.model.design
         return [*design.features, *filter(None, [design.roles.get("offset")])]
+
+    @property
+    def table(self) -> RawTable:
+        """The columns that it reads."""
+        from p2pfl.app.inference.raw_table import RawColumn, RawTable  # noqa: PLC0415 - loads polars
+
+        columns = [
+            RawColumn(each.name, "date" if each.date else "number")
+            if each.values is None
+            else RawColumn(each.name, "category", tuple(each.values))
+            for each in self.inputs
+        ]
+        return RawTable(columns, self.spec)
 
     def read(self, source: str, *, labelled: bool = False, frame: Any = None) -> NewTable:
         """Read new rows from a file, or from a data frame with this name. Raises ConfigError."""
@@ -71,7 +86,7 @@ class TableRun:
             require(is_table(path), f"{path} is no table; give one with the columns of the run, such as a .csv")
         time = filter(None, [design.roles.get("time")] * labelled)
         with within_memory(path):
-            return read_features(path, self.spec, [*self._inputs, *time], design.label if labelled else None, frame)
+            return read_features(path, self.spec, [*self.inputs, *time], design.label if labelled else None, frame)
 
     def scores(self, table: SiteTable) -> tuple[Numbers, npt.NDArray[np.bool_]]:
         """The result of `TableModel.scores`, and whether each row has a prediction."""
@@ -101,7 +116,7 @@ class TableRun:
         """The content of columns.json: all that another program needs to turn a table into the model's terms."""
         design = self.model.design
         described = {
-            "columns": [_described(each) for each in self._inputs],
+            "columns": [_described(each) for each in self.inputs],
             "terms": design.terms(),
             "label": None if design.label is None else design.label.name,
             "classes": self.classes,
@@ -138,12 +153,19 @@ class TableModule(nn.Module):
         self._run = run
         self.result, self.classes = run.model, run.classes
 
+    def terms(self, frame: Any) -> Numbers:
+        """(rows, terms) The matrix that the exported model for XGBoost takes. Raises ConfigError."""
+        return self.result.design.matrix(self._read(frame))
+
     def forward(self, frame: Any) -> Tensor:
         """(rows, classes) logits, or (rows, 1) numbers; NaN for a row without a prediction. Raises ConfigError."""
+        scores, whole = self._run.scores(self._read(frame))
+        return torch.from_numpy(np.where(whole[:, None], scores.reshape(len(scores), -1), np.nan))
+
+    def _read(self, frame: Any) -> SiteTable:
         kind = f"the model of {self._run.config.course.name} needs named columns, but got a {type(frame).__name__}"
         require(hasattr(frame, "columns"), f"{kind}; give it a data frame of pandas or polars")
         rows = self._run.read("the data frame", frame=frame)
         for note in rows.notes:
             log.info("%s", note)
-        scores, whole = self._run.scores(rows.table)
-        return torch.from_numpy(np.where(whole[:, None], scores.reshape(len(scores), -1), np.nan))
+        return rows.table

@@ -12,13 +12,13 @@ from p2pfl.learn.columns.results import TableModel, csv_file
 from p2pfl.learn.columns.shown import ShownResult, TextTable, worded
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
 
-__all__ = ["Clusters", "first_centres", "nearest", "points_of"]
+__all__ = ["Clusters", "first_centres", "nearest", "points_of", "term_scales"]
 
 _SPREAD = 0.2  # of the first centres, in deviations
 _BLOCK = 1 << 14  # rows
 
 
-def _scales(design: Design) -> tuple[Numbers, Numbers]:
+def term_scales(design: Design) -> tuple[Numbers, Numbers]:
     """The mean and the deviation of each term. Flags stay 0 and 1."""
     pairs = [(each.mean, each.deviation or 1.0) for each in design.features for _ in each.terms()]
     means, deviations = np.array(pairs).reshape(-1, 2).T
@@ -27,7 +27,7 @@ def _scales(design: Design) -> tuple[Numbers, Numbers]:
 
 def points_of(design: Design, table: SiteTable) -> Numbers:
     """(rows, terms) The standardised rows. A missing number is at the mean."""
-    means, deviations = _scales(design)
+    means, deviations = term_scales(design)
     return np.nan_to_num((design.matrix(table) - means) / deviations, copy=False)
 
 
@@ -67,7 +67,7 @@ class Clusters(TableModel, kw_only=True):
         return nearest(points_of(self.design, table), np.array(self.centres)).astype(np.float64) + 1
 
     def _in_units(self) -> list[list[float]]:
-        means, deviations = _scales(self.design)
+        means, deviations = term_scales(self.design)
         found: list[list[float]] = (np.array(self.centres) * deviations + means).tolist()
         return found
 

@@ -17,10 +17,10 @@ from p2pfl.learn.columns.tree_growing import BinLayout, importance
 from p2pfl.learn.columns.tree_objectives import TreeObjective
 from p2pfl.learn.columns.xgboost_file import xgboost_model, xgboost_tree
 
-__all__ = ["MAX_DEPTH", "GrownTrees", "TreeEnsemble", "TreeTask"]
+__all__ = ["LEAST_SHARE", "MAX_DEPTH", "GrownTrees", "TreeEnsemble", "TreeTask"]
 
 MAX_DEPTH = 16
-_LEAST_SHARE = 1e-6  # of a class, if no tree of a forest votes for it
+LEAST_SHARE = 1e-6  # of a class, if no tree of a forest votes for it
 _LARGEST = 1e30
 _DRAWN = "The splits were drawn, so they tell nothing about the importance of columns."
 
@@ -66,7 +66,7 @@ class TreeTask(Struct, kw_only=True):
         binary = scores.shape[1] == 1
         if not self.averaged:
             return np.hstack([np.zeros_like(scores), scores]) if binary else scores
-        found: Numbers = np.log(np.maximum(np.hstack([1 - scores, scores]) if binary else scores, _LEAST_SHARE))
+        found: Numbers = np.log(np.maximum(np.hstack([1 - scores, scores]) if binary else scores, LEAST_SHARE))
         return found
 
 

@@ -164,7 +164,7 @@ def test_options_for_networks_are_refused(boosted):
     for command, options in (
         (evaluate_command, ["--untrained"]),
         (evaluate_command, ["--seat", "1"]),
-        (export_command, ["--format", "onnx"]),
+        (export_command, ["--format", "torch"]),
     ):
         with pytest.raises(ConfigError, match=options[0]):
             command([str(boosted), *options])

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from torch.nn.utils.rnn import pad_sequence
 
 import p2pfl
@@ -52,6 +53,10 @@ def test_each_pixel_gets_its_label(tmp_path: Path, masks: bool) -> None:
         said = read_npz(tmp_path / "said.npz")
         assert np.array_equal(said["predicted"], wanted.numpy())
         assert masks or said["classes"].tolist() == ["0", "1", "2"]
+    if masks:
+        assert run.command("export", tmp_path / "run", "--format", "torch") == 0
+        chances = torch.export.load(tmp_path / "run/export/model.pt2").module()(images)
+        np.testing.assert_allclose(chances, run.module(images)[:, 0].sigmoid(), atol=1e-5)
 
 
 def test_each_token_gets_its_label(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.app.course.options import add_code, parse
-from p2pfl.app.inference.predictions import Predictions, predictions, tell_notes, write_table
+from p2pfl.app.inference.predictions import PredictedRows, predictions, tell_notes, write_table
 from p2pfl.app.inference.predictor import open_model
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.terminal.console import writing
@@ -71,7 +71,7 @@ def predict_command(arguments: list[str]) -> int:
     return 0
 
 
-def _write(found: Predictions, to: Path | None, only: str | None) -> None:
+def _write(found: PredictedRows, to: Path | None, only: str | None) -> None:
     """Write to a file, or to standard output. `only`: the one column of the data to keep."""
     cells = found.cells
     if only is not None:
@@ -90,7 +90,7 @@ def _write(found: Predictions, to: Path | None, only: str | None) -> None:
     sys.stderr.write(f"{found.whole.sum()} predictions are in {to}\n")
 
 
-def _of_parties(options: argparse.Namespace, rest: list[str]) -> tuple[int, Predictions | None]:
+def _of_parties(options: argparse.Namespace, rest: list[str]) -> tuple[int, PredictedRows | None]:
     """Predict together with the other parties of a vertical run. Returns the exit code; see `predict_jointly`."""
     from p2pfl.app.host.joint_prediction import predict_jointly  # noqa: PLC0415 - loads all that a host needs
     from p2pfl.app.host.service.process import ProcessOptions  # noqa: PLC0415 - the same
@@ -103,4 +103,4 @@ def _of_parties(options: argparse.Namespace, rest: list[str]) -> tuple[int, Pred
     code, found = predict_jointly(process, options.run, options.data, options.code)
     if found is None:
         return code, None
-    return code, Predictions(found.cells, predictions(found.scores, found.classes), found.whole)
+    return code, PredictedRows(found.cells, predictions(found.scores, found.classes), found.whole)

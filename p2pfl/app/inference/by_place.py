@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.inference.new_examples import new_examples, stored_examples
-from p2pfl.app.inference.predictions import Predictions, predictions
+from p2pfl.app.inference.predictions import PredictedRows, predictions
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import require
@@ -31,7 +31,7 @@ def mask_chances(outputs: Tensor, trained: TrainedModel) -> Tensor:
     return (outputs.squeeze(1) if outputs.dim() > len(trained.kind.targets) + 1 else outputs).sigmoid()
 
 
-def pixel_predictions(source: str, trained: TrainedModel) -> Predictions:
+def pixel_predictions(source: str, trained: TrainedModel) -> PredictedRows:
     """The arrays of the file with the predictions. Raises ConfigError."""
     classes, targets = trained.kind.classes, trained.kind.targets
 
@@ -45,16 +45,16 @@ def pixel_predictions(source: str, trained: TrainedModel) -> Predictions:
     found, cells, notes = _each(source, trained, said)
     arrays = {name: np.array(values) for name, values in cells.items()} | {"predicted": torch.stack(found).numpy()}
     arrays |= {"classes": np.array(classes)} if classes else {}
-    return Predictions(cells, {}, np.ones(len(found), np.bool_), notes, arrays)
+    return PredictedRows(cells, {}, np.ones(len(found), np.bool_), notes, arrays)
 
 
-def token_predictions(source: str, trained: TrainedModel) -> Predictions:
+def token_predictions(source: str, trained: TrainedModel) -> PredictedRows:
     """A row for each token. Raises ConfigError."""
     found, _, notes = _each(source, trained, lambda outputs: _classes_last(outputs, trained, 1))
     rows = [row for row, logits in enumerate(found) for _ in logits]
     places = [place for logits in found for place in range(len(logits))]
     columns = predictions(torch.cat(found), trained.kind.classes)
-    return Predictions({"row": rows, "token": places}, columns, np.ones(len(rows), np.bool_), notes)
+    return PredictedRows({"row": rows, "token": places}, columns, np.ones(len(rows), np.bool_), notes)
 
 
 def _each(

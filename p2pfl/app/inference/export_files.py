@@ -16,7 +16,7 @@ import torch
 
 from p2pfl.app.inference.by_place import mask_chances
 from p2pfl.app.inference.exported import TableProgram, WholeModel, exporting, program_of
-from p2pfl.app.inference.predictions import Predictions, named_outputs, outputs_of, tell_notes
+from p2pfl.app.inference.predictions import PredictedRows, named_outputs, outputs_of, tell_notes
 from p2pfl.app.inference.raw_table import PROBES, Cells
 from p2pfl.app.inference.table_run import TableRun
 from p2pfl.app.inference.trained_model import TrainedModel
@@ -30,7 +30,7 @@ from p2pfl.learn.columns.tree_model import TreeEnsemble
 
 __all__ = ["network_files", "table_files"]
 
-Predict = Callable[[str], Predictions]
+Predict = Callable[[str], PredictedRows]
 _COLUMNS, _ONNX, _PROGRAM, _XGBOOST = "columns.json", "model.onnx", "model.pt2", "model.json"
 _TOLERANCE = 1e-4  # relative to the largest result; a larger difference is no rounding
 _EXACT = 2**24  # float32 lacks some whole numbers above it
@@ -85,7 +85,7 @@ def _of_arrays(trained: TrainedModel, model: torch.nn.Module, x: torch.Tensor) -
     outputs = outputs_of(trained, x if kind.codes else trained.prepared(x))
     if kind.task == "masks":
         return mask_chances(outputs, trained).double().numpy()
-    return Predictions({}, named_outputs(outputs, trained), np.ones(len(x), np.bool_)).numbers()
+    return PredictedRows({}, named_outputs(outputs, trained), np.ones(len(x), np.bool_)).numbers()
 
 
 def table_files(run: TableRun, formats: Collection[str], predict: Predict) -> dict[str, bytes]:

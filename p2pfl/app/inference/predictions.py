@@ -22,7 +22,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.text import cell, name_cell, one_line, printable
 
 __all__ = [
-    "Predictions", "chances_of", "ends_with_softmax", "named_outputs", "outputs_of", "predictions", "tell_notes",
+    "PredictedRows", "chances_of", "ends_with_softmax", "named_outputs", "outputs_of", "predictions", "tell_notes",
     "write_table",
 ]  # fmt: skip
 
@@ -35,7 +35,7 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Predictions:
+class PredictedRows:
     """The predictions for some examples, and notes for the user."""
 
     cells: Mapping[str, Sequence[object]]  # the columns of the data

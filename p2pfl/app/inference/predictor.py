@@ -24,7 +24,7 @@ from p2pfl.app.inference.joined_trees import open_joined
 from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_parts, own_tests
 from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_molecules, stored_examples
 from p2pfl.app.inference.offsite import put_into
-from p2pfl.app.inference.predictions import Predictions, named_outputs, outputs_of, predictions, tell_notes
+from p2pfl.app.inference.predictions import PredictedRows, named_outputs, outputs_of, predictions, tell_notes
 from p2pfl.app.inference.table_run import TableRun, has_table_result, open_table_run
 from p2pfl.app.inference.trained_model import (
     TrainedModel,
@@ -87,7 +87,7 @@ class Predictor(ABC):
         return False
 
     @abstractmethod
-    def predict(self, source: str) -> Predictions:
+    def predict(self, source: str) -> PredictedRows:
         """Apply the model to the examples in a file or folder."""
 
     @abstractmethod
@@ -135,7 +135,7 @@ class _TablePredictor(Predictor):
     def _run(self) -> TableRun:
         return open_table_run(self.folder, self.seat, self.dates)
 
-    def predict(self, source: str) -> Predictions:
+    def predict(self, source: str) -> PredictedRows:
         run = self._run
         rows = run.read(source)
         scores, whole = run.scores(rows.table)
@@ -149,7 +149,7 @@ class _TablePredictor(Predictor):
             found = {"relative risk": predictions(outputs.exp(), ())["predicted"]}
         else:
             found = predictions(outputs.softmax(1) if run.classes else outputs, run.classes)
-        return Predictions(rows.cells, found, whole, (*rows.notes, *[lacking] * (not whole.all())))
+        return PredictedRows(rows.cells, found, whole, (*rows.notes, *[lacking] * (not whole.all())))
 
     def evaluate(self, asked: Scoring) -> Measured:
         self._refuse_into(asked)
@@ -187,11 +187,11 @@ class _JointPredictor(Predictor):
     def needs_parties(self) -> bool:
         return is_of_hosts(self.folder)
 
-    def predict(self, source: str) -> Predictions:
+    def predict(self, source: str) -> PredictedRows:
         model = open_parts(self.folder, self.code)
         examples = joint_examples(source, model)
         found = predictions(model.scores(examples.x), model.classes)
-        return Predictions(examples.cells, found, examples.whole, examples.notes)
+        return PredictedRows(examples.cells, found, examples.whole, examples.notes)
 
     def evaluate(self, asked: Scoring) -> Measured:
         self._refuse_into(asked)
@@ -244,7 +244,7 @@ class _NetworkPredictor(Predictor):
         require(not unknown and task not in ("spans", "sequences"), f"{other}; use p2pfl.load_run in Python")
         return self._trained
 
-    def predict(self, source: str) -> Predictions:
+    def predict(self, source: str) -> PredictedRows:
         trained = self._readable()
         if self.has_pixels:
             return pixel_predictions(source, trained)
@@ -254,7 +254,7 @@ class _NetworkPredictor(Predictor):
             return _of_store(source, trained)
         examples = new_examples(source, trained)
         outputs = (outputs_by_user if self._by_user else outputs_of)(trained, examples.x[examples.whole])
-        return Predictions(examples.cells, named_outputs(outputs, trained), examples.whole, examples.notes)
+        return PredictedRows(examples.cells, named_outputs(outputs, trained), examples.whole, examples.notes)
 
     def evaluate(self, asked: Scoring) -> Measured:
         if not asked.into and self._by_user:
@@ -304,7 +304,7 @@ def _read(source: str, trained: TrainedModel) -> Dataset:
     return dataset
 
 
-def _of_store(source: str, trained: TrainedModel) -> Predictions:
+def _of_store(source: str, trained: TrainedModel) -> PredictedRows:
     """Predict for examples that are put together for each batch. They are read as those of the run were."""
     if trained.config.data.smiles:
         shard, examples = new_molecules(Path(source).expanduser(), trained)
@@ -318,4 +318,4 @@ def _of_store(source: str, trained: TrainedModel) -> Predictions:
     outputs = outputs_for(trained.params, trained.model, shard).values
     sentence = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
     require(isinstance(outputs, Tensor) and len(outputs) == len(shard), f"{sentence}; use p2pfl.load_run in Python")
-    return Predictions(cells, named_outputs(trained.in_label_units(outputs), trained), whole, notes)
+    return PredictedRows(cells, named_outputs(trained.in_label_units(outputs), trained), whole, notes)

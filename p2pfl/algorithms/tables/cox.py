@@ -20,6 +20,7 @@ import numpy as np
 
 from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, check_step, check_survival
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
+from p2pfl.algorithms.tables.records import rounded_times
 from p2pfl.algorithms.tables.regressing import (
     FitQuestion,
     FitRows,
@@ -29,6 +30,7 @@ from p2pfl.algorithms.tables.regressing import (
     next_question,
     published_fit,
 )
+from p2pfl.data.changes import DataChange
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.measuring import concordance_quality, concordance_totals, event_units
 from p2pfl.learn.columns.persons import persons_in
@@ -68,6 +70,11 @@ class CoxSettings(RegressionSettings):
         )
 
 
+def _counts_rounded(asked: FitQuestion) -> bool:
+    """Whether sites count the times that the grid rounds. With `min_rows`, all are merged anyway."""
+    return asked.design.graded and asked.design.min_rows <= 1
+
+
 class CoxLearner(RegressionLearner):
     """The method `cox`."""
 
@@ -99,7 +106,8 @@ class CoxLearner(RegressionLearner):
             found, overshot = own_curvature(rows.terms, rows.linear, times, rows.labels)
             return Summand({"overshot": [overshot]}, found.reals())
         if self._common and grid and asked.stage == "grid":
-            return Summand(grid.totals(times, rows.labels, rows.persons))
+            rounded = {"rounded": grid.rounded(times, rows.persons)} if _counts_rounded(asked) else {}
+            return Summand({**grid.totals(times, rows.labels, rows.persons), **rounded})
         if self._common and grid and intervals:
             places, size = intervals.places(grid.cells(times), rows.labels, least), len(intervals.starts)
             own = RiskRows(rows.terms, rows.linear, rows.labels, places)
@@ -128,6 +136,7 @@ class CoxLearner(RegressionLearner):
         elif asked.stage == "grid":
             intervals = TimeIntervals.of(total.counts["times"], asked.design.min_rows, total.counts.get("shares"))
             asked.stage, asked.intervals = "step", intervals
+            state.rounded = total.counts["rounded"].tolist() if _counts_rounded(asked) else None
         else:
             found = state.sets.completed(Curvature.of(total)) if state.sets else Curvature.of(total)
             self.take_step(state, replace(found, deviance=math.inf) if total.counts["overshot"][0] else found)
@@ -139,11 +148,11 @@ class CoxLearner(RegressionLearner):
         asked, least = state.asked, state.asked.design.min_rows
         assert state.newton is not None, "the steps come first"
         if asked.intervals and least > 1:
-            state.notes.append(
-                f"times are merged into {len(asked.intervals.starts)} intervals of {least} or more events"
-            )
-        elif asked.grid and not (state.whole_times and asked.grid.step == 1):
-            state.notes.append(f"times are rounded up to multiples of {asked.grid.step:g}; course.step changes that")
+            time = asked.design.roles["time"].name
+            why = f"times are merged into {len(asked.intervals.starts)} intervals of {least} or more events"
+            state.changes.append(DataChange("rounded", time, state.rows, why, "course.baseline"))
+        elif asked.grid:
+            state.changes += rounded_times(asked.design, asked.grid, state.rounded, whole=state.whole_times)
         state.notes += [REPEATS_NOTE] * state.repeats
         for term in asked.terms if state.moments and not state.few_dropped else ():  # else a mean would count those
             term.centre = state.moments[term.feature][0] if term.kind == "number" else term.centre
@@ -154,7 +163,6 @@ class CoxLearner(RegressionLearner):
             coefficients=coefficients_of(asked.terms, asked.fitted, np.array(state.newton.inverse)),
             events=state.events,
             deviance=state.deviance,
-            notes=state.notes,
             quality=quality.of_merged_rows() if quality and quality.rows < state.rows else quality,
         )
 

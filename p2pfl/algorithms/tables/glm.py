@@ -197,7 +197,6 @@ class GlmLearner(RegressionLearner):
             errors=self._settings.errors,
             coefficients=coefficients_of(asked.terms, asked.fitted, covariance, scaling, freedom),
             deviance=state.deviance * scaling[1] * scaling[1],
-            notes=state.notes,
             quality=quality.of_merged_rows() if quality and design.merged_rows and family == "binomial" else quality,
         )
 

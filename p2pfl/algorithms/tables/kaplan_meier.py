@@ -6,6 +6,7 @@ the events and censorings in each cell of the grid, for each group
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -25,6 +26,8 @@ from p2pfl.algorithms.tables.outcomes import (
 )
 from p2pfl.algorithms.tables.preparing import TableLearner, Wanted, learning_algorithm
 from p2pfl.algorithms.tables.questions import MAX_GROUPS
+from p2pfl.algorithms.tables.records import counted, rounded_times, sentences
+from p2pfl.data.changes import DataChange
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.persons import PERSON, persons_in
@@ -114,13 +117,15 @@ class KaplanMeierLearner(TableLearner):
         counts = {name: np.concatenate([each[name] for each in found]) for name in found[0]}
         if persons is not None:
             counts["persons"] = np.array([persons_in(persons, rows) for rows in (*members, ~used & ~np.isnan(events))])
+        if design.graded:
+            counts["rounded"] = np.array(grid.rounded(times[used], None if persons is None else persons[used]))
         return Summand(counts)
 
     def advance(self, state: bytes, total: Total) -> Question | bytes:
         """Settle the grid, or publish."""
         asked = msgspec.msgpack.decode(state, type=_CurveQuestion)
         if asked.grid is not None:
-            return msgspec.json.encode(_result(asked.design, asked.grid, total.counts))
+            return msgspec.json.encode(_result(asked.design, asked.grid, total.counts, whole=asked.whole_times))
         asked.grid = TimeGrid.over(total.counts["octaves"], self.settings.step, asked.design, whole=asked.whole_times)
         return asked.encoded()
 
@@ -129,22 +134,26 @@ class KaplanMeierLearner(TableLearner):
         msgspec.json.decode(result, type=SurvivalResult)
 
 
-def _result(design: Design, grid: TimeGrid, totals: Mapping[str, Counts]) -> SurvivalResult:
-    least, names, notes = max(1, design.min_rows), _groups(design), []
+def _result(design: Design, grid: TimeGrid, totals: Mapping[str, Counts], *, whole: bool) -> SurvivalResult:
+    least, names = max(1, design.min_rows), _groups(design)
     counts = totals["times"].reshape(-1, 2, grid.size)
     shares, sizes = totals.get("shares", counts * PERSON).reshape(counts.shape), counts.sum((1, 2))
     *persons, outside = totals.get("persons", np.append(sizes, design.rows)).tolist()
     kept = [group for group, count in enumerate(persons) if count >= least]
     if not kept:
         raise CourseError(f"no group has {least} rows with a value in data.time; fill in the times, or add rows")
+    changes = rounded_times(design, grid, totals["rounded"].tolist() if design.graded else None, whole=whole)
+    if sizes[kept].sum() < sizes.sum():  # the count would tell the rows of the small groups
+        changes = [dataclasses.replace(each, count=None) for each in changes]
     if left := design.rows - int(counts[kept].sum()):
-        rows = f"{left:,}" if min(left, outside) >= least else "some" if design.by_person else f"fewer than {least}"
-        notes.append(f"{rows} rows are left out, as their time is missing, or their group is missing or rare")
+        by = "by" in design.roles
+        why = "their time is missing" + ", or their group is missing or rare" * by, "data.categories" * by
+        changes.insert(0, DataChange("rows_dropped", None, counted(left, min(left, outside), least), *why))
     curves = [curve_of(names[group], counts[group], grid, least, shares[group]) for group in kept]
-    notes += [REPEATS_NOTE] * (sum(persons) < int(sizes.sum()))
+    notes = sentences(changes) + [REPEATS_NOTE] * (sum(persons) < int(sizes.sum()))
     notes += [f"{each.name!r} has too few events for a curve" for each in curves if each.events and not each.steps]
     test = log_rank(counts[kept]) if len(kept) > 1 else None
-    design = replace(design.changed(Feature.bare), rows=int(sizes[kept].sum()))
+    design = replace(design.changed(Feature.bare), rows=int(sizes[kept].sum()), changes=[*design.changes, *changes])
     return SurvivalResult(design=design, step=grid.step, curves=curves, log_rank=test, notes=notes)
 
 

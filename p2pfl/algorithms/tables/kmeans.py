@@ -71,7 +71,7 @@ class Lloyd(TableLearner):
     @property
     def wanted(self) -> Wanted:
         """No label."""
-        return Wanted(label="none")
+        return Wanted(label="none", fills=True)
 
     def begin(self, design: Design, counts: Mapping[str, list[int]]) -> Question:
         """Draw the first centres."""

@@ -4,7 +4,7 @@
     names       each site names the categories that `min_rows` of its rows share
     screening   two sums that find extreme values; see screening.py
     rare cells  only for a regression with a site that forbids single rows: two sums; see rare_cells.py
-    counts      a sum: missing cells, totals, and counts of categories
+    counts      a sum: missing cells, totals, counts of categories, and of codings; see codings.py
     products    a sum of squared deviations from the mean
     cells       only for a method that wants bins: a sum of counts in 4,096 cells for each column
 
@@ -23,17 +23,34 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from p2pfl.algorithms.tables.codings import (
+    OF_CODING,
+    check_coding,
+    check_column_names,
+    check_named_values,
+    coding_of,
+)
 from p2pfl.algorithms.tables.publishing import ColumnTotals, cells_and_shares
-from p2pfl.algorithms.tables.questions import AskedColumn, Enquiry, names_of, summand_of
+from p2pfl.algorithms.tables.questions import AskedColumn, Enquiry, SiteNames, names_of, summand_of
 from p2pfl.algorithms.tables.rare_cells import COUNTING, cell_summand, check_own_cells, check_pairs, take_singles
+from p2pfl.algorithms.tables.records import OF_DROPPED, counted, other_values, sentences
 from p2pfl.algorithms.tables.screening import SCREENING, screening_summand, take_screening
-from p2pfl.algorithms.tables.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
-from p2pfl.data.names import listed, matches, name_key
+from p2pfl.algorithms.tables.totals import (
+    KnownTotals,
+    check_width,
+    decoded,
+    shared_columns,
+    take_counts,
+    take_names,
+    take_products,
+)
+from p2pfl.data.changes import DataChange
+from p2pfl.data.names import in_order, listed, matches, name_key
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require, unknown
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.distribution import even_cuts
-from p2pfl.learn.columns.persons import PERSON
+from p2pfl.learn.columns.persons import PERSON, persons_in
 from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
@@ -44,8 +61,8 @@ from p2pfl.rounds.sums.noisy import BoundedMethod
 __all__ = ["PreparedMethod", "TableLearner", "Wanted", "learning_algorithm"]
 
 _PREPARING, _LEARNING = b"p", b"l"  # the first byte of each question and state
-_MAX_TERMS = 10_000
-_MAX_UNNAMED = 0.5  # the share of rows whose class is too rare to be named
+_MAX_NUMBERED = 20  # classes
+_MAX_UNNAMED = 0.5  # the share of rows whose class or category is too rare to be named
 _UNCOUNTED = (
     "a site's policy forbids totals of single rows, but a host has an earlier p2pfl, which cannot count rare cells; "
     "install the same one on all hosts, or let that site allow it with --single-rows"
@@ -70,6 +87,8 @@ class Wanted:
     """Whether it adds products of columns over the complete rows, as a regression does."""
     by_site: bool = False
     """Whether the site is one of these columns."""
+    fills: bool = False
+    """Whether a missing number counts as the mean."""
 
 
 class TableLearner(ABC):
@@ -136,6 +155,7 @@ class _Prepared(Struct, kw_only=True):
     classes: bool = False
     strict: bool = False  # whether any site is
     guarded: bool = False
+    guessed: list[str] = []  # numbered classes that no site has named
     known: KnownTotals | None = None
 
 
@@ -193,7 +213,7 @@ class PreparedMethod:
         if asked.enquiry is not None:
             least = max(min_rows, self.settings.min_rows)
             usual = asked.guarded and self.learner.wanted.products
-            return msgspec.msgpack.encode(names_of(self._view(asked, table), "", least, usual=usual))
+            return msgspec.msgpack.encode(names_of(self._view(asked, table)[0], "", least, usual=usual))
         own = matches([*self._roles.values(), self.data.label, self.data.time], table.columns)
         names = [name for name in table.columns if name not in own.values()] if self.learner.wanted.features else []
         classes = self.learner.wanted.label != "none" and not self._wants_number
@@ -209,14 +229,22 @@ class PreparedMethod:
         asked = msgspec.msgpack.decode(question[1:], type=_Preparation)
         if (enquiry := asked.enquiry) is None or enquiry.groups or enquiry.paired:
             raise CourseError("this sum is none of those that prepare the columns")
-        view, wanted = self._view(asked, table), self.learner.wanted
+        (view, kept), wanted = self._view(asked, table), self.learner.wanted
         if table.strict and table.min_rows > 1 and wanted.products and not asked.guarded:
             raise CourseError(_UNCOUNTED)
         if enquiry.stage in COUNTING and wanted.products and (wanted.by_site or not enquiry.sites):
             if enquiry.stage == "pairs" and table.strict and self.settings.privacy == "plain":
                 check_own_cells(enquiry, view, self._roles.get("time", ""))
             return cell_summand(enquiry, view)
-        return (screening_summand if enquiry.stage in SCREENING else summand_of)(enquiry, view, "")
+        own = (screening_summand if enquiry.stage in SCREENING else summand_of)(enquiry, view, "")
+        if enquiry.stage != "counts" or not enquiry.graded:
+            return own
+        amounts = [name for role, name in self._roles.items() if role not in ("label", "by")]
+        coded = [each for each in enquiry.columns if each.name not in amounts]
+        counts = {OF_CODING + each.name: [*map(int, coding_of(each, view.columns[each.name]))] for each in coded}
+        if not wanted.products:  # a regression counts them later, with its incomplete rows
+            counts[OF_DROPPED] = [len(table) - len(view), persons_in(table.persons, ~kept)]
+        return Summand({**own.counts, **counts}, own.reals)
 
     def answer_from(self, history: Sequence[bytes], question: bytes, table: SiteTable) -> Summand:
         """The same, with the history of the question."""
@@ -224,8 +252,8 @@ class PreparedMethod:
             return self.learner.answer_from(history, question[1:], table)
         return self.answer(question, table)
 
-    def _view(self, asked: _Preparation, table: SiteTable) -> SiteTable:
-        """The used columns under the course's names, with the rows that count."""
+    def _view(self, asked: _Preparation, table: SiteTable) -> tuple[SiteTable, NDArray[np.bool_]]:
+        """The used columns under the course's names, with the rows that count; and which of all rows these are."""
         roles = self._roles
         names = [*asked.features, *roles.values()]
         own = matches(names, table.columns)
@@ -242,7 +270,7 @@ class PreparedMethod:
             if column.name in columns and (asked.guarded or column.name == roles.get("label")):
                 kept &= self._usable(column, columns[column.name], complete=asked.guarded)
         view = replace(table, columns=columns)
-        return view if kept.all() else view.take(kept)
+        return view if kept.all() else view.take(kept), kept
 
     def _usable(self, asked: AskedColumn, column: SiteColumn, *, complete: bool) -> NDArray[np.bool_]:
         """The rows whose cell is neither missing nor extreme. `complete`: nor an unnamed class, nor a weight of 0."""
@@ -265,16 +293,28 @@ class PreparedMethod:
             assert not isinstance(total, Total), "the first question is no sum"
             return _question(self._with_columns(total))
         if not isinstance(total, Total):
-            take_names(known, total)
-            known.asked.octaves &= self.learner.wanted.bins > 0
-            prepared.guarded &= known.asked.min_rows > 1
-            if prepared.guarded and known.asked.stage != "spread":
-                raise CourseError(_UNCOUNTED)
+            self._take_names(prepared, known, total)
         elif known.asked.stage == ("cells" if self.learner.wanted.bins else "products"):
             return self._begin(prepared, known, total)
         else:
             self._take(prepared, known, total)
         return _question(prepared)
+
+    def _take_names(self, prepared: _Prepared, known: KnownTotals, told: Sequence[Told]) -> None:
+        take_names(known, told)
+        asked, features = known.asked, set(prepared.features)
+        check_width(
+            sum(1 if each.values is None else len(each.values) for each in asked.columns if each.name in features)
+        )
+        check_named_values([decoded(each, SiteNames) for each in told], self.data.label)
+        asked.octaves &= self.learner.wanted.bins > 0
+        prepared.guarded &= asked.min_rows > 1
+        if prepared.guarded and asked.stage != "spread":
+            raise CourseError(_UNCOUNTED)
+        if prepared.classes and not self.data.labels:
+            label = next(each for each in asked.columns if each.name == self.data.label)
+            prepared.guessed = _unnamed_numbers(label.values or [])
+            label.values = in_order([*(label.values or ()), *prepared.guessed])
 
     def _take(self, prepared: _Prepared, known: KnownTotals, total: Total) -> None:
         asked = known.asked
@@ -286,7 +326,13 @@ class PreparedMethod:
             check_pairs(asked, total.counts)
             asked.stage = "counts"
         elif asked.stage == "counts":
+            check_coding(asked.columns, total.counts, self.data.label)
             take_counts(known, total, max_pairs=0)
+            rows, persons = total.counts.get(OF_DROPPED, (0, 0))
+            why = ("a cell is missing", "data.missing") if self.data.missing == "drop" else ("the label is missing", "")
+            known.changes += [DataChange("rows_dropped", None, counted(rows, persons, asked.min_rows), *why)] * bool(
+                rows
+            )
             for column, totals in zip(asked.columns, known.totals, strict=True):
                 if self.learner.wanted.products and None not in (column.mean, totals.centre):
                     column.mean = totals.centre  # the mean may be over other rows than the result
@@ -296,7 +342,8 @@ class PreparedMethod:
     def _with_columns(self, told: Sequence[Told]) -> _Prepared:
         sites = [decoded(each, _SiteColumns) for each in told]
         known = KnownTotals(asked=Enquiry(stage="names", min_rows=self.settings.min_rows))
-        features = list(shared_columns([site.names for site in sites], known.notes)[0])
+        features = list(shared_columns([site.names for site in sites], known.changes)[0])
+        check_column_names([(each.site, site.names) for each, site in zip(told, sites, strict=True)])
         if not features and self.learner.wanted.features:
             raise CourseError("the sites have no column to learn from in common; give their columns the same names")
         classes, strict = all(site.classes for site in sites), any(site.strict for site in sites)
@@ -306,20 +353,19 @@ class PreparedMethod:
     def _take_singles(self, prepared: _Prepared, known: KnownTotals, total: Total) -> None:
         asked, wanted = known.asked, self.learner.wanted
         varies = take_singles(asked, total, self._roles.get("time", ""))
-        prepared.features = _varying({name: varies[name] for name in prepared.features}, asked.min_rows, known.notes)
+        prepared.features = _varying({name: varies[name] for name in prepared.features}, known)
         kept = [at for at, each in enumerate(asked.columns) if each.name in (*prepared.features, *self._roles.values())]
         asked.columns, known.totals = [asked.columns[at] for at in kept], [known.totals[at] for at in kept]
         asked.sites = known.site_count * wanted.by_site
         if prepared.classes:
-            counts = total.counts[self.data.label].tolist()
-            known.notes += _class_notes(self.data.label, counts, counts[-2], asked.min_rows, wanted.label)
+            _check_classes(self.data.label, total.counts[self.data.label].tolist(), asked.min_rows, wanted.label)
 
     def _begin(self, prepared: _Prepared, known: KnownTotals, total: Total) -> Question:
         if known.asked.stage == "products":
             take_products(known, total)
             total = Total({}, {})
-        least, roles, notes = known.asked.min_rows, self._roles, known.notes
-        found, counts, rows, wanted = {}, {}, known.rows[0], self.learner.wanted
+        least, roles, changes = known.asked.min_rows, self._roles, known.changes
+        found, counts, rows = {}, {}, known.rows[0]
         for column, totals in zip(known.asked.columns, known.totals, strict=True):
             counts[column.name] = totals.counts[0]
             found[column.name] = feature = _feature(column, totals)
@@ -329,16 +375,15 @@ class PreparedMethod:
                 bins = self.learner.most_bins(known.persons or known.rows[0], least)
                 feature.cuts = even_cuts(cells, edges, bins, max(1, least) * PERSON, whole=whole, behind=shares)
             if column.name == roles.get("label") and column.values is not None:
-                notes += _class_notes(column.name, totals.counts[0], totals.backed(least)[0, -3], least, wanted.label)
-                rows -= totals.counts[0][-2]
+                counts[column.name] = self._classes(feature, totals, prepared.guessed, known)
+                rows -= counts[column.name][-2]
         special = {role: found.pop(name) for role, name in roles.items()}
         label = special.pop("label", None)
-        features = list(found.values()) if prepared.guarded else self._features(found, counts, least, notes)
-        if extreme := [each.name for each in (*features, label) if each is not None and each.bounds]:
-            notes.append(
-                f"fewer than {least} rows have values far from all others in {listed(extreme)}; they count as missing, "
-                "since the result would tell them"
-            )
+        features = list(found.values()) if prepared.guarded else self._features(found, counts, known)
+        self._record_cells(features, special.get("by"), known)
+        far = f"the result would tell values that fewer than {least} rows have, far from all others"
+        extreme = (each.name for each in (*features, label) if each is not None and each.bounds)
+        changes += (DataChange("read_as_missing", name, None, far, "course.min_rows") for name in extreme)
         design = Design(
             features=features,
             label=label,
@@ -351,12 +396,45 @@ class PreparedMethod:
             min_rows=least,
             complete=self.data.missing == "drop",
             seed=self.seed,
-            notes=notes,
+            changes=changes,
+            notes=[*sentences(changes), *known.notes],
         )
         return replace(_of_learner(self.learner.begin(design, counts)), same_round=True)
 
+    def _classes(self, label: Feature, totals: ColumnTotals, guessed: list[str], known: KnownTotals) -> list[int]:
+        """Keep the guessed classes that `min_rows` rows of all sites have. Returns the counts for these classes."""
+        least, values, counts = known.asked.min_rows, label.values or [], totals.counts[0]
+        behind, reading = totals.backed(least)[0], self.learner.wanted.label
+        _check_classes(label.name, counts, least, reading)
+        kept = [at for at, value in enumerate(values) if value not in guessed or behind[at] >= max(1, least)]
+        label.values, named = [values[at] for at in kept], [counts[at] for at in kept]
+        if unnamed := sum(counts[:-1]) - sum(named):
+            _check_classes(label.name, [*named, unnamed, 0], least, reading)
+            rows, why = counted(unnamed, behind[-3], least), f"no site has their class {max(1, least)} times"
+            known.changes.append(DataChange("rows_dropped", label.name, rows, why, "data.labels"))
+        return [*named, unnamed, counts[-1]]
+
+    def _record_cells(self, features: list[Feature], by: Feature | None, known: KnownTotals) -> None:
+        """Record the cells that count as other, or as the mean. Raises CourseError if they would decide estimates."""
+        least, wanted = known.asked.min_rows, self.learner.wanted
+        totals = {column.name: each for column, each in zip(known.asked.columns, known.totals, strict=True)}
+        for each in (*features, *filter(None, [by])):
+            *named, other, missing = totals[each.name].counts[0]
+            *behind, others, gaps, _ = totals[each.name].backed(least)[0]
+            if each.values is None and wanted.fills and missing:
+                rows, why = counted(missing, gaps, least), "a missing number counts as the mean"
+                known.changes.append(DataChange("filled", each.name, rows, why, "data.missing"))
+            elif each.values and (wanted.products or each is by) and other > _MAX_UNNAMED * (sum(named) + other):
+                drop = ", or the column in data.drop" * (each is not by)
+                raise CourseError(
+                    f"most rows of column {each.name!r} have a value that no site has {max(1, least)} times, and would "
+                    f"count as one; list its values in data.categories{drop}"
+                )
+            elif each.values and other and not (wanted.products or each is by):  # those have their own records
+                known.changes.append(other_values(each.name, counted(other, min(others, max(behind)), least), least))
+
     def _features(
-        self, found: Mapping[str, Feature], counts: Mapping[str, list[int]], least: int, notes: list[str]
+        self, found: Mapping[str, Feature], counts: Mapping[str, list[int]], known: KnownTotals
     ) -> list[Feature]:
         """The features that vary. A regression refuses one that only few rows make vary, and bins need no bounds."""
         wanted = self.learner.wanted
@@ -366,11 +444,7 @@ class PreparedMethod:
             else each.deviation > 0 or bool(each.bounds and (wanted.bins or wanted.products))
             for name, each in found.items()
         }
-        kept = [found[name] for name in _varying(varies, least, notes)] if found else []
-        if (terms := sum(len(each.terms()) for each in kept)) > _MAX_TERMS:
-            raise CourseError(
-                f"the columns and categories are {terms:,}, more than {_MAX_TERMS:,}; list some in data.drop"
-            )
+        kept = [found[name] for name in _varying(varies, known)] if found else []
         return [each.unbounded() for each in kept] if wanted.bins else kept
 
     def check_result(self, result: bytes) -> None:
@@ -401,30 +475,42 @@ def _feature(column: AskedColumn, totals: ColumnTotals) -> Feature:
     )
 
 
-def _class_notes(label: str, counts: Sequence[int], behind: int, least: int, reading: str) -> list[str]:
-    """A note on rows whose class no site may name. Raises CourseError if too little is left to learn from.
+def _unnamed_numbers(named: Sequence[str]) -> list[str]:
+    """The further classes that there may be if the named ones are numbered. They may be too rare at each single site.
 
-    `behind`: the number of these rows, or a small one if their persons are few.
+    >>> _unnamed_numbers(["0"]), _unnamed_numbers(["1"]), _unnamed_numbers(["no"])
+    (['1', '2'], ['0', '2'], [])
     """
+    numbers = [str(number) for number in range(_MAX_NUMBERED)]
+    if not set(named) <= set(numbers):
+        return []
+    return [each for each in numbers[: max([1, *map(int, named)]) + 2] if each not in named]
+
+
+def _check_classes(label: str, counts: Sequence[int], least: int, reading: str) -> None:
+    """Raise CourseError if too few rows have a class that is named, or if a method for two classes finds a third."""
     *named, unnamed, _ = counts
-    shared = f"that {max(1, least)} rows of a site share"
-    if unnamed > _MAX_UNNAMED * sum(counts) or sum(count > 0 for count in named) < 2:
+    if unnamed > _MAX_UNNAMED * sum(counts) or np.count_nonzero(named) < 2:
         fix = "set data.task to 'regression' if it is a quantity"
         fix = "name a column in which two values occur" if reading == "classes" else fix
         raise CourseError(
-            f"data.label is {label!r}, which has too few classes {shared}; {fix}, or list its classes in data.labels"
+            f"data.label is {label!r}, which has too few classes that {max(1, least)} rows of a site share; {fix}, or "
+            "list its classes in data.labels"
         )
-    rows = f"fewer than {least}" if behind < least else unnamed
-    note = f"{rows} rows are left out, as {label!r} has no class there {shared}; list all classes in data.labels"
-    return [note] if unnamed else []
+    if reading != "task" and np.count_nonzero([*named, unnamed]) > 2:
+        raise CourseError(
+            f"data.label is {label!r}, which is coded differently at the sites: together they have more than two "
+            "values; write the same two values at all sites"
+        )
 
 
-def _varying(varies: Mapping[str, bool], least: int, notes: list[str]) -> list[str]:
-    """The features that tell rows apart. The others get a note."""
-    kept = [name for name in varies if varies[name]]
-    if left := [name for name in varies if not varies[name]]:
-        why = f"they are constant, or have no value that {max(1, least)} rows of a site share"
-        notes.append(f"these columns are left out, because {why}: {listed(left)}")
+def _varying(varies: Mapping[str, bool], known: KnownTotals) -> list[str]:
+    """The features that tell rows apart. The others get a record."""
+    kept, unnamed = [name for name in varies if varies[name]], {c.name for c in known.asked.columns if c.values == []}
+    rare = f"no site has any value {max(1, known.asked.min_rows)} times", "data.categories"
+    for name in (name for name in varies if not varies[name]):
+        why = rare if name in unnamed else ("the values do not vary, but for a few at most", "")
+        known.changes.append(DataChange("column_dropped", name, None, *why))
     if not kept:
         raise CourseError(
             "no column varies among the rows of the sites, so there is nothing to learn from; add columns"

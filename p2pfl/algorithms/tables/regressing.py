@@ -24,6 +24,8 @@ from msgspec.structs import replace
 from p2pfl.algorithms.tables.outcomes import OutcomeSettings, own_limit, with_event
 from p2pfl.algorithms.tables.preparing import TableLearner
 from p2pfl.algorithms.tables.questions import OF_PERSONS
+from p2pfl.algorithms.tables.records import other_values, sentences
+from p2pfl.data.changes import DataChange
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import listed
 from p2pfl.errors import CourseError, require
@@ -95,6 +97,9 @@ class FitState(Struct, kw_only=True):
     newton: Newton | None = None
     sets: RiskSets | None = None
     deviance: float = 0.0
+    rounded: list[int] | None = None
+    """The total of `TimeGrid.rounded`, if the sites count that."""
+    changes: list[DataChange] = []
     notes: list[str] = []
 
 
@@ -212,8 +217,9 @@ def published_fit(state: FitState) -> dict[str, Any]:
     """The fields that the results of `glm` and `cox` share."""
     design = state.asked.design
     dropped = design.min_rows - 1 if state.few_dropped else state.dropped
-    design = replace(design.changed(Feature.bare), rows=state.rows)
-    return {"design": design, "rows": state.rows, "dropped": dropped, "few_dropped": state.few_dropped}
+    design = replace(design.changed(Feature.bare), rows=state.rows, changes=[*design.changes, *state.changes])
+    notes = [*sentences(state.changes), *state.notes]
+    return {"design": design, "rows": state.rows, "dropped": dropped, "few_dropped": state.few_dropped, "notes": notes}
 
 
 def _coarse(feature: Feature) -> Feature:
@@ -297,8 +303,11 @@ def _take_census(state: FitState, counts: Mapping[str, Counts]) -> None:
             f"data.label is {design.label.name!r}, which has only one value in the complete rows; list columns with "
             "missing cells in data.drop"
         )
-    if gaps:
-        state.notes.append(f"rows with a missing cell are dropped; cells are missing most often in {gaps}")
+    if state.dropped:
+        why = f"a cell is missing, most often in {gaps}" if gaps else "the label is missing"
+        why += ", or the weight is 0" * ("weight" in design.roles)
+        rows = None if state.few_dropped else state.dropped
+        state.changes.append(DataChange("rows_dropped", None, rows, why, "data.drop" * bool(gaps)))
     for place, feature in enumerate(design.features):
         state.asked.terms += _terms_of(state, place, feature, _sides(counts, str(place), least)[0])
 
@@ -310,8 +319,9 @@ def _terms_of(state: FitState, place: int, feature: Feature, counts: list[int]) 
     names, least = feature.terms(), state.asked.design.min_rows
     if counts[-1] >= max(1, least):
         names.append(f"{feature.name}=(other)")
+        state.changes.append(other_values(feature.name, counts[-1], least, repr(names[-1])))
     elif counts[-1]:
-        state.notes.append(f"fewer than {least} rows have a rare value of {feature.name!r}; they count as {names[0]!r}")
+        state.changes.append(other_values(feature.name, None, least, repr(names[0])))
     shares = [count / state.rows for count in counts]
     return [
         Term(name=name, kind="flag", feature=place, value=at, centre=share, scale=math.sqrt(share * (1 - share)) or 1.0)
@@ -321,18 +331,18 @@ def _terms_of(state: FitState, place: int, feature: Feature, counts: list[int]) 
 
 
 def _independent(state: FitState, information: Numbers) -> list[int]:
-    """The places of the terms that stay. The others get a note."""
+    """The places of the terms that stay. The others get a record."""
     terms = state.asked.terms
     found = aliases(information, information[0, 0] if terms and terms[0].kind == "intercept" else state.events)
-    groups: dict[str, list[str]] = {}
+    changes = []
     for place, others in found.items():
         names = [terms[other].name for other in others if terms[other].kind != "intercept"]
         why = f"collinear with {listed(names)}" if names else "constant among the rows that the model compares"
-        groups.setdefault(why, []).append(terms[place].name)
-    notes = [f"left out, as {why}: {', '.join(map(repr, names))}" for why, names in groups.items()]
+        changes.append(DataChange("column_dropped", terms[place].name, None, f"the values are {why}"))
     if len(found) == len(terms):
-        raise CourseError("; ".join(["no term is left to estimate", *notes, "add columns that vary within a site"]))
-    state.notes += notes
+        why = "; ".join(sentences(changes))
+        raise CourseError(f"no term is left to estimate; {why}; add columns that vary within a site")
+    state.changes += changes
     return [place for place in range(len(terms)) if place not in found]
 
 

@@ -36,6 +36,7 @@ from p2pfl.algorithms.tables.questions import (
     own_statistics,
     summand_of,
 )
+from p2pfl.algorithms.tables.records import other_values, sentences
 from p2pfl.algorithms.tables.screening import SCREENING, screening_summand, take_screening
 from p2pfl.algorithms.tables.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
 from p2pfl.data.names import matches
@@ -164,12 +165,15 @@ def _result(state: _State, total: Total, by: str) -> Statistics:
     for column in columns:
         compare_groups(column, state.rows[: len(asked.groups)])
         _trim(column, 1 + len(groups))
+        for count in (part.counts[0] for part in column.parts[1:] if part.kind == "other"):
+            state.changes.append(other_values(column.name, count if isinstance(count, int) else None, least))
     means = [column.mean for column in columns if column.name in asked.paired]
     correlations = state.correlations[: 1 + len(groups)]
     for row, matrix in enumerate(correlations):
         for place in (place for place, mean in enumerate(means) if mean[row] is None):
             for other, line in enumerate(matrix):
                 line[place] = matrix[place][other] = None
+    notes = (note for column in columns for note in column_notes(column, least))
     return Statistics(
         min_rows=least,
         by_person=state.persons > 0,
@@ -180,7 +184,8 @@ def _result(state: _State, total: Total, by: str) -> Statistics:
         columns=columns,
         correlated=asked.paired,
         correlations=correlations,
-        notes=[*state.notes, *(note for column in columns for note in column_notes(column, least))],
+        changes=state.changes,
+        notes=[*sentences(state.changes), *state.notes, *notes],
     )
 
 

@@ -24,7 +24,8 @@ from p2pfl.algorithms.tables.questions import (
     NamedColumn,
     SiteNames,
 )
-from p2pfl.data.names import in_order, listed, matches, value_key
+from p2pfl.data.changes import DataChange
+from p2pfl.data.names import in_order, matches, value_key
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.distribution import knots_of
 from p2pfl.learn.columns.persons import PERSON
@@ -32,10 +33,13 @@ from p2pfl.learn.columns.site_table import Counts, SiteTable
 from p2pfl.privacy.protocols.exact import Total
 from p2pfl.rounds.sums.method import Question, TableMethod, Told
 
-__all__ = ["KnownTotals", "decoded", "named_values", "shared_columns", "take_counts", "take_names", "take_products"]
+__all__ = [
+    "KnownTotals", "check_width", "decoded", "named_values", "shared_columns", "take_counts", "take_names",
+    "take_products",
+]  # fmt: skip
 
 ToldT = TypeVar("ToldT")
-_UNIT_BITS = 32
+_UNIT_BITS, _MAX_TERMS = 32, 10_000
 _CONSTANT = Fraction(1, 10**14)  # a variance below this share of the squares is their rounding error
 
 
@@ -49,6 +53,7 @@ class KnownTotals(Struct, kw_only=True):
     """0 without data.person."""
     totals: list[ColumnTotals] = []
     correlations: list[list[list[float | None]]] = []
+    changes: list[DataChange] = []
     notes: list[str] = []
 
 
@@ -72,13 +77,20 @@ def named_values(method: TableMethod, table: SiteTable, min_rows: int) -> list[t
     return [(each.name, str(value)) for each in columns for value in (*each.values, *each.usual)]
 
 
-def shared_columns(sites: Sequence[Collection[str]], notes: list[str]) -> list[dict[str, str]]:
+def check_width(terms: int) -> None:
+    """Raise CourseError if so many columns and categories would make the sums too large."""
+    if terms > _MAX_TERMS:
+        raise CourseError(f"the columns and categories are {terms:,}, more than {_MAX_TERMS:,}; list some in data.drop")
+
+
+def shared_columns(sites: Sequence[Collection[str]], changes: list[DataChange]) -> list[dict[str, str]]:
     """For each site, its own name for each column that all have. Totals of others would be those of few sites."""
     found = [matches(sites[0], names) for names in sites]
     common = [name for name in sites[0] if all(name in own for own in found)]
     found = [{name: own[name] for name in common} for own in found]
-    if extra := sorted({name for names, own in zip(sites, found, strict=True) for name in {*names} - {*own.values()}}):
-        notes.append(f"these columns are left out, because some sites do not have them: {listed(extra)}")
+    extra = {name for names, own in zip(sites, found, strict=True) for name in {*names} - {*own.values()}}
+    changes += (DataChange("column_dropped", name, None, "not all sites have that name") for name in sorted(extra))
+    check_width(len(common))
     return found
 
 
@@ -97,7 +109,7 @@ def take_names(
     elif asked.min_rows > 1:
         state.notes.append("a site has an earlier p2pfl, so the result may tell extreme values; install the same one")
     tables = [{column.name: column for column in site.columns} for site in sites]
-    found = shared_columns(tables, state.notes)
+    found = shared_columns(tables, state.changes)
     common = list(found[0])
     divider = matches([by], common).get(by) if by else None
     given = {own: (cuts or {})[name] for name, own in matches(cuts or {}, common).items()}
@@ -145,7 +157,8 @@ def take_counts(state: KnownTotals, total: Total, by: str = "", *, max_pairs: in
     asked.groups, left = [asked.groups[group] for (group,) in members], int(_in_groups(persons, rest))
     asked.rest = left >= least
     if 0 < left < least:
-        state.notes.append(f"fewer than {least} rows have a rare or missing value of {by!r}; they are left out")
+        reason = f"fewer than {least} have a rare or missing value, which is too few for a group"
+        state.changes.append(DataChange("rows_dropped", by, None, reason, "course.by"))
     members += [rest] * asked.rest
     if not members:
         raise CourseError(f"all sites together have fewer than {least} rows; lower min_rows")

@@ -136,7 +136,7 @@ def shown_importance(figures: Mapping[str, Any]) -> ShownResult:
 
 
 def print_result(display: Display, figures: Mapping[str, Any]) -> None:
-    """Print the tables and pictures of the result in a report.json, if it has one, and then its notes."""
+    """Print the notes of the result in a report.json, if it has one, and then its tables and pictures."""
     importance, shown = shown_importance(figures).pictures, shown_result(figures)
     if not importance and shown is None:
         return
@@ -148,6 +148,8 @@ def print_result(display: Display, figures: Mapping[str, Any]) -> None:
     if shown is None:
         return
     display.line(shown.sentence)
+    for note in shown.notes:
+        display.line(f"note: {note}")
     for each in shown.tables:
         display.table(table(each.title, each.columns, each.rows))
     for picture in shown.pictures:
@@ -155,5 +157,3 @@ def print_result(display: Display, figures: Mapping[str, Any]) -> None:
             display.line(line)
     if shown.legend:
         display.line(shown.legend)
-    for note in shown.notes:
-        display.line(f"note: {note}")

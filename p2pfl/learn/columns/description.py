@@ -11,6 +11,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from p2pfl.data.changes import DataChange
 from p2pfl.learn.columns.small_cells import Count
 
 __all__ = ["QUANTILES", "ColumnPart", "ColumnStatistics", "SiteFigures", "SiteStatistics", "Statistics"]
@@ -92,6 +93,8 @@ class Statistics(Struct, kw_only=True):
     correlations: list[list[list[float | None]]]
     """By group: Pearson's coefficient for each pair, over the rows that have both values."""
     sites: list[SiteStatistics] = []
+    changes: list[DataChange] = []
+    """The rows and columns that are left out, and the values that are merged. The notes have their sentences."""
     notes: list[str] = []
     margin: float | None = None
     """With noise: it has moved the count of a category by at most this, with a probability of 95 %."""

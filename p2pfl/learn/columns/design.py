@@ -8,6 +8,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2pfl.data.changes import DataChange
 from p2pfl.data.names import matches
 from p2pfl.errors import ConfigError
 from p2pfl.learn.columns.site_table import Numbers, SiteColumn, SiteTable
@@ -76,6 +77,8 @@ class Design(Struct, kw_only=True):
     complete: bool = False
     """Whether rows with a missing feature are left out, as `data.missing = "drop"` demands."""
     seed: int = 0
+    changes: list[DataChange] = []
+    """All that the method has changed in the rows of the sites. The notes have their sentences."""
     notes: list[str] = []
 
     @property

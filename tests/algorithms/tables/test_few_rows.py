@@ -320,7 +320,7 @@ def test_steps_of_curves_and_intervals_of_cox_have_min_rows_persons():
     assert len(curve.steps) > 2 and steps[: len(curve.steps)].min() >= 10
     assert frame.query(f"days >= {curve.end}")["id"].nunique() >= 10
     notes = result_of("cox", frame, SURVIVAL | PERSON, baseline="common").notes
-    assert 2 < int(notes[0].split()[4]) <= events["id"].nunique() / 10
+    assert 2 < int(notes[0].partition("merged into")[2].split()[0]) <= events["id"].nunique() / 10
 
 
 @pytest.mark.parametrize("name", ["statistics", "glm", "cox", "kaplan-meier", "kmeans"])

@@ -161,11 +161,11 @@ def test_a_step_that_overshoots_is_halved():
 
 
 @pytest.mark.parametrize(("rows", "term"), [(3, False), (12, True)])
-def test_rare_values_get_a_term_together_or_a_note(rows, term):
+def test_rare_values_get_a_term_together_or_count_as_the_reference(rows, term):
     frame = people().dropna().reset_index(drop=True)
     frame.loc[: rows - 1, "town"] = [f"village {at}" for at in range(rows)]
     result = glm(frame)
-    assert ("town=(other)" in column(result, "p"), any("'town'" in note for note in result.notes)) == (term, not term)
+    assert ("town=(other)" in column(result, "p"), "'town=Bonn'" in result.notes[0]) == (term, not term)
     assert b"village" not in msgspec.json.encode(result)
 
 

@@ -118,7 +118,10 @@ def test_rows_without_a_named_class_or_with_dropped_gaps_have_no_label():
     frame.loc[:2, "label"] = [np.nan, 7, 7]
     design, (table,) = agreed([frame])
     assert np.flatnonzero(np.isnan(design.labels(table))).tolist() == [0, 1, 2]
-    assert "data.labels" in design.notes[0]
+    assert [(each.kind, each.setting) for each in design.changes] == [
+        ("rows_dropped", ""),
+        ("rows_dropped", "data.labels"),
+    ]
     design, (table,) = agreed([patients()], missing="drop")
     assert design.rows == (~np.isnan(design.labels(table))).sum() == len(patients().dropna())
 
@@ -126,7 +129,7 @@ def test_rows_without_a_named_class_or_with_dropped_gaps_have_no_label():
 def test_ids_and_constants_are_left_out_with_a_note():
     design, _ = agreed(thirds(patients().assign(name=[f"P{row}" for row in range(600)], year=2020, land="DE")))
     assert [feature.name for feature in design.features] == ["age", "dose", "town"]
-    assert "'name', 'year', 'land'" in design.notes[0]
+    assert "'name'" in design.notes[0] and "'year', 'land'" in design.notes[1]
 
 
 @pytest.mark.parametrize(("label", "values"), [("label", ["0", "1"]), ("dose", None), ("town", ["Bonn", "Ulm"])])

@@ -236,7 +236,8 @@ class CoxResult(_Regression, kw_only=True):
     def shown(self) -> ShownResult:
         """The table of estimates, and their forest plot."""
         baseline = "Each site has its own" if self.baseline == "site" else "All sites share one"
-        return self._shown("Cox regression", f"There are {self.events:,} events. {baseline} baseline hazard.")
+        model = "site-stratified Cox regression" if self.baseline == "site" else "Cox regression"
+        return self._shown(model, f"There are {self.events:,} events. {baseline} baseline hazard.")
 
     def scores(self, table: SiteTable) -> Numbers:
         """The logarithm of the risk, relative to a row with the mean of each term."""

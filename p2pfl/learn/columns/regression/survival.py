@@ -24,6 +24,7 @@ from p2pfl.learn.columns.small_cells import Count, is_small, shown_count
 __all__ = ["LogRank", "SurvivalCurve", "SurvivalResult", "SurvivalStep", "curve_of", "log_rank"]
 
 _ROUNDING = 1e-10
+_LOG_LOG = 'intervals are on the log-log scale, as with conf.type = "log-log" in R, whose default is "log"'
 
 
 class SurvivalStep(Struct):
@@ -145,7 +146,10 @@ class SurvivalResult(MethodResult, kw_only=True):
         if test := self.log_rank:
             line = ["log-rank", worded(test.statistic), str(test.freedom), worded_p(test.p)]
             tables.append(TextTable("How the groups differ", ["test", "chi-squared", "freedom", "p"], [line]))
-        legend = f"Times are rounded up to multiples of {self.step:g}. A median of - is not reached"
+        legend = f"Times are rounded up to multiples of {self.step:g}. " * (
+            not self.design.graded
+        )  # else a note says so
+        legend += "A median of - is not reached"
         if least > 1:
             legend += f", or hidden. Each step merges {least} or more events. "
             legend += f"A curve ends when fewer than {least} rows are at risk"
@@ -154,7 +158,7 @@ class SurvivalResult(MethodResult, kw_only=True):
         return ShownResult(
             f"survival until {event_of(self.design)}: {rows}",
             f"{legend}.",
-            [*self.design.notes, *self.notes],
+            [*self.design.notes, *self.notes, *[_LOG_LOG] * self.design.graded],
             tables,
             [StepCurves("Survival with 95 % bands", time, drawn, merged=self.design.min_rows > 1)] * bool(drawn),
         )

@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.distribution import merged_bins
-from p2pfl.learn.columns.persons import PERSON, Persons, shares_at
+from p2pfl.learn.columns.persons import PERSON, Persons, persons_in, shares_at
 from p2pfl.learn.columns.site_table import Counts, Numbers
 
 __all__ = ["TimeGrid", "TimeIntervals", "merged_cells", "octave_counts"]
@@ -83,6 +83,12 @@ class TimeGrid(Struct, frozen=True):
     def time(self, cell: int) -> float:
         """The upper edge of a cell."""
         return float(f"{self._steps(cell) * self.step:.12g}")
+
+    def rounded(self, times: Numbers, persons: Persons) -> list[int]:
+        """The rows whose time is no edge of a cell, their persons, and the persons of the other rows."""
+        edges = self._steps(self.cells(times))
+        between = np.abs(edges - times / self.step) > _SLACK * edges.clip(1)
+        return [int(between.sum()), persons_in(persons, between), persons_in(persons, ~between)]
 
     def counts(self, times: Numbers, events: Numbers) -> Counts:
         """The censorings in each cell, followed by the events."""

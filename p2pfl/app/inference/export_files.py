@@ -170,4 +170,4 @@ def _require_equal(name: str, found: npt.NDArray[Any], expected: Numbers, *, gap
     equal = found.shape == expected.shape and np.allclose(found[known], expected[known], rtol=0, atol=reach)
     sentence = f"{name} would predict other values than p2pfl predict, so no file is written"
     mend = "choose another format with --format, or apply the model in Python, with p2pfl.load_run"
-    require(equal and known.any() and not (gaps and np.isfinite(found[~known]).any()), f"{sentence}; {mend}")
+    require(equal and bool(known.any()) and not (gaps and np.isfinite(found[~known]).any()), f"{sentence}; {mend}")

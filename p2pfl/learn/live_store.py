@@ -25,6 +25,7 @@ from torch.utils.data import (
 from p2pfl.data.arrays.field_rows import padded_labels
 from p2pfl.data.arrays.from_arrays import features_of, labelled
 from p2pfl.data.arrays.items import as_array, split_item
+from p2pfl.data.arrays.labels import WHITE
 from p2pfl.data.arrays.redraws import draws_anew, indexed, parts_of
 from p2pfl.data.arrays.repeats import refuse_repeats
 from p2pfl.data.arrays.streams import Given, class_names
@@ -148,6 +149,8 @@ class LiveStore:
 
     def _targets(self, labels: Array, dataset: Dataset, *, soft: bool) -> Tensor:
         """Labels in the form of `dataset.y`. `soft`: whether shares of classes, as those of mixup, stay shares."""
+        if dataset.task in ("masks", "segmentation") and len(self.classes) <= 2:
+            labels = np.where(labels == WHITE, 1, labels)
         if dataset.y.is_floating_point():
             mean, divisor = dataset.label_scale or (0.0, 1.0)
             return ((torch.from_numpy(labels.astype(np.float64)) - mean) / divisor).float()

@@ -38,6 +38,7 @@ from p2pfl.learn.seeded import drawn_from, seeded, seeded_in_case
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.learn.start import load_start
 from p2pfl.learn.tasks.calling import WatchedFields, refuse_unused
+from p2pfl.learn.tasks.heads import head_of
 from p2pfl.learn.tasks.own import OwnTask
 from p2pfl.learn.tasks.table import TASKS, task_name
 from p2pfl.learn.tasks.task import LOSSES, Loss, Task
@@ -502,10 +503,12 @@ def _try(module: nn.Module, task: Task, batch: Batch) -> tuple[Task, bool, bool]
     with seeded(0), torch.no_grad():
         with _explained(module, batch):
             task = task.fitted(module, batch)
-        drew = _draws(module.train(), task, batch), _draws(module.eval(), task, batch)
+        drew, (samples, outputs) = _draws(module.train(), task, batch)[0], _draws(module.eval(), task, batch)
+        if task.head is not None and (head := head_of(outputs, lambda: _draws(module, task, batch)[1])):
+            task = task.with_head(head)
         if type(batch.inputs) is dict and not batch.graph:
             refuse_unused(module, _unread(module, task, batch))
-        return task, *drew
+        return task, drew, samples
 
 
 def _unread(module: nn.Module, task: Task, batch: Batch) -> list[str]:
@@ -542,10 +545,11 @@ def _explained(module: nn.Module, batch: Batch) -> Iterator[None]:
         ) from error
 
 
-def _draws(module: nn.Module, task: Task, batch: Batch) -> bool:
+def _draws(module: nn.Module, task: Task, batch: Batch) -> tuple[bool, Any]:
+    """Whether the outputs and their loss draw random numbers, and the outputs."""
     with drawn_from() as drawn:
         with _explained(module, batch):
-            value = task.loss(task.outputs(module, batch), batch)
+            value = task.loss(outputs := task.outputs(module, batch), batch)
         if not isinstance(value, Tensor):
             raise ConfigError(
                 f"model.loss returns a {type(value).__name__}; it must return a tensor, the batch's mean loss"
@@ -554,4 +558,4 @@ def _draws(module: nn.Module, task: Task, batch: Batch) -> bool:
             raise ConfigError(
                 f"model.loss returns a tensor of shape {tuple(value.shape)}; it must return the batch's mean, a scalar"
             )
-    return drawn[0]
+    return drawn[0], outputs

@@ -75,7 +75,7 @@ def _each(
         for row in torch.split(rows, 1):
             outputs = model.task.outputs(model.module, model.task.batch(shard, row, None))
             require(isinstance(outputs, Tensor) and outputs.shape[:1] == (1,), _unreadable(trained))
-            found.append(kept(outputs[0]))
+            found.append(kept(model.task.logits(outputs)[0]))
     return found, cells, notes
 
 

@@ -15,7 +15,7 @@ from torch.export import Dim, ExportedProgram
 
 from p2pfl.app.course.build import keeps_missing
 from p2pfl.app.inference.by_place import mask_chances
-from p2pfl.app.inference.predictions import chances_of, ends_with_softmax
+from p2pfl.app.inference.predictions import chances_of
 from p2pfl.app.inference.raw_table import CYCLE, RawColumn, RawTable
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.names import columns_of
@@ -25,7 +25,7 @@ from p2pfl.text import one_line
 __all__ = ["TableProgram", "WholeModel", "exporting", "program_of"]
 
 _MEND = "apply it in Python, with p2pfl.load_run"
-_PROBES = 8  # examples that show whether a model ends with a softmax
+_PROBES = 8  # examples that show the form of the outputs
 
 
 class WholeModel(nn.Module):
@@ -54,13 +54,12 @@ class WholeModel(nn.Module):
             outputs = self.model(self._prepared(self.examples(_PROBES)))
         odd = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
         require(isinstance(outputs, Tensor) and outputs.shape[:1] == (_PROBES,), f"{odd}; {_MEND}")
-        self._normalised = ends_with_softmax(outputs)
 
     def forward(self, x: Tensor) -> Tensor:
         """(rows, classes) or (rows, targets); masks keep their shape."""
-        outputs: Tensor = self.model(self._prepared(x))
+        outputs: Tensor = self._trained.model.task.logits(self.model(self._prepared(x)))
         if self.classes:
-            outputs = chances_of(outputs, self.classes, normalised=self._normalised)
+            outputs = chances_of(outputs, self.classes)
         elif self._trained.kind.task == "masks":
             outputs = mask_chances(outputs, self._trained)
         elif self.has_flags:

@@ -22,7 +22,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.text import cell, name_cell, one_line, printable
 
 __all__ = [
-    "PredictedRows", "chances_of", "ends_with_softmax", "named_outputs", "outputs_of", "predictions", "tell_notes",
+    "PredictedRows", "chances_of", "named_outputs", "outputs_of", "predictions", "tell_notes",
     "write_table",
 ]  # fmt: skip
 
@@ -53,7 +53,7 @@ class PredictedRows:
 
 
 def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
-    """The outputs of a model for all examples. Raises ConfigError if they are not a tensor with a row for each."""
+    """The logits or numbers for all examples. Raises ConfigError if they are not a tensor with a row for each."""
     found = []
     with trained.model.using(trained.params, training=False, seed=0), torch.no_grad():
         for batch in torch.split(x, _BATCH):
@@ -64,7 +64,7 @@ def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
                     "apply it in Python, with p2pfl.load_run"
                 )
             found.append(outputs)
-    return trained.in_label_units(torch.cat(found))
+    return trained.in_label_units(trained.model.task.logits(torch.cat(found)))
 
 
 def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, list[object]]:
@@ -77,7 +77,7 @@ def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, list[objec
         columns = outputs.reshape(len(outputs), -1).T.tolist()
         names = ["predicted"] if len(columns) == 1 else [f"predicted {place}" for place in range(len(columns))]
         return {name: [float(f"{value:.7g}") for value in each] for name, each in zip(names, columns, strict=True)}
-    chances = chances_of(outputs, classes, normalised=ends_with_softmax(outputs))
+    chances = chances_of(outputs, classes)
     found: dict[str, list[object]] = {"predicted": [classes[place] for place in chances.argmax(1).tolist()]}
     for name, column in zip(classes, chances.T.tolist(), strict=True):
         found[f"probability {name}"] = [round(value, _DIGITS) for value in column]
@@ -94,13 +94,8 @@ def named_outputs(outputs: Tensor, trained: TrainedModel) -> dict[str, list[obje
     return dict(zip(names or (name.replace("predicted", word) for name in found), found.values(), strict=True))
 
 
-def ends_with_softmax(outputs: Tensor) -> bool:
-    """Whether the outputs of a model are probabilities already."""
-    return bool((outputs >= 0).all()) and bool(((outputs.double().sum(-1) - 1).abs() <= 2e-5).all())
-
-
-def chances_of(outputs: Tensor, classes: Sequence[str], *, normalised: bool) -> Tensor:
-    """(rows, classes) probabilities. `normalised`: see `ends_with_softmax`. Raises ConfigError for other shapes."""
+def chances_of(outputs: Tensor, classes: Sequence[str]) -> Tensor:
+    """(rows, classes) probabilities from logits. Raises ConfigError for other shapes."""
     shape = tuple(outputs.shape[1:])
     if math.prod(shape) == 1 and len(classes) <= 2:
         second = outputs.reshape(-1).sigmoid()
@@ -110,7 +105,7 @@ def chances_of(outputs: Tensor, classes: Sequence[str], *, normalised: bool) -> 
             f"the model has outputs of shape {shape} for {len(classes)} classes; train it again with one output for "
             "each class (see model.parameters), or get its outputs in Python, with p2pfl.load_run"
         )
-    return outputs if normalised else outputs.softmax(1)
+    return outputs.softmax(1)
 
 
 def tell_notes(notes: Sequence[str]) -> None:

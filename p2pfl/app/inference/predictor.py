@@ -315,7 +315,7 @@ def _of_store(source: str, trained: TrainedModel) -> PredictedRows:
         cells, whole = {"row": shard.indices.tolist()}, np.ones(len(shard), np.bool_)
         if (links := links_of(dataset)) is not None and links.pairs is not None:
             cells = dict(zip(("head", "tail"), links.pairs[:, shard.indices].tolist(), strict=True))
-    outputs = outputs_for(trained.params, trained.model, shard).values
+    outputs = trained.model.task.logits(outputs_for(trained.params, trained.model, shard).values)
     sentence = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
     require(isinstance(outputs, Tensor) and len(outputs) == len(shard), f"{sentence}; use p2pfl.load_run in Python")
     return PredictedRows(cells, named_outputs(trained.in_label_units(outputs), trained), whole, notes)

@@ -15,7 +15,7 @@ from torch import Tensor
 from p2pfl.data.arrays.arrays import array_notes, channels_first, class_numbers, has_channels_last
 from p2pfl.data.arrays.labels import many_labels
 from p2pfl.data.dataset import Dataset, Origin
-from p2pfl.data.graphs.edges import read_border, read_edges, read_masks
+from p2pfl.data.graphs.edges import read_border, read_edges, read_masks, unlabelled_nodes, without_labels
 from p2pfl.data.graphs.links import of_edges
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec, is_import_path
@@ -160,6 +160,11 @@ def graph_or_arrays(
         return of_edges(path, members, features_of(path, members["x"]) if "x" in members else None)
     if "edges" not in members:
         return of_arrays(path, members, spec, classes, codes=codes)
+    masks = {name: members[name] for name in ("train_mask", "test_mask") if name in members}
+    blank = unlabelled_nodes(members["y"], masks, classes=spec.task != "regression") if "y" in members else np.zeros(0)
+    if len(blank):  # they borrow a label, so that theirs does not become a class
+        members = {**members, "y": members["y"].copy()}
+        members["y"][blank] = np.delete(members["y"], blank, axis=0)[0]
     if "x" in members or "y" not in members:
         dataset = of_arrays(path, members, spec, classes, codes=codes)
     else:
@@ -171,11 +176,10 @@ def graph_or_arrays(
     else:
         edges, border = read_edges(path, members["edges"], count), None
     dataset = replace(dataset, edges=torch.from_numpy(edges), border=border)
-    masks = {name: members[name] for name in ("train_mask", "test_mask") if name in members}
-    if not masks:
-        return dataset
-    train, test = (torch.from_numpy(rows) for rows in read_masks(path, masks, count))
-    return replace(dataset, train_indices=train, test_indices=test)
+    if masks:
+        train, test = (torch.from_numpy(rows) for rows in read_masks(path, masks, count))
+        dataset = replace(dataset, train_indices=train, test_indices=test)
+    return without_labels(dataset, torch.from_numpy(blank)) if len(blank) else dataset
 
 
 def features_of(path: Path, x: npt.NDArray[np.generic], first: int = 0) -> Tensor:

@@ -13,11 +13,13 @@ from torch import Tensor
 from p2pfl.data.specs import DataSpec, is_import_path
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["ManyLabels", "many_labels"]
+__all__ = ["WHITE", "ManyLabels", "many_labels"]
 
 Array = npt.NDArray[Any]
 
 _MAX_CLASSES = 1 << 20
+WHITE = 255
+"""The value of the marked pixels in the image of a mask."""
 _NOTES = {
     "multilabel": "y has several labels for each row",
     "masks": "y has masks of 0 and 1",
@@ -48,9 +50,13 @@ def many_labels(path: Path, y: Array, spec: DataSpec, *, sequences: bool) -> Man
         return None
     kind = f"{path}: y is {y.dtype} of shape {y.shape}, but data.task is {task}"
     require(y.ndim > 1 and y.dtype.kind in "biuf" and y.size > 0, f"{kind}; give an array of numbers for each example")
+    notes: tuple[str, ...] = ()
+    if task in ("segmentation", "masks") and len(spec.labels) < 3 and y.max() == WHITE and _is_binary(y, WHITE):
+        y = (y == WHITE).astype(y.dtype)
+        notes = (f"y has only 0 and {WHITE}, as images of masks do, so {WHITE} is read as 1",)
     if task == "segmentation" and y.dtype.kind == "f" and _is_binary(y):
         task = "masks"
-    notes = () if named or is_import_path(spec.task) else (f"{_NOTES[task]}; set data.task if it is something else",)
+    notes += () if named or is_import_path(spec.task) else (f"{_NOTES[task]}; set data.task if it is something else",)
     if task in ("multilabel", "masks"):
         require(_is_binary(y), f"{kind}; give 1 where a label applies, and 0 elsewhere")
         require(task == "masks" or y.ndim == 2, f"{kind}; give one row of labels for each example")
@@ -85,8 +91,8 @@ def _guessed(y: Array, task: str, *, sequences: bool) -> str:
     return "tagging" if sequences and y.dtype.kind != "f" else "multilabel"
 
 
-def _is_binary(y: Array) -> bool:
-    return bool(((y == 0) | (y == 1)).all())
+def _is_binary(y: Array, yes: int = 1) -> bool:
+    return bool(((y == 0) | (y == yes)).all())
 
 
 def _is_whole(y: Array) -> bool:

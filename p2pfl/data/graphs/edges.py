@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
+from torch import Tensor
 
-from p2pfl.data.dataset import Border
+from p2pfl.data.dataset import Border, Dataset
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["read_border", "read_edges", "read_ends", "read_masks"]
+__all__ = ["read_border", "read_edges", "read_ends", "read_masks", "unlabelled_nodes", "without_labels"]
 
 Array = npt.NDArray[Any]
 Integers = npt.NDArray[np.int64]
@@ -62,3 +64,22 @@ def read_masks(path: Path, masks: Mapping[str, Array], nodes: int) -> tuple[Inte
     both = int((train & test).sum())
     require(both == 0, f"{path}: {both} rows are in both train_mask and test_mask; remove them from one")
     return np.flatnonzero(train), np.flatnonzero(test)
+
+
+def unlabelled_nodes(y: Array, masks: Mapping[str, Array], *, classes: bool) -> Integers:
+    """The nodes whose label is NaN or, among `classes`, -1. But -1 is a class if the masks have only -1 and 1."""
+    if y.dtype.kind not in "if" or not y.ndim or y.size != len(y):
+        return np.zeros(0, np.int64)
+    y = y.ravel()
+    used = np.any([each for each in masks.values() if each.shape == y.shape] or [np.ones(len(y))], axis=0)
+    signs = {*np.unique(y[used & ~np.isnan(y)]).tolist()} == {-1, 1}
+    blank = np.isnan(y) | ((y == -1) & classes & (not signs))
+    return np.flatnonzero(blank & ~blank.all())
+
+
+def without_labels(dataset: Dataset, nodes: Tensor) -> Dataset:
+    """A graph in which these nodes are in neither part, and have no class."""
+    train, test = (rows[~torch.isin(rows, nodes)] for rows in (dataset.train_indices, dataset.test_indices))
+    y = dataset.y.index_fill(0, nodes, -1) if dataset.classes else dataset.y
+    note = f"{len(nodes):,} nodes have -1 or NaN in y, which is no label; they only pass messages"
+    return replace(dataset, y=y, train_indices=train, test_indices=test, notes=(*dataset.notes, note))

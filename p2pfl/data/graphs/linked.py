@@ -30,6 +30,8 @@ from p2pfl.topology.communities import communities
 
 __all__ = ["community_holders", "crossing_notes", "holders_of_nodes", "propagate", "propagated", "settle"]
 
+_UNLABELLED = 14  # a stream of the seed
+
 
 def propagate(x: Tensor, hears: Tensor, hops: int) -> Tensor:
     """S^hops x, where S is the adjacency with self-loops, each entry divided by the root of both nodes' degrees.
@@ -130,7 +132,7 @@ def _dealt(
 ) -> Tensor:
     """(rows,) each node's client.
 
-    The scheme assigns training nodes; the others follow by the same share of each class.
+    The scheme assigns training nodes; the others follow by the same share of each class, or of all if they have none.
     """
     others = torch.ones(len(dataset.x), dtype=torch.bool)
     others[dataset.train_indices] = False
@@ -140,6 +142,9 @@ def _dealt(
     for client, shards in enumerate(zip(trained, rest, strict=True)):
         for shard in shards:
             holders[shard.indices] = client
+    if dataset.classes and len(blank := ((holders < 0) & (dataset.y.reshape(len(holders), -1)[:, 0] < 0)).nonzero()):
+        like = np.random.default_rng([seed, _UNLABELLED]).choice(dataset.train_indices.numpy(), len(blank))
+        holders[blank[:, 0]] = holders[like]
     return holders
 
 

@@ -67,11 +67,11 @@ def evaluate(params: Tensor, model: Model, shard: Shard, batch_size: int = 512, 
     found = means | dict(task.derived(loss, shard.dataset, own))
     if of_outputs:
         outputs, y = _unscaled(shard.dataset, *joined(kept))
-        of_task = task.own_metrics(of_outputs, outputs, y)
+        of_task = task.own_metrics(of_outputs, logits := task.logits(outputs), y)
         found, of_outputs = found | dict(of_task), [name for name in of_outputs if name not in of_task]
         with seeded(0):
             for name in of_outputs:
-                given = (outputs, y) if ":" in name else task.scored(outputs, sums.without_ignored(y))
+                given = (outputs, y) if ":" in name else task.scored(logits, sums.without_ignored(y))
                 found |= measure((name,), *given, task.users(shard))
     if set(own) & set(OF_ANSWERS):
         with model.using(params, training=False, seed=0), torch.no_grad():

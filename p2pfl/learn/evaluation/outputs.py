@@ -93,7 +93,7 @@ def predictions_of(params: Tensor, model: Model, shard: Shard) -> Predictions:
     dataset, rows, classes = shard.dataset, len(shard), len(shard.dataset.classes)
     outputs, y, _ = outputs_for(params, model, shard)
     if isinstance(outputs, Tensor):
-        outputs = outputs.double()
+        outputs = model.task.logits(outputs).double()
         if y.is_floating_point() and outputs.numel() == y.numel() and model.loss is not LOSSES["bce"]:
             numbers = (dataset.in_label_units(each).reshape(rows, -1).numpy() for each in (outputs, y.double()))
             return Predictions(next(numbers), next(numbers), shard.row_units)

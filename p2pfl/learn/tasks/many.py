@@ -105,6 +105,7 @@ class MultiLabelTask(Task):
     """Predicts for each of several labels whether it applies, by a logit for each."""
 
     usual_loss = "bce"
+    head = ""
 
     @classmethod
     def of(cls, kind: DataKind, criterion: Loss | None, data: DataSpec) -> Task:
@@ -114,7 +115,7 @@ class MultiLabelTask(Task):
         if not isinstance(outputs, Tensor) or outputs.numel() != batch.targets.numel():
             return {}
         known = ~batch.targets.isnan()
-        said, true = (outputs.reshape(known.shape) > 0) & known, batch.targets > 0.5
+        said, true = (self.logits(outputs).reshape(known.shape) > 0) & known, batch.targets > 0.5
         return {"accuracy": ratio(((said == true) & known).sum(), known.sum()), **self._by_label(said, true)}
 
     def _by_label(self, said: Tensor, true: Tensor) -> Mapping[str, Tensor]:

@@ -21,6 +21,7 @@ from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError
 from p2pfl.learn.tasks.calling import call
 from p2pfl.learn.tasks.flat_losses import flat_losses
+from p2pfl.learn.tasks.heads import Head, as_logits
 
 __all__ = ["LOSSES", "Augment", "Loss", "Task", "WrappedTask", "ratio"]
 
@@ -60,6 +61,8 @@ class Task:
     Large linear layers are then updated during the backward pass."""
     usual_loss = "mse"
     """The meaning of `model.loss = "auto"`."""
+    head: Head | None = None
+    """The function that the model ends with. None: the targets are no classes, so its outputs are taken as they are."""
     carried: Mapping[str, Tensor] = {}
     """Tensors that a task which is made for one training changes from step to step. Checkpoints hold them."""
 
@@ -110,6 +113,16 @@ class Task:
         """The value of `criterion`, computed in a form that is safe on a device."""
         with flat_losses(targets):
             return self.criterion(outputs, targets)
+
+    def logits(self, outputs: Any) -> Any:
+        """The outputs as metrics and predictions take them: without a final sigmoid or softmax."""
+        return as_logits(outputs, self.head) if self.head and isinstance(outputs, Tensor) else outputs
+
+    def with_head(self, head: Head) -> Self:
+        """The same task for a model that ends with this function."""
+        other = copy(self)
+        other.head = head
+        return other
 
     def measure(self, outputs: Any, batch: Batch) -> Mapping[str, Tensor]:
         """Sums over a batch, by the name of their metric. An evaluation adds those of all batches.
@@ -171,6 +184,7 @@ class WrappedTask(Task):
     def __init__(self, inner: Task) -> None:
         super().__init__(inner.criterion)
         self.inner, self.separable, self.draws = inner, inner.separable, inner.draws
+        self.head = inner.head
 
     def arguments(self, kind: DataKind) -> Mapping[str, object]:
         return self.inner.arguments(kind)
@@ -217,9 +231,12 @@ class WrappedTask(Task):
     def with_criterion(self, criterion: Loss) -> Self:
         return self._around(self.inner.with_criterion(criterion))
 
+    def with_head(self, head: Head) -> Self:
+        return self._around(self.inner.with_head(head))
+
     def _around(self, inner: Task) -> Self:
         other = copy(self)
-        other.inner, other.criterion = inner, inner.criterion
+        other.inner, other.criterion, other.head = inner, inner.criterion, inner.head
         return other
 
 

@@ -24,6 +24,7 @@ class ClassificationTask(Task):
     """Predicts classes, by a logit for each on axis 1. A single logit is that of the second of two classes."""
 
     usual_loss = "cross_entropy"
+    head = ""
 
     def __init__(self, criterion: Loss | None = None, classes: int = 0) -> None:
         super().__init__(criterion)
@@ -59,7 +60,7 @@ class ClassificationTask(Task):
         if not isinstance(outputs, Tensor):
             return None
         if outputs.numel() == targets.numel():
-            return (outputs.reshape(targets.shape) > 0).long() if self.classes <= 2 else None
+            return (self.logits(outputs).reshape(targets.shape) > 0).long() if self.classes <= 2 else None
         return outputs.argmax(dim=1) if outputs.dim() > 1 and outputs[:, 0].shape == targets.shape else None
 
 

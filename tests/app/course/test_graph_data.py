@@ -310,3 +310,26 @@ def test_a_ready_made_model_gets_its_channels_and_surplus_outputs_get_a_note(giv
     if width == 5:
         with pytest.raises(ConfigError, match=r"model\.parameters"):
             predictions(found, setup.dataset.classes)
+
+
+def told_by_neighbours(blank, *, masks):
+    """Only the unlabelled neighbour of a node tells its class."""
+    y, node = np.random.default_rng(0).integers(0, 2, 100), np.arange(200)
+    x = np.r_[np.zeros(100), 2 * y - 1].astype("f")[:, None]
+    parts = {"train_mask": node < 70, "test_mask": (node >= 70) & (node < 100)} if masks else {}
+    return {"x": x, "y": np.r_[y, np.full(100, blank)], "edges": node.reshape(2, 100), **parts}
+
+
+@pytest.mark.parametrize("model", ["gcn", "logistic"])
+@pytest.mark.parametrize(("blank", "masks"), [(-1, True), (-1, False), (np.nan, True)])
+def test_nodes_without_a_label_pass_messages_and_are_no_class(blank, masks, model):
+    tables = {"topology": {"n": 2}, "model": {"name": model}, "train": {"optimizer": "Adam", "lr": 0.05}}
+    setup = prepared(told_by_neighbours(blank, masks=masks), course={"rounds": 10}, **tables)
+    dataset = setup.dataset
+    assert dataset.classes == ("0", "1") and len(dataset.train_indices) + len(dataset.test_indices) == 100
+    assert simulate(setup).rounds[-1].metrics["accuracy"] == 1
+
+
+def test_labels_of_minus_one_and_one_stay_two_classes():
+    graph = told_by_neighbours(0, masks=True)
+    assert prepared(graph | {"y": 2 * graph["y"] - 1}).dataset.classes == ("-1", "1")

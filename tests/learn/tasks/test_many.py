@@ -25,9 +25,13 @@ WEIGHTS = torch.tensor([0.1, 1.0, 5.0])
 
 def figures(task: Task, logits: Tensor, y: Tensor, *own: str) -> dict[str, float]:
     """The metrics of a model that returns its inputs, from batches of three examples."""
+    return figures_of(nn.PReLU(init=1.0), task, logits, y, *own)
+
+
+def figures_of(module: nn.Module, task: Task, logits: Tensor, y: Tensor, *own: str) -> dict[str, float]:
     rows = torch.arange(len(y))
     dataset = Dataset("some", logits, y, (), rows, rows[:0])
-    model = Model.for_task(nn.PReLU(init=1.0), task, trial_batches(task, dataset))
+    model = Model.for_task(module, task, trial_batches(task, dataset))
     return evaluate(model.initial, model, dataset.train, 3, own).figures
 
 

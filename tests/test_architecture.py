@@ -257,7 +257,7 @@ def test_no_two_folders_import_each_other() -> None:
 
 
 APP = (
-    "commands", "audit", "tuning", "client", "host", "status", "inference", "simulation", "verdict", "runs",
+    "commands", "audit", "report", "tuning", "client", "host", "status", "inference", "simulation", "verdict", "runs",
     "message_flow", "site", "course", "terminal",
 )  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""The command `p2pfl report`: compares runs in a table, a page with charts, CSV or JSON. Needs no torch."""
+"""The command `p2pfl report`: compares runs, or writes the document about one. Needs no torch."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ import orjson
 from rich.console import Console
 from rich.table import Table
 
-from p2pfl.app.runs.drawings import drawn
+from p2pfl.app.report.document import report_document
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
 from p2pfl.app.runs.summaries import Result, Summary, check_metric, common_metric, read_all, summarise
 from p2pfl.app.runs.verdict_lines import as_block, print_verdict
-from p2pfl.app.status.html_page import page, result_page
+from p2pfl.app.status.html_page import page
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.evaluation.fairness import spreads, summaries
@@ -29,6 +29,7 @@ from p2pfl.text import json_line, name_cell, one_line
 
 __all__ = ["report_command"]
 
+_DOCUMENT = "report.html"
 _ANY_WIDTH = 10_000
 _SHOWN = ("std", "min", "bottom10")  # columns for the spread over clients
 
@@ -47,7 +48,8 @@ def report_command(arguments: list[str]) -> int:
     parser.add_argument(
         "--tolerance", type=float, default=0.01, help="without --target: when it is so close to its best (0.01)"
     )
-    parser.add_argument("--html", type=Path, metavar="FILE", help="write one self-contained page with charts")
+    words = f"write a document about one run, or a page that compares several; by default to {_DOCUMENT}"
+    parser.add_argument("--html", type=Path, nargs="?", const=Path(_DOCUMENT), metavar="FILE", help=words)
     parser.add_argument("--csv", type=Path, metavar="FILE", help="write all metrics, one line per run; - for stdout")
     parser.add_argument("--json", action="store_true", help="print one JSON object per run instead of the table")
     options = parser.parse_args(arguments)
@@ -70,7 +72,7 @@ def _describe(options: argparse.Namespace, results: list[Result]) -> None:
         raise ConfigError(f"a run of {result.course} has no metrics by round to compare with others; name it alone")
     require(options.csv is None, f"--csv writes metrics by round, but {result.course} has none; use --json or --html")
     if options.html is not None:
-        _write("--html", options.html, result_page(result, drawn(shown)))
+        _write("--html", options.html, report_document(result))
     if options.json:
         sys.stdout.write(json_line(orjson.dumps(figures[method_of(figures)])))
     elif str(options.html) != "-":
@@ -87,7 +89,9 @@ def _tell(options: argparse.Namespace, results: list[Result], summaries: list[Su
             file = one_line(str(result.path / "metrics.jsonl"))
             sys.stderr.write(f"note: {result.torn} lines of {file} cannot be read\n")
     if options.html is not None:
-        _write("--html", options.html, page(f"{goal.by} of {len(results)} runs", columns, rows, results, goal))
+        title, is_alone = f"{goal.by} of {len(results)} runs", len(results) == 1
+        html = report_document(results[0]) if is_alone else page(title, columns, rows, results, goal)
+        _write("--html", options.html, html)
     if options.csv is not None:
         _write("--csv", options.csv, _csv(summaries))
     if options.json:
@@ -173,3 +177,4 @@ def _write(option: str, path: Path, text: str) -> None:
         return
     with writing(option, path):
         path.write_text(text, encoding="utf-8")
+    sys.stderr.write(f"{one_line(str(path))} is written\n" * (option == "--html"))

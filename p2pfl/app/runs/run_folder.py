@@ -25,9 +25,11 @@ import errno
 import hashlib
 import logging
 import os
+import platform
+import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
@@ -369,7 +371,7 @@ class RunFolder:
         """Write report.json, and before it the files of the result that it has from a method on tables."""
         for name, content in result_files(figures).items():
             self._write(name, content)
-        self._write(REPORT, orjson.dumps(figures, option=orjson.OPT_INDENT_2))
+        self._write(REPORT, orjson.dumps({**figures, "versions": _versions()}, option=orjson.OPT_INDENT_2))
 
     def _write(self, name: str, content: bytes) -> None:
         _write_whole(self.path / name, content)
@@ -389,6 +391,15 @@ class RunFolder:
 
     def __repr__(self) -> str:
         return f"<RunFolder {self.path}>"
+
+
+def _versions() -> dict[str, str]:
+    """The versions of Python, and of those packages that decide a result and that the run has loaded."""
+    found = {"Python": platform.python_version()}
+    for name in filter(sys.modules.__contains__, ("p2pfl", "numpy", "polars", "torch")):
+        with suppress(ImportError):  # p2pfl runs from its source folder, without installation
+            found[name] = str(sys.modules[name].__version__)
+    return found
 
 
 def write_mark(folder: Path, mark: RunMark) -> None:

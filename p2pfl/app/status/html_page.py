@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from html import escape
 from typing import Any
 
-from p2pfl.app.runs.drawings import DrawnResult, drawn, markup
-from p2pfl.app.runs.method_results import shown_importance
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import WARNING
 from p2pfl.app.status.comparison import comparison_of
@@ -16,7 +14,7 @@ from p2pfl.app.status.svg_charts import ChartLine, chart, key
 from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["document", "page", "result_page"]
+__all__ = ["document", "page"]
 
 _X: Mapping[str, Callable[[Mapping[str, Any]], float | None]] = {
     "round": lambda row: row["round"],
@@ -38,23 +36,10 @@ def page(
     body = "\n".join(f"<figure><h2>{escape(name)}</h2>{lines}</figure>" for name, lines in _charts(results, goal.by))
     verdicts = "".join(_verdict(result) for result in results if result.verdict)
     table = f'<div class="wide" tabindex="0">{_table(columns, rows)}</div>'
-    bars = "".join(map(markup, drawn(shown_importance(results[0].figures)).figures)) if len(results) == 1 else ""
-    main = f'{table}\n{verdicts}{bars}\n<div class="charts">\n{body}\n</div>'
+    main = f'{table}\n{verdicts}\n<div class="charts">\n{body}\n</div>'
     footnote = "The symbol before the name of a run shows its line in all charts."
-    return document(title, _headline(results, goal), main, footnote)
-
-
-def result_page(result: Result, shown: DrawnResult) -> str:
-    """Make the whole file for a run of a method on tables."""
-    sentence = shown.sentence[:1].upper() + shown.sentence[1:]
-    notes = "".join(f"<li>{escape(note)}</li>" for note in shown.notes)
-    parts = [_verdict(result)] if result.verdict else []
-    parts += [f'<section class="verdict"><h2>Notes</h2><ul>{notes}</ul></section>'] if notes else []
-    parts += map(markup, shown.figures)
-    for each in shown.tables:
-        table = f'<div class="wide" tabindex="0">{_table(each.columns, each.rows, keyed=False)}</div>'
-        parts.append(f'<section class="statistics"><h2>{escape(each.title)}</h2>{table}</section>')
-    return document(result.name, (result.course, sentence, shown.legend), "\n".join(parts), "")
+    compared = comparison_of(results, goal)
+    return document(title, (compared.about, compared.sentence, compared.detail), main, footnote)
 
 
 def document(title: str, headline: tuple[str, str, str], main: str, footnote: str, style: str = _STYLE) -> str:
@@ -78,13 +63,12 @@ def document(title: str, headline: tuple[str, str, str], main: str, footnote: st
 """
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, keyed: bool = True) -> str:
+def _table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     head = "".join(f'<th scope="col">{escape(column)}</th>' for column in columns)
     lines = [f"<table>\n<thead><tr>{head}</tr></thead>\n<tbody>"]
     for place, (name, *cells) in enumerate(rows):
         told = "".join(f"<td>{escape(cell)}</td>" for cell in cells)
-        symbol = f"{key(place)} " if keyed else ""
-        lines.append(f'<tr><th scope="row">{symbol}{escape(name)}</th>{told}</tr>')
+        lines.append(f'<tr><th scope="row">{key(place)} {escape(name)}</th>{told}</tr>')
     return "\n".join([*lines, "</tbody></table>"])
 
 
@@ -92,15 +76,6 @@ def _verdict(result: Result) -> str:
     kinds = {True: ' class="urgent"', False: ""}
     items = "".join(f"<li{kinds[line.startswith(WARNING)]}>{escape(line)}</li>" for line in result.verdict)
     return f'<section class="verdict"><h2>Verdict on {escape(result.name)}</h2><ul>{items}</ul></section>'
-
-
-def _headline(results: Sequence[Result], goal: Goal) -> tuple[str, str, str]:
-    """What the runs are, the sentence about them, and the line below it."""
-    if len(results) > 1:
-        compared = comparison_of(results, goal)
-        return compared.about, compared.sentence, compared.detail
-    round, value = results[0].points(goal.by, _X["round"])[-1]
-    return results[0].course, f"{results[0].name} has {goal.by} {value:.3f} after round {round}", ""
 
 
 def _charts(results: Sequence[Result], by: str) -> list[tuple[str, str]]:

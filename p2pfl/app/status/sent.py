@@ -23,7 +23,7 @@ from p2pfl.journal.owned import make_owned_folder
 from p2pfl.wire.packet import Body
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["SentRecord", "kind_of", "read_sent"]
+__all__ = ["SentRecord", "kind_of", "read_sent", "sent_totals"]
 
 _NOUNS = {
     Reveals.COMMON_MODEL.value: "model",
@@ -46,10 +46,20 @@ class SentTotal(SentItem, kw_only=True):
     items: int
 
 
+def sent_totals(folder: Path) -> list[SentTotal]:
+    """All that has left in a run, as one total for each kind."""
+    return _by_kind(_items(folder))
+
+
 def _totals(content: bytes) -> bytes:
-    """Lines of sent.jsonl as one total for each kind. It keeps all recipients, up to 10,000."""
+    """Lines of sent.jsonl as one total for each kind."""
+    return b"".join(msgspec.json.encode(each) + b"\n" for each in _by_kind(_merged(content.splitlines())))
+
+
+def _by_kind(items: Iterable[SentItem]) -> list[SentTotal]:
+    """A total keeps all recipients, up to 10,000."""
     totals: dict[str, SentTotal] = {}
-    for item in _merged(content.splitlines()):
+    for item in items:
         if isinstance(item, SentTotal):
             totals[item.kind] = item
             continue
@@ -63,7 +73,7 @@ def _totals(content: bytes) -> bytes:
         total.to = [*dict.fromkeys((*total.to, *item.to))][:_MAX_RECIPIENTS]
         total.recipients, total.bytes = len(total.to), total.bytes + item.bytes
         total.what = f"{total.kind}: the total of rounds {total.first_round} to {total.round}"
-    return b"".join(msgspec.json.encode(each) + b"\n" for each in sorted(totals.values(), key=lambda each: each.time))
+    return sorted(totals.values(), key=lambda each: each.time)
 
 
 def kind_of(body: Body) -> str:

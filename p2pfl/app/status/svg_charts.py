@@ -32,6 +32,7 @@ class ChartLine:
     name: str
     points: Sequence[tuple[float, float]]
     place: int
+    dots: bool = False
 
 
 def chart(title: str, x_label: str, lines: Sequence[ChartLine]) -> str:
@@ -83,7 +84,8 @@ def _thinned(points: Sequence[tuple[float, float]]) -> Iterator[tuple[float, flo
 
 def _path(line: ChartLine, points: Sequence[tuple[float, float]]) -> str:
     shape = "M" + " L".join(f"{x:.1f} {y:.1f}" for x, y in points)
-    dot = f'<circle class="point" cx="{points[0][0]:.1f}" cy="{points[0][1]:.1f}" r="3"/>' if len(points) == 1 else ""
+    marked = points if line.dots or len(points) == 1 else ()
+    dot = "".join(f'<circle class="point" cx="{x:.1f}" cy="{y:.1f}" r="3"/>' for x, y in marked)
     return f'<g class="s{line.place % COLOURS}"><path class="curve" d="{shape}"{_dashes(line.place)}/>{dot}</g>'
 
 

@@ -1,0 +1,203 @@
+"""Makes the report on one run from its folder alone: the study, its rows, results, disclosures, limits and versions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl.app.course.model_inputs import read_inputs
+from p2pfl.app.report.markup import STYLE, bullets, facts, figure, grid, paragraph, section
+from p2pfl.app.report.results import curves, measurements, method_parts, quality_in
+from p2pfl.app.runs.method_results import reading_result, result_of, shown_importance, shown_result
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.verdict_lines import WARNING
+from p2pfl.app.site.readers import PrivacyAnswer, as_sentence
+from p2pfl.app.status.html_page import document
+from p2pfl.app.status.sent import sent_totals
+from p2pfl.app.status.status import NodeStatus
+from p2pfl.app.status.stored import status_of
+from p2pfl.app.terminal.words import counted, listed, size
+from p2pfl.data.changes import DataChange
+from p2pfl.learn.columns.design import Design
+from p2pfl.learn.columns.shown import ShownResult
+
+__all__ = ["report_document"]
+
+_NAMED = 40  # columns, classes or sites in a list
+_NOTE = "note: "
+_HASHES = {
+    "course": "Hash of the course",
+    "model_hash": "Hash of the model",
+    "result_hash": "Hash of the result",
+    "run": "Name of the run",
+    "peer_id": "Id of this site",
+}
+
+
+def report_document(result: Result) -> str:
+    """The whole HTML file. Raises ConfigError if the folder is damaged."""
+    report = _Report(result, status_of(result))
+    parts = {
+        "The study": report.study(),
+        "From all rows to the used ones": report.flow(),
+        "Results": report.results(),
+        "What was sent, and who could read it": report.disclosures(),
+        "Limits": [bullets(report.limits())],
+        "Versions and hashes": report.versions(),
+        "The training by round": [curves(result)],
+    }
+    main = "".join(section(title, blocks) for title, blocks in parts.items())
+    return document(result.name, (report.status.about, report.title, report.summary), main, "", STYLE)
+
+
+@dataclass(frozen=True)
+class _Report:
+    result: Result
+    status: NodeStatus
+
+    def _setting(self, table: str, name: str) -> Any:
+        return self.result.config.get(table, {}).get(name)
+
+    @cached_property
+    def _shown(self) -> ShownResult:
+        return shown_result(self.result.figures) or shown_importance(self.result.figures)
+
+    @cached_property
+    def _design(self) -> Design | None:
+        return getattr(result_of(self.result.figures), "design", None)
+
+    @cached_property
+    def _variables(self) -> tuple[str, Sequence[str], Sequence[str]]:
+        """The label, its classes, and the columns that predict it."""
+        if (design := self._design) is not None:
+            label, classes = ("", None) if design.label is None else (design.label.name, design.label.values)
+            return label, classes or (), [each.name for each in design.features]
+        kinds = [each.kind for each in read_inputs(self.result.path).values()]
+        if not any(kind.shape or kind.features for kind in kinds):  # such as statistics, which has no label
+            return "", (), ()
+        columns = dict.fromkeys(name.partition("=")[0] for kind in kinds for name in kind.features)
+        return self._setting("data", "label") or "", max((kind.classes for kind in kinds), key=len), [*columns]
+
+    @property
+    def _verdict(self) -> Mapping[str, Any]:
+        verdict: Mapping[str, Any] = self.result.figures.get("verdict", {})
+        return verdict
+
+    @property
+    def title(self) -> str:
+        label, method = self._variables[0], self.result.course
+        if label and self._setting("data", "time"):
+            return f"The time until {label}, by {method}"
+        return f"Predicting {label} with {method}" if label else f"{method} on {self._source}"
+
+    @property
+    def _source(self) -> str:
+        return Path(str(self._setting("data", "source") or "the sites' data")).name
+
+    @property
+    def summary(self) -> str:
+        if not self.result.figures:
+            return "This run has not ended, so it has no result yet."
+        first = self._shown.sentence or next(iter(self.result.verdict), "")
+        return as_sentence(first) if first else ""
+
+    def study(self) -> Iterator[str]:
+        label, classes, columns = self._variables
+        ended = self.status.ends and time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(self.status.ends))
+        rounds = f", in {counted(self.status.round, 'round')}" * bool(self.status.round and not self._shown.sentence)
+        person = self._setting("data", "person")
+        yield facts(
+            {
+                "Predicted": label or ("the class" if classes else ""),
+                "Classes": classes and listed(classes, _NAMED),
+                "Time": label and self._setting("data", "time"),
+                "From": columns and listed(columns, _NAMED),
+                "Unit": person and f"persons, named by {person}",
+                "Method": self.result.course + rounds,
+                "Sites": self._sites(),
+                "Held out": self._verdict.get("split"),
+                "Ended": ended,
+            }
+        )
+
+    def _sites(self) -> str:
+        status = self.status
+        if status.simulated:
+            files = [Path(each).name for each in self._setting("data", "files") or ()]
+            return f"simulated, from {listed(files, _NAMED) if files else self._source}"
+        known = {each.seat: each for each in (status.coordinator, *status.members) if each is not None}
+        names = [f"{each.name}{' (this site)' * each.own}" for _, each in sorted(known.items())]
+        return listed(names, _NAMED) if names else "not recorded"
+
+    def flow(self) -> Iterator[str]:
+        figures, design = self.result.figures, self._design
+        with reading_result("data_changes"):
+            own = msgspec.convert(figures.get("data_changes", []), list[DataChange])
+        agreed: Sequence[DataChange] = getattr(design or result_of(figures), "changes", ())
+        whose = "all files" if self.status.simulated else "this site's file"
+        rows = [[f"Read from {whose}", f"{figures['rows_read']:,}"]] if "rows_read" in figures else []
+        rows += map(_dropped, (each for each in own if each.kind == "rows_dropped"))
+        rows += [["Left after reading", f"{figures['rows_used']:,}"]] if len(rows) > 1 else []
+        rows += (_dropped(each, " at all sites") for each in agreed if each.kind == "rows_dropped")
+        rows += [["Used at all sites together", f"{design.rows:,}"]] if design is not None else []
+        if (quality := quality_in(self.result)) is not None and not self._verdict.get("on_training_rows"):
+            rows.append(
+                [f"Held out to measure the model, {self._verdict.get('scope')}".strip(", "), f"{quality.rows:,}"]
+            )
+        yield grid(["", "rows"], rows) if rows else paragraph("This run has no record of its rows.")
+        yield bullets(as_sentence(str(each)) for each in (*own, *agreed) if each.kind != "rows_dropped")
+
+    def results(self) -> Iterator[str]:
+        yield bullets(as_sentence(line) for line in self.result.verdict if not line.startswith((WARNING, _NOTE)))
+        if (quality := quality_in(self.result)) is not None:
+            yield from measurements(quality, self._variables[1])
+        yield from method_parts(self._shown)
+        yield paragraph(self._shown.legend)
+
+    def disclosures(self) -> Iterator[str]:
+        privacy, simulated = self.status.privacy, self.status.simulated
+        yield paragraph("Nothing has left this host. On real hosts, the course would be as follows." * simulated)
+        yield facts({"Who could read it": _answer(privacy.readers), "Epsilon spent": _answer(privacy.spent)})
+        rows = [
+            [as_sentence(each.kind), listed(each.to), f"{each.items:,}", size(each.bytes)]
+            for each in (() if simulated else sent_totals(self.result.path))
+        ]
+        note = "Links are encrypted. sent.jsonl in the run folder has a line for each message."
+        table = figure("Sent by this site", note, grid(["content", "to", "times", "size"], rows))
+        yield table if rows else paragraph(_answer(privacy.left) * (not simulated))
+
+    def limits(self) -> Iterator[str]:
+        warnings = (line for line in self.result.verdict if line.startswith((WARNING, _NOTE)))
+        yield from (as_sentence(line.removeprefix(WARNING).removeprefix(_NOTE)) for line in warnings)
+        yield from map(as_sentence, self._shown.notes)
+        if self.status.simulated:
+            yield "This is a simulation on one host."
+        if (quality := quality_in(self.result)) is not None:
+            yield "The metrics hold for new rows like the measured ones. Other sites or later times may differ."
+            if quality.interval is None:
+                yield "The metrics of this run have no interval."
+        if "rows_read" in self.result.figures and not self._setting("data", "person"):
+            yield "Each row counts as one person. If a person has several, intervals are too narrow; set data.person."
+        if self._setting("privacy", "mode") == "plain":
+            yield "No noise was added, so nothing limits what the result can tell about a single person."
+
+    def versions(self) -> Iterator[str]:
+        figures = self.result.figures
+        versions = ", ".join(f"{name} {version}" for name, version in figures.get("versions", {}).items())
+        hashes = {title: figures.get(name) for name, title in _HASHES.items()}
+        yield facts({"Software": versions or "not recorded", **hashes, "Seed": str(self.result.config.get("seed", ""))})
+
+
+def _dropped(change: DataChange, where: str = "") -> list[str]:
+    column = "" if change.column is None else f" (column {change.column})"
+    return [f"Left out{where}, as {change.reason}{column}", "hidden" if change.count is None else f"{change.count:,}"]
+
+
+def _answer(told: PrivacyAnswer) -> str:
+    return f"{told.answer}. {told.detail}".strip()

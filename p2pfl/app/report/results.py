@@ -1,0 +1,82 @@
+"""The results in the report: metrics with their interval, the confusion matrix, calibration, and a method's tables."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from p2pfl.app.report.markup import figure, grid
+from p2pfl.app.runs.drawings import drawn, markup
+from p2pfl.app.runs.method_results import reading_result
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.status.svg_charts import ChartLine, chart
+from p2pfl.learn.columns.shown import ShownResult, worded
+from p2pfl.learn.evaluation.totals import Quality
+
+__all__ = ["curves", "measurements", "method_parts", "quality_in"]
+
+_ACRONYMS = ("auc", "f1", "mae", "rmse")
+_MAX_CLASSES = 12  # of a confusion matrix that fits a page
+
+
+def quality_in(result: Result) -> Quality | None:
+    """The metrics of the run's verdict, if it has some. Raises ConfigError."""
+    with reading_result("verdict"):
+        return msgspec.convert(result.figures.get("verdict", {}).get("quality"), Quality | None)
+
+
+def measurements(quality: Quality, classes: Sequence[str]) -> Iterator[str]:
+    """The table of metrics and, for classes, the confusion matrix and the calibration plot."""
+    interval, guessing = " to ".join(map(worded, quality.interval or ())), quality.guessing
+    rows = [
+        [_name(name, quality, classes), worded(value), interval * (name == quality.by), worded(guessing.get(name))]
+        for name, value in quality.metrics.items()
+    ]
+    note = "To guess is to give every row the most common class, or the mean."
+    yield figure("Metrics", note, grid(["metric", "value", "95 % interval", "guessing"], rows)) if rows else ""
+    pictures = [_confusion(quality.confusion, classes), _calibration(quality.calibration, classes)]
+    yield f'<div class="figures">{"".join(pictures)}</div>' if classes and any(pictures) else ""
+
+
+def _name(metric: str, quality: Quality, classes: Sequence[str]) -> str:
+    if metric == "rare_recall" and quality.rare is not None and quality.rare < len(classes):
+        return f"recall of {classes[quality.rare]}"
+    return metric.upper() if metric in _ACRONYMS else metric
+
+
+def _confusion(counts: Sequence[Sequence[int]] | None, classes: Sequence[str]) -> str:
+    if counts is None or len(counts) != len(classes):
+        why = "This run has none: it would show small counts, or the sites' totals do not give it."
+        return figure("Confusion matrix", why, "")
+    if len(classes) > _MAX_CLASSES:
+        rows = [[classes[at], f"{sum(row):,}", f"{row[at]:,}"] for at, row in enumerate(counts)]
+        return figure("Rows by true class", "", grid(["class", "rows", "predicted correctly"], rows))
+    rows = [[name, *(f"{count:,}" for count in row)] for name, row in zip(classes, counts, strict=True)]
+    note = "Rows by their true class (down) and their most probable class (across)."
+    return figure("Confusion matrix", note, grid(["true class", *classes], rows))
+
+
+def _calibration(groups: Sequence[tuple[float, float, int]] | None, classes: Sequence[str]) -> str:
+    if not groups:
+        return ""
+    points = [(predicted, observed) for predicted, observed, _ in groups]
+    top = max(map(max, points))
+    lines = [ChartLine("a perfect model", [(0.0, 0.0), (top, top)], 1), ChartLine("this model", points, 0, dots=True)]
+    note = f"The observed share of {classes[-1]} in groups of rows. A calibrated model follows the dashed line."
+    return figure("Calibration", note, chart("observed share", "predicted probability", lines))
+
+
+def method_parts(shown: ShownResult) -> Iterator[str]:
+    """The pictures and tables of a method's result."""
+    yield from map(markup, drawn(shown).figures)
+    yield from (figure(each.title, "", grid(each.columns, each.rows)) for each in shown.tables)
+
+
+def curves(result: Result) -> str:
+    """A chart of each metric by round."""
+    lines = (ChartLine(name, result.points(name, lambda row: row["round"]), 0) for name in result.metrics)
+    finite = [line for line in lines if any(math.isfinite(value) for _, value in line.points)]
+    charts = "".join(figure(f"{line.name} by round", "", chart(line.name, "round", [line])) for line in finite)
+    return f'<div class="figures">{charts}</div>' if charts else ""

@@ -40,6 +40,7 @@ _TABLES = ("course", "topology", "data", "partition", "model", "train", "privacy
 _OPTIONAL = ("course.", "train.", "metrics.")  # tables whose proposals an algorithm may refuse
 _SITES = 3
 _PATIENCE_SECONDS = 5
+_FEW_ROWS, _DECAY = 2000, 24  # of all sites; the decay is for one row
 _MEASURED = 3 * MIN_ROWS  # rows or persons that a site should hold out
 _ALIASES = ("--data.source", "--data.label", "--data.time")  # of the command's own options
 # Guesses that the user should see at once
@@ -127,7 +128,7 @@ def init_command(arguments: list[str]) -> int:
     settings, setup, notes = _fitting(settings, options.nodes)
     if options.epsilon is None:
         sizes = _of_trees(setup.config) if options.algorithm in TREE_SIZES else _of_batches(setup)
-        settings |= {each.field: each for each in sizes}
+        settings |= {each.field: each for each in (*sizes, *_of_decay(setup) * ("train.lr" in settings))}
     elif setup.shards and "train.lr" in settings:
         settings["train.lr"] = _rate_for_persons(settings["train.lr"], setup)
     for name in ("data.source", "data.files"):
@@ -303,6 +304,16 @@ def _rate_for_persons(rate: Decision, setup: Setup) -> Decision:
     times = round(sum(shard.stated for shard in shards) / sum(shard.units for shard in shards))
     reason = f"{rate.reason} It is {times} times the usual one, as a person has so many rows."
     return Decision(rate.field, round(rate.value * times, 6), reason) if times > 1 else rate
+
+
+def _of_decay(setup: Setup) -> list[Decision]:
+    """Weight decay for a regression on a small table, which a network would learn by heart."""
+    config = setup.config
+    rows = sum(map(len, setup.shards.values())) * (1 if config.data.files else config.topology.n)
+    if config.data.task != "regression" or not 0 < rows < _FEW_ROWS:
+        return []
+    reason = f"Keeps the network from learning about {rows:,} rows by heart. With twice as many, halve it."
+    return [Decision("train.weight_decay", float(f"{min(0.1, _DECAY / rows):.1g}"), reason)]
 
 
 def _of_batches(setup: Setup) -> list[Decision]:

@@ -13,7 +13,7 @@ import msgspec
 
 from p2pfl.app.course.model_inputs import read_inputs
 from p2pfl.app.report.markup import STYLE, bullets, facts, figure, grid, paragraph, section
-from p2pfl.app.report.results import curves, measurements, method_parts, quality_in
+from p2pfl.app.report.results import curves, headline, measurements, method_parts, quality_in
 from p2pfl.app.runs.method_results import reading_result, result_of, shown_importance, shown_result
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import WARNING
@@ -104,8 +104,8 @@ class _Report:
     def summary(self) -> str:
         if not self.result.figures:
             return "This run has not ended, so it has no result yet."
-        first = self._shown.sentence or next(iter(self.result.verdict), "")
-        return as_sentence(first) if first else ""
+        quality, sentence = quality_in(self.result), self._shown.sentence
+        return f"{sentence and as_sentence(sentence)} {headline(quality) if quality else ''}".strip()
 
     def study(self) -> Iterator[str]:
         label, classes, columns = self._variables

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import msgspec
 
@@ -15,7 +16,7 @@ from p2pfl.app.status.svg_charts import ChartLine, chart
 from p2pfl.learn.columns.shown import ShownResult, worded
 from p2pfl.learn.evaluation.totals import Quality
 
-__all__ = ["curves", "measurements", "method_parts", "quality_in"]
+__all__ = ["curves", "headline", "measurements", "method_parts", "quality_in"]
 
 _ACRONYMS = ("auc", "f1", "mae", "rmse")
 _MAX_CLASSES = 12  # of a confusion matrix that fits a page
@@ -24,12 +25,33 @@ _MAX_CLASSES = 12  # of a confusion matrix that fits a page
 def quality_in(result: Result) -> Quality | None:
     """The metrics of the run's verdict, if it has some. Raises ConfigError."""
     with reading_result("verdict"):
-        return msgspec.convert(result.figures.get("verdict", {}).get("quality"), Quality | None)
+        if not (stored := result.figures.get("verdict", {}).get("quality")):
+            return None
+        stored = _defined(stored) | {name: _defined(stored[name]) for name in ("metrics", "guessing")}
+        return msgspec.convert(stored, Quality)
+
+
+def _defined(values: Mapping[str, Any]) -> dict[str, Any]:
+    """The values without the nulls that JSON has for NaN. An interval needs both ends."""
+    return {name: each for name, each in values.items() if None not in (each if isinstance(each, list) else [each])}
+
+
+def headline(quality: Quality) -> str:
+    """The metric that the verdict goes by, with its interval."""
+    if quality.by not in quality.metrics:
+        return "The model gives no usable predictions."
+    interval = f" (95 % interval {_interval(quality)})" * bool(quality.interval)
+    name = _name(quality.by, quality, ())
+    return f"{name[:1].upper()}{name[1:]} {worded(quality.metrics[quality.by])}{interval}."
+
+
+def _interval(quality: Quality) -> str:
+    return " to ".join(map(worded, quality.interval or ()))
 
 
 def measurements(quality: Quality, classes: Sequence[str]) -> Iterator[str]:
     """The table of metrics and, for classes, the confusion matrix and the calibration plot."""
-    interval, guessing = " to ".join(map(worded, quality.interval or ())), quality.guessing
+    interval, guessing = _interval(quality), quality.guessing
     rows = [
         [_name(name, quality, classes), worded(value), interval * (name == quality.by), worded(guessing.get(name))]
         for name, value in quality.metrics.items()

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import replace
 from pathlib import Path
 
+import pandas as pd
 import pytest
+from sklearn.datasets import load_diabetes
+from sklearn.linear_model import LinearRegression
 
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config
+from tests.sweeps import full
 
 PEOPLE = "Age;Outcome;Weight\n" + "".join(f"{20 + n};{'ill' if n % 3 else 'well'};{60 + n % 7},5\n" for n in range(40))
 HOUSES = "rooms,price\n" + "".join(f"{1 + n % 5},{100_000 + 1_037 * n}\n" for n in range(60))
@@ -345,3 +350,18 @@ def test_noisy_statistics_count_flags_and_warn_of_too_few_rows(rows: int, warned
     assert ("drown" in capsys.readouterr().out) == warned
     data = load_config("course.toml").data
     assert (data.categories, [*data.ranges]) == ({"ill": ("0", "1")}, ["age"])
+
+
+@pytest.mark.parametrize("seed", [0, full(1), full(2)])
+def test_the_network_is_as_good_as_a_linear_model_on_a_small_table(seed: int, here: Path) -> None:
+    frame = load_diabetes(as_frame=True, scaled=False).frame.sample(frac=1, random_state=seed)
+    known, new, files = frame[:240], frame[240:], ["a.csv", "b.csv", "c.csv"]
+    for site, file in enumerate(files):
+        known[site::3].to_csv(file, index=False)
+    new.to_csv("new.csv", index=False)
+    assert main(["init", "--data", *files, "--label", "target"]) == 0
+    assert main(["simulate", "course.toml", "--run", "a", "--compare-alone", "never"]) == 0
+    assert main(["predict", "runs/a", "new.csv", "--to", "found.csv"]) == 0
+    linear = LinearRegression().fit(known.drop(columns="target"), known["target"]).predict(new.drop(columns="target"))
+    ours, theirs = (math.dist(each, new["target"]) for each in (pd.read_csv("found.csv")["predicted"], linear))
+    assert ours < 1.05 * theirs, ours / theirs

@@ -5,6 +5,7 @@ from __future__ import annotations
 import doctest
 import logging
 from dataclasses import replace
+from html import escape
 from pathlib import Path
 
 import numpy as np
@@ -213,7 +214,8 @@ def test_terminal_report_and_page_tell_the_same(tmp_path: Path, monkeypatch, cap
     assert len(lines) > 3 and all(line in simulated and line in reported for line in lines)
     status = stored_status(Path("runs/fedavg"))
     assert status.verdict == lines and lines[0].partition(" (")[0] in status.sentence[0].text
-    assert page.count("</li>") == len(lines) and "&lt;b&gt;" in page and "<b>" not in page
+    assert all(escape(line.removeprefix("note: ").removeprefix("WARNING: ")[1:]) in page for line in lines)
+    assert "&lt;b&gt;" in page and "<b>" not in page
     compared = comparison_of(read_all([Path("runs/local"), Path("runs/fedavg")]), Goal())
     assert "local" not in compared.sentence and "partition.consistent" in compared.detail
     assert "held-out auc" in [column.title for column in compared.columns]

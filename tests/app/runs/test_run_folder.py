@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import ANY
 
 import orjson
 import pytest
@@ -39,7 +40,7 @@ def test_a_folder_has_everything(tmp_path: Path) -> None:
     assert "something happened" in (folder.path / "log.txt").read_text()
     saved = load_file(folder.path / "model.safetensors")
     assert torch.equal(saved["weight"], module.weight)
-    assert orjson.loads((folder.path / "report.json").read_bytes()) == {"rounds": 2}
+    assert orjson.loads((folder.path / "report.json").read_bytes()) == {"rounds": 2, "versions": ANY}
     assert from_mapping(orjson.loads((folder.path / "course.json").read_bytes())) == CONFIG
     assert not list(folder.path.glob(".*"))
 

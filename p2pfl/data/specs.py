@@ -21,7 +21,7 @@ __all__ = [
     "choose", "is_import_path", "is_leaf_file", "is_table",
 ]  # fmt: skip
 
-TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json")
+TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json", ".dta", ".sav", ".sas7bdat", ".xpt")
 """Endings of files with a row for each example. Each file may be gzipped and end in .gz."""
 TASK_NAMES = (
     "classification", "regression", "language", "multilabel", "segmentation", "tagging", "contrastive", "links",
@@ -36,7 +36,7 @@ PARTS = {
 }
 """The categories of each part of a date."""
 _OF_A_FILE = ("missing", "missing_values", "decimal", "dates")
-_ALSO = (".tab", ".dat", ".xls", ".ndjson")
+_ALSO = (".tab", ".dat", ".xls", ".ndjson", ".zsav")
 _LEAF = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*"(users|num_samples|user_data|hierarchies)"')
 
 _IMPORT_PATH = re.compile(r"(?:.+\.py|[^\W\d]\w+(?:\.[^\W\d]\w*)*):[^\W\d]\w*")  # a single letter is a drive of Windows
@@ -133,7 +133,7 @@ class DataSpec:
     categories by all zeros; a row without a label is dropped)."""
     missing_values: tuple[str, ...] = ()
     """Tables: the texts that mean a missing value; case does not matter. Empty cells are always missing. By default:
-    `?`, `NA`, `N/A`, `NaN`, `null` and `None`, and among numbers also `-`, `n.a.`, `#DIV/0!` and similar ones."""
+    `?`, `NA`, `N/A`, `NaN` and `null`, and among numbers also `None`, `-`, `n.a.`, `#DIV/0!` and similar ones."""
     names: tuple[str, ...] = ()
     """Tables: the names of the columns in order, for a file without a header."""
     decimal: str = ""

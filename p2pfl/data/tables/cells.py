@@ -1,8 +1,8 @@
 """Reads the cells of a table from any common file format; `features` interprets the columns.
 
-The formats are Excel, Parquet, JSON, and text with commas, semicolons, tabs, bars or spaces between the cells, in
-UTF-8, UTF-16 or Windows-1252. Each may be gzipped. polars reads them. Text that polars and Python's csv module might
-read differently is read by the csv module, which gives the line of a mistake.
+The formats are Excel, Parquet, JSON, Stata, SPSS, SAS, and text with commas, semicolons, tabs, bars or spaces between
+the cells, in UTF-8, UTF-16 or Windows-1252. Each may be gzipped. Text that polars and Python's csv module might read
+differently is read by the csv module, which gives the line of a mistake.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
@@ -29,6 +29,8 @@ import polars as pl
 from p2pfl.data.changes import DataChange
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
 from p2pfl.data.names import matches, name_key
+from p2pfl.data.tables.labelled import parser_of, read_labelled
+from p2pfl.data.tables.sheets import unmerged, with_numbers
 from p2pfl.data.tables.trial_read import Format, read_on_trial, unreadable
 from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError
@@ -37,7 +39,7 @@ from p2pfl.text import decode_text
 if TYPE_CHECKING:
     from _csv import Reader
 
-    from fastexcel import ExcelReader
+    from fastexcel import ExcelSheet
 
 __all__ = ["Grid", "grid_of", "read_grid", "read_names"]
 
@@ -94,6 +96,10 @@ def read_grid(path: Path, wanted: Collection[str] = (), names: Sequence[str] = (
         content = unpacked(path)
     except OSError as error:
         raise unreadable(path, error) from error
+    if parser_of(path):
+        read_on_trial(path, "labelled")
+        frame, changes, notes = read_labelled(path, content)
+        return replace(grid_of(frame), changes=changes, notes=notes)
     if content.startswith(_EXCEL):
         return _of_excel(path, content, wanted, names)
     if content.startswith(_PARQUET):
@@ -110,7 +116,7 @@ def read_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
             content = file.read(_SAMPLE)
     except (OSError, EOFError, zlib.error) as error:
         raise unreadable(path, error) from error
-    if content.startswith((*_EXCEL, _GZIP)):
+    if content.startswith((*_EXCEL, _GZIP)) or parser_of(path):
         return tuple(read_grid(path, wanted).columns)
     if content.startswith(_PARQUET) or _is_json(path):
         names = read_on_trial(path, "parquet" if content.startswith(_PARQUET) else "jsonl")
@@ -142,10 +148,10 @@ def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequen
     import fastexcel  # noqa: PLC0415 - loads what other files do not need
 
     read_on_trial(path, "excel")
-    found: tuple[str, pl.DataFrame, list[tuple[int, list[str]]]] | None = None
+    found: tuple[ExcelSheet, pl.DataFrame, list[tuple[int, list[str]]]] | None = None
     try:
         book = fastexcel.read_excel(content)
-        for place, name in enumerate(book.sheet_names):
+        for place in range(len(book.sheet_names)):
             sheet = book.load_sheet(place, header_row=None, skip_rows=0, dtypes="string")
             if sheet.visible != "visible" or not sheet.width:
                 continue
@@ -154,44 +160,23 @@ def _of_excel(path: Path, content: bytes, wanted: Collection[str], names: Sequen
             top = list(enumerate(rows, 1))
             fits = bool(wanted) and _header_of(top, wanted) is not None
             if found is None or fits:
-                found = name, frame, top
+                found = sheet, frame, top
             if fits or names or not wanted:
                 break
     except fastexcel.FastExcelError as error:
         raise unreadable(path, error) from error
     if found is None:
         raise ConfigError(f"{path} has no visible sheet with cells; put the table in one")
-    name, frame, top = found
+    (sheet, frame, top), name = found, found[0].name
     layout = _layout(path, top, frame.width, wanted, names)
     notes = layout.notes
     if len(book.sheet_names) > 1:
         which = f"the first, {name!r}," if name == book.sheet_names[0] else repr(name)
         notes += (f"it has {len(book.sheet_names)} sheets, of which {which} is read",)
-    frame, stored = _with_numbers(book, name, frame)
+    frame, stored = unmerged(content, sheet, with_numbers(book, name, frame), layout.above)
     grid = _grid(path, frame.slice(layout.above), np.arange(layout.above, len(frame)) + 1, layout, notes)
     masks = {layout.names[place]: mask.gather(grid.lines - 1) for place, mask in stored.items()}
     return replace(grid, stored=masks)
-
-
-def _with_numbers(book: ExcelReader, sheet: str, texts: pl.DataFrame) -> tuple[pl.DataFrame, dict[int, pl.Series]]:
-    """The cells of a sheet, and by the place of a column, which of them it stores as numbers.
-
-    fastexcel writes a number with at most nine decimals. So small numbers are read again, with all their digits.
-    """
-
-    def read_as(kind: Literal["boolean", "float"]) -> pl.DataFrame:
-        return book.load_sheet(sheet, header_row=None, skip_rows=0, dtypes=kind).to_polars()
-
-    columns, stored, floats = texts.get_columns(), {}, None
-    places = [at for at, each in enumerate(columns) if not _is_void(each) and each.str.contains(r"\d\.|^-?0$").any()]
-    not_zero = read_as("boolean") if places else texts  # None for texts and dates
-    for place in places:
-        column = columns[place]
-        stored[place] = not_zero[:, place].is_not_null() & ~column.is_in(["true", "false"])
-        if (small := not_zero[:, place] & column.str.contains(r"^-?0(\.000\d*)?$")).any():
-            floats = read_as("float") if floats is None else floats
-            columns[place] = floats[:, place].cast(pl.String).zip_with(small.fill_null(value=False), column)
-    return pl.DataFrame(columns), stored
 
 
 def _of_text(path: Path, content: bytes, wanted: Collection[str], names: Sequence[str]) -> Grid:

@@ -1,4 +1,4 @@
-"""Reads Excel, Parquet and JSON on trial, in a process with limits on its memory and its processor time.
+"""Reads all tables but plain text on trial, in a process with limits on its memory and its processor time.
 
 The parsers of these formats are native code. They allocate what a file asks for, and abort if they cannot. The size
 that a file states does not help, because it may be missing or false. So a file is read only after it has passed here.
@@ -24,12 +24,13 @@ import orjson
 import polars as pl
 
 from p2pfl.data.limits import CELL_BYTES, MAX_DEPTH, SizeLimit, unpacked
+from p2pfl.data.tables.labelled import read_labelled
 from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["Format", "read_on_trial", "unreadable"]
 
-Format = Literal["excel", "parquet", "jsonl"]
+Format = Literal["excel", "parquet", "jsonl", "labelled"]
 
 _START_BYTES = 256 << 20  # for Python, polars and their threads
 _START_SECONDS, _BYTES_PER_SECOND = 10, 1 << 20  # of processor time; real files are read many times as fast
@@ -43,6 +44,7 @@ _MENDS = {
     "excel": "delete cells that lie far from the table, or keep fewer cells in it",
     "parquet": "keep fewer rows in it, or save it again if it is damaged",
     "jsonl": "give all lines the same keys, or keep fewer lines in it",
+    "labelled": "keep fewer rows in it, or save it again if it is damaged",
 }
 
 
@@ -106,7 +108,10 @@ def _try(kind: Format, limit: SizeLimit) -> list[str]:
         return []
     if kind == "jsonl":
         _require_shallow(limit.path, content)
-    frame = read_parquet(content) if kind == "parquet" else read_json_lines(content)
+    if kind == "labelled":
+        frame = read_labelled(limit.path, content)[0]
+    else:
+        frame = read_parquet(content) if kind == "parquet" else read_json_lines(content)
     frame = pl.DataFrame([plain_types(column) for column in frame.iter_columns()])
     _require_small(frame, limit, _MENDS[kind])
     return frame.columns

@@ -31,7 +31,15 @@ _PER_DAY = {"ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
 def read_parquet(content: bytes) -> pl.DataFrame:
     """The table in a Parquet file."""
     with _any_zone():
-        return pl.DataFrame([_in_known_zone(column) for column in pl.read_parquet(content).iter_columns()])
+        frame = pl.read_parquet(content)
+        if cut := [each.name for each in frame.iter_columns() if _is_cut_off(each)]:
+            frame = pl.read_parquet(content, schema={**frame.schema, **dict.fromkeys(cut, pl.Datetime("us"))})
+        return pl.DataFrame([_in_known_zone(column) for column in frame.iter_columns()])
+
+
+def _is_cut_off(column: pl.Series) -> bool:
+    """Whether polars has read INT96 times as nanoseconds, and given the largest number to those that do not fit."""
+    return column.dtype == pl.Datetime("ns") and column.to_physical().max() == (1 << 63) - 1
 
 
 @contextmanager

@@ -8,10 +8,11 @@ from typing import Literal
 
 from p2pfl.data.names import listed
 
-__all__ = ["ChangeKind", "DataChange", "DataRecord", "as_other"]
+__all__ = ["ChangeKind", "DataChange", "DataRecord", "as_other", "is_mostly_other"]
 
 ChangeKind = Literal["rows_dropped", "column_dropped", "levels_merged", "read_as_missing", "filled", "rounded"]
 
+_FEW = 50  # rows; in smaller tables, most values are rare
 _WORDS: dict[ChangeKind, tuple[str, str]] = {
     "rows_dropped": ("row", "left out"),
     "levels_merged": ("row", "merged into one level"),
@@ -61,6 +62,11 @@ def as_other(column: str, rows: int) -> DataChange:
     """The record of values without a feature. They may be rare, and a report is shown to others, so it names none."""
     reason = 'a value that the course does not know counts as "other"'
     return DataChange("levels_merged", column, rows, reason, "data.categories")
+
+
+def is_mostly_other(counts: Sequence[int], rows: int) -> bool:
+    """Whether a column of so many rows loses most of what it says, if values with these counts become one."""
+    return len(counts) > 1 and sum(counts) > max(rows / 2, _FEW)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from p2pfl.data.changes import as_other
+from p2pfl.data.changes import DataChange, as_other, is_mostly_other
 from p2pfl.data.dataset import Dataset, Store
-from p2pfl.data.names import columns_of, lacking, listed, matches, places_of
-from p2pfl.data.schema import DataKind, FieldKind
+from p2pfl.data.names import coded_differently, columns_of, lacking, listed, matches, places_of
+from p2pfl.data.schema import DataKind, FieldKind, is_withheld
 from p2pfl.data.stores.fields import Fields
 from p2pfl.data.stores.linked import LinkedStore, level_of
 from p2pfl.data.stores.small_graphs import SmallGraphs
@@ -21,6 +21,7 @@ from p2pfl.errors import ConfigError, require
 __all__ = ["Likeness", "kind_of", "with_labels"]
 
 _SHOWN = 8  # classes in a setting
+_OFTEN = 10  # rows
 _LENGTH = 8  # of an uneven field in a blank
 
 
@@ -76,6 +77,7 @@ class Likeness:
             yield from self._other_fields(dataset, whose)
         if kind.features and dataset.features:
             yield from self._other_columns(dataset, whose)
+            yield from self._other_codes(dataset, whose)
         elif kind.shape and not kind.fields and (len(kind.shape) == 1 or kind.scaling is not None or self.outline):
             images = len(kind.shape) == len(dataset.input_shape) == 3  # may have any size that the model accepts
             if dataset.input_shape[: 1 if images else None] != kind.shape[: 1 if images else None]:
@@ -117,6 +119,21 @@ class Likeness:
             elif values is None and mine in filled and (mine in dataset.dates) != (name in self.kind.dates):
                 here, there = ("dates", "numbers") if mine in dataset.dates else ("numbers", "dates")
                 yield f"{whose} has {here} in column {name!r}, but {self.whose} has {there}; write {there} in both"
+
+    def _other_codes(self, dataset: Dataset, whose: str) -> Iterator[str]:
+        """The outcome and the flags that these data write in another way."""
+        own, theirs = _columns(dataset), columns_of(self.kind.features, _columns(dataset))
+        pairs = [("the label", dataset.classes, self.kind.classes, "data.labels")] * self.outline
+        for name, mine in matches(theirs, own).items():
+            pairs.append((f"column {name!r}", own[mine] or (), tuple(theirs[name]), "data.categories"))
+            numbers = own[mine] is None and not theirs[name]
+            if self.kind.rows and numbers and (codes := _shifted_flag(dataset, mine, self.kind, name)):
+                differ = f"{whose} has only {codes} in column {name!r}, but the other sites seem to count differently"
+                yield f"{differ}; code it alike, or list all values in data.categories if they mean different things"
+        for where, values, others, setting in pairs:
+            if not any(map(is_withheld, others)) and coded_differently(values, others):
+                differ = f"{whose} has {listed(values)} in {where}, but {self.whose} has {listed(others)}"
+                yield f"{differ}; code it alike, or list all values in {setting} if they mean different things"
 
     def blank(self) -> Dataset:
         """Two examples of zeros, to build the model of a host without data.
@@ -164,12 +181,27 @@ def _columns(dataset: Dataset) -> dict[str, tuple[str, ...] | None]:
     return {column.name: None if column.kind == "number" else column.values for column in used}
 
 
+def _shifted_flag(dataset: Dataset, own: str, kind: DataKind, name: str) -> str:
+    """The codes of a flag, "0 and 1" or "1 and 2", if the pooled figures are those of a mix with the other coding."""
+    place, pooled = dataset.features.index(own), kind.features.index(name)
+    mean = kind.fills[pooled] if kind.fills else 0
+    if not 0 < mean < 2 or (kind.scaling is not None and kind.scaling.divisors[pooled] > 1):
+        return ""
+    cells, low = dataset.x[:, place], int(mean < 1)
+    cells = cells[torch.from_numpy(~dataset.gaps[place])] if place in dataset.gaps else cells
+    counts = [int((cells == code).sum()) for code in (low, low + 1)]
+    return f"{low} and {low + 1}" if sum(counts) == len(cells) and min(counts) >= _OFTEN else ""
+
+
 def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
     """The examples with the features of `kind`, and with its values in missing cells."""
     own, theirs = _columns(dataset), columns_of(kind.features, _columns(dataset))
     sources, targets = ({name: place for place, name in enumerate(each.features)} for each in (dataset, kind))
-    moves, notes, changes = {}, [], []
-    for name, mine in matches(theirs, own).items():
+    moves, notes, found = {}, [], matches(theirs, own)
+    why = "no site may name one of its values (see min_rows)"
+    unused = [name for name in own if name not in found.values()]
+    changes = [DataChange("column_dropped", name, None, why, "data.categories") for name in unused]
+    for name, mine in found.items():
         if (values := own[mine]) is None:
             moves[sources[mine]] = targets[name]
             continue
@@ -178,7 +210,11 @@ def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
         moves |= {sources[f"{mine}={value}"]: targets[f"{name}={theirs}"] for value, theirs in known}
         if other := [value for value, place in places.items() if place < 0]:
             notes.append(f"column {name!r} has {listed(other)}, which counts as other")
-            changes.append(as_other(name, int((dataset.x[:, [sources[f"{mine}={each}"] for each in other]] > 0).sum())))
+            rows = [int((dataset.x[:, sources[f"{mine}={each}"]] > 0).sum()) for each in other]
+            most = f'in {dataset.name}, most values of column {name!r} would count as "other", as they are rare or new'
+            mend = "list those that should be features in data.categories, or the column in data.drop"
+            require(not is_mostly_other(rows, len(dataset.x)), f"{most}; {mend}")
+            changes.append(as_other(name, sum(rows)))
     order, places_ = torch.tensor(list(moves), dtype=torch.int64), torch.tensor(list(moves.values()), dtype=torch.int64)
 
     def moved(x: Tensor) -> Tensor:

@@ -11,9 +11,12 @@ import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-__all__ = ["columns_of", "in_order", "lacking", "listed", "matches", "name_key", "places_of", "value_key"]
+__all__ = [
+    "coded_differently", "columns_of", "in_order", "lacking", "listed", "matches", "name_key", "places_of", "value_key",
+]  # fmt: skip
 
 _SHOWN = 8  # names in a sentence
+_FLAGS = ("0 1", "1 2", "-1 1", "no yes", "n y", "false true", "f t", "f m", "m w", "female male", "negative positive")
 _WHOLE = re.compile(r"([+-]?\d+)[.,]0{0,2}")
 
 
@@ -59,6 +62,19 @@ def places_of(values: Iterable[str], names: Sequence[str]) -> list[int]:
     exact = {name: place for place, name in enumerate(names)}
     similar = {value_key(name): place for name, place in reversed(exact.items())}
     return [exact[value] if value in exact else similar.get(value_key(value), -1) for value in values]
+
+
+def coded_differently(own: Collection[str], theirs: Collection[str]) -> bool:
+    """Whether two pairs of values are most likely two ways to write one flag.
+
+    >>> [coded_differently(["1", "0"], other) for other in (["no", "yes"], ["1", "2"], ["2", "3"], ["0.0", "1.0"])]
+    [True, True, False, False]
+    """
+    one, other = ({value_key(value) for value in each} for each in (own, theirs))
+    known = sum(" ".join(sorted(each)) in _FLAGS for each in (one, other))
+    if len(one) != 2 or len(other) != 2 or one == other:
+        return False
+    return known == 2 or (known == 1 and one.isdisjoint(other) and not all(map(str.isdecimal, one | other)))
 
 
 def columns_of(features: Iterable[str], there: Iterable[str] = ()) -> dict[str, list[str]]:

@@ -45,25 +45,32 @@ _MEASURED = 3 * MIN_ROWS  # rows or persons that a site should hold out
 _ALIASES = ("--data.source", "--data.label", "--data.time")  # of the command's own options
 # Guesses that the user should see at once
 _TOLD = (
-    "course.privacy",
-    "data.label",
-    "data.task",
-    "data.person",
-    "data.timeline",
-    "data.drop",
-    "data.missing_values",
-)
+    "course.privacy", "data.label", "data.task", "data.text", "data.tokenizer", "data.person", "data.timeline",
+    "data.drop", "data.missing_values",
+)  # fmt: skip
 _OF_SITES = (
     Decision("course.server_trains", True, "The hub trains on its own rows, too."),
     Decision("partition.scheme", "own", "Each site has its own file. A simulation divides a single file among them."),
 )
+_CLIPPED = Decision("train.clip", 5.0, "Limits each step, so that a few extreme cells cannot ruin the model.")
 _OF_TABLES = (
     Decision("data.standardise", True, "All sites scale numbers by their pooled mean and deviation."),
     Decision("course.rounds", 100, "Many short rounds suit sites whose rows differ."),
     Decision("metrics.pooled", True, "At the end, the sites measure the model together, on rows that they held out."),
     Decision("train.steps", 10, "Batches in each round, however many rows a site has."),
     Decision("train.lr", 0.05, "The learning rate. Lower it if the loss jumps."),
-    Decision("train.clip", 5.0, "Limits each step, so that a few extreme cells cannot ruin the model."),
+    _CLIPPED,
+)
+_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+_OF_TEXTS = (
+    Decision("model.name", "text-classifier", "A pretrained encoder. Only small adapters and a last layer train."),
+    Decision("data.missing", "fill", "An empty text stays empty, and a row without a label is left out."),
+    Decision("course.rounds", 10, "A pretrained model needs few rounds."),
+    Decision("metrics.pooled", True, "At the end, the sites measure the model together, on rows that they held out."),
+    Decision("train.steps", 10, "Batches in each round, however many rows a site has."),
+    Decision("train.batch_size", 16, "Small batches keep a round short without a GPU."),
+    Decision("train.optimizer", "AdamW", "The usual optimizer for transformers."),
+    Decision("train.lr", 0.003, "The learning rate. Lower it if the loss jumps."),
 )
 _LOCAL = Decision("privacy.mode", "ldp", "Each site adds its own noise, so it need not trust the others.")
 _SHARED = Decision("privacy.mode", "ddp", "Each site adds a share of the noise, inside the masked sum.")
@@ -143,9 +150,8 @@ def init_command(arguments: list[str]) -> int:
         *_privacy_notes(settings, setup),
     ]
     sys.stdout.write("".join(f"note: {one_line(note)}\n" for note in notes))
-    commands = _commands(
-        options.folder, options.data[0] if options.data else "", options.algorithm, endless=options.endless
-    )
+    code = [options.algorithm] * (":" in options.algorithm) + [*filter(None, [setup.config.data.tokenizer])]
+    commands = _commands(options.folder, options.data[0] if options.data else "", code, endless=options.endless)
     sys.stdout.write(f"{file} is written, with the reason for each setting. Next:\n\n{commands}")
     if settings["course.name"].reason:
         sys.stdout.write(f"\nThis course trains a neural network. {_TREES}\n")
@@ -182,6 +188,8 @@ def _options(arguments: list[str]) -> tuple[argparse.Namespace, dict[str, Any]]:
     if options.folder is None:  # it may follow the files
         last = Path(options.data[-1] if len(options.data) > 1 else "")
         options.folder = Path(options.data.pop()) if last.name and not (last.is_file() or is_table(last)) else Path()
+    flags = {each.partition("=")[0] for each in rest}
+    rest += ["--data.tokenizer", _ENCODER] * ("--data.text" in flags and "--data.tokenizer" not in flags)
     spec = msgspec.to_builtins(parse(_DataOptions, rest, "p2pfl init").data)
     named = {each.partition("=")[0].removeprefix("--data.").removeprefix("no-").replace("-", "_") for each in rest}
     given = {name: value for name, value in spec.items() if name in named}
@@ -214,7 +222,7 @@ def _settings(options: argparse.Namespace, given: Mapping[str, Any]) -> _Setting
         require(bool(files), f"--algorithm is {options.algorithm}, which works on tables; name yours with --data")
         proposed += [_PLAIN] * ((options.nodes or (len(files) if len(files) > 1 else _SITES)) < MIN_MASKED)
         proposed = [_PEERS if options.peers and each.field == "course.server_trains" else each for each in proposed]
-    elif options.algorithm == "fedavg" and "data.missing" in {each.field for each in proposed}:
+    elif options.algorithm == "fedavg" and _CLIPPED in proposed:
         settings["course.name"] = Decision("course.name", "fedavg", _TREES)
     proposed.append(_FINISH)
     known = {f"course.{each.name}" for each in fields(algorithm)}
@@ -351,9 +359,20 @@ def _of_table(path: Path, given: Mapping[str, Any], options: argparse.Namespace)
     of_tables = ALGORITHMS[algorithm].of_tables
     labelled = has_label(algorithm) and not (of_tables and ":" in algorithm)
     label = given.get("label", "") or ("" if labelled else None)
-    found = survey(path, spec, label=label, min_rows=least, binary=bool(least) and algorithm == "glm")
+    binary, features = bool(least) and algorithm == "glm", algorithm not in ("kaplan-meier", "statistics")
+    found = survey(path, spec, label=label, min_rows=least, binary=binary, features=features)
     decisions = [Decision(f"data.{each.field}", each.value, each.reason) for each in found]
-    decisions += () if of_tables or spec.text_column else _OF_TABLES
+    text = next((each.value for each in found if each.field == "text"), "")
+    if text and (of_tables or least):
+        whose = algorithm if of_tables else "a course of --epsilon"
+        only = f"{path} has nothing to learn from but the free text in column {text!r}, which {whose} cannot use"
+        raise ConfigError(f"{only}; run p2pfl init without --algorithm and --epsilon, which sets data.text")
+    if (text or spec.text) and spec.task != "language" and not (of_tables or least):
+        encoder = spec.tokenizer or _ENCODER
+        reason = "A model of the Hugging Face hub, which each host downloads once. The default is for English."
+        decisions += [Decision("data.tokenizer", encoder, reason), *_OF_TEXTS]
+        decisions.append(Decision("model.parameters", {"pretrained": encoder}, "The same as data.tokenizer."))
+    decisions += () if of_tables or spec.text_column or text else _OF_TABLES
     fixed = {f"data.{name}" for name in given} - {"data.drop", "data.categories", "data.missing_values"}
     fixed |= (
         {"data.timeline", "data.test_from", "data.calendar"} if of_tables and algorithm not in TREE_SIZES else set()
@@ -438,11 +457,11 @@ def _seen_from(folder: Path, source: Any) -> Any:
     return source if names_function(source) and ".py:" not in source else os.path.relpath(source, folder)
 
 
-def _commands(folder: Path, source: str, algorithm: str, *, endless: bool) -> str:
-    """The next commands, with what each of them does."""
+def _commands(folder: Path, source: str, code: Sequence[str], *, endless: bool) -> str:
+    """The next commands, with what each of them does. `code`: the names that a host must allow."""
     lines = [] if folder == Path() else [(f"cd {shlex.quote(str(folder))}", "")]
     own = f" --data {shlex.quote(Path(source).name)}" if source else ""
-    own += f" --code {shlex.quote(algorithm)}" if ":" in algorithm else ""
+    own += f" --code {shlex.join(code)}" if code else ""
     end = " --course.no-endless --course.rounds 100" if endless else ""
     lines += [
         (f"p2pfl simulate course.toml{end}", "try it alone, in one process"),

@@ -20,7 +20,7 @@ from p2pfl.data.changes import DataChange, DataRecord, as_other
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.limits import require_features
-from p2pfl.data.names import in_order, listed, places_of, value_key
+from p2pfl.data.names import coded_differently, in_order, listed, places_of, value_key
 from p2pfl.data.persons import persons_by_code
 from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
 from p2pfl.data.tables.cells import Grid, read_grid, read_names
@@ -558,6 +558,9 @@ def _one_hot(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64] | No
     if free and _is_total(column.cells):
         mend = "remove the line, or list the values of the column in data.categories"
         raise column.error(len(column.cells) - 1, f"is {column.cells[-1]!r}, which looks like a total", mend)
+    if not free and len(names) == 2 and coded_differently(seen := column.seen(), names):
+        differ = f"{column.path}: column {name!r} has {listed(seen)}, but data.categories lists {listed(names)}"
+        raise ConfigError(f"{differ}; code it alike, or list all values there if they mean different things")
     codes = column.codes(names)
     notes = tuple(category_notes(name, names)) if free else column.other_notes(codes)
     merged = (as_other(name, int((codes < 0).sum()) - gaps),)

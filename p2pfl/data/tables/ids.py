@@ -10,7 +10,8 @@ import polars as pl
 __all__ = ["is_id", "person_column"]
 
 _WHO = "(patient|pat|person|u?subj(ect)?|participant|respondent|proband|donor|customer|client|user|employee|student)"
-_OF_PERSON = re.compile(rf"(.* )?({_WHO} ?(ids?|no|nr|nbr|num|number|code|key|uuid|identifier|name)|mrn|pid|ptid|ssn)")
+_KEY = "(ids?|no|nr|nbr|num|number|code|key|index|uuid|identifier|name)"
+_OF_PERSON = re.compile(rf"(.* )?({_WHO} ?{_KEY}|mrn|pid|ptid|ssn)")
 _PERSON = re.compile(rf"{_WHO}|(full |first |last |sur)?name|e ?mail")  # may also be a flag, a score or a topic
 _ID = re.compile(r"(.* )?(ids?|uuid)")
 _OF_GROUP = re.compile(

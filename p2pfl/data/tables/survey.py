@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import polars as pl
 
+from p2pfl.data.changes import is_mostly_other
 from p2pfl.data.names import listed, matches
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.cells import Grid, read_grid
@@ -25,7 +26,7 @@ __all__ = ["survey"]
 _LABELS = ("label", "labels", "target", "class", "outcome", "diagnosis", "result", "y")
 """Usual names of the column to predict."""
 _OF_CLASSES = re.compile(r"(?i)class|label|category|type|species")
-_ID = re.compile(r"(?i:(.*[\W_])?(id|ids|index|key|mrn|uuid|unnamed: \d+))|.*[a-z]I[Dd]")  # id, patient_id, PassengerId
+_ID = re.compile(r"(?i:index|(.*[\W_])?(id|ids|key|mrn|uuid|unnamed: \d+))|.*[a-z]I[Dd]")  # id, patient_id, PassengerId
 _NUMBERED = re.compile(r"(?i).*(number|[\W_](no|nr|num|code))\.?|no\.?|nr\.?|row")  # may be an id, or a count
 _NUMBER = r"^[+-]?[\d.,' ]*\d[.,]?([eE][+-]?\d+)?$"
 _CLASSES = 10  # whole numbers with more values than this are a quantity
@@ -35,17 +36,21 @@ _MANY = 50  # rows; from here on, numbers that are all different and close toget
 _CELLS = 1 << 26  # numbers in the one-hot encoding of one column
 _WORDS = 4  # in the average cell of free text
 _SHARED = 10  # rows that share the average value of a category
+_FREE_TEXT = "is free text; p2pfl init --data.text learns from it instead"
 _PERSON = (
     "This column seems to name persons with several rows; if it does not, remove the setting.\n"
     "A person's rows are held out together, min_rows counts persons, and the ids never leave."
 )
 
 
-def survey(path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0, binary: bool = False) -> list[Decision]:
+def survey(
+    path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0, binary: bool = False, features: bool = True
+) -> list[Decision]:
     """The settings with which a table can be trained on. `spec`: what the user has set.
 
     `label`: empty if not given, and None if the method has none. `min_rows`: the persons who must share a text, if
-    the settings are to list it. `binary`: whether the method takes no more than two classes.
+    the settings are to list it. `binary`: whether the method takes no more than two classes. `features`: whether
+    it needs any. Then free text becomes `text`, if there is nothing else to learn from.
     Raises ConfigError if the file cannot be read, or if it lacks a column that `spec` names.
     """
     grid = read_grid(path, [label] if label else (), spec.names)
@@ -59,20 +64,26 @@ def survey(path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0, 
     person = matches([spec.person], texts).get(spec.person) if spec.person else None
     person = person or person_column({name: texts[name] for name in ids if name not in taken})
     decisions = [Decision("person", person, _PERSON)] * bool(person and not spec.person)
-    if spec.text_column:
+    if spec.smiles or spec.task == "language":
         return decisions
     if label == "":
-        decisions.append(_label(grid, (*left_out, *times, *ids, *filter(None, [person]))))
+        decisions.append(_label(grid, (*left_out, spec.text, *times, *ids, *filter(None, [person]))))
     label = str(decisions[-1].value) if label == "" else label or ""
     reading = replace(spec, label=label, drop=(*spec.drop, *unreadable), missing="fill", task="classification")
     columns = read_columns(path, reading, grid=grid)
     decisions += _task(columns.pop(label), spec, 2 if binary else _CLASSES) if label else ()
-    decisions += time_settings(columns, spec, persons=bool(person), noisy=bool(min_rows))
+    decisions += _labelled_classes(grid, label) if label and not (spec.labels or min_rows) else ()
+    if spec.text:
+        return decisions
+    timed = list(time_settings(columns, spec, persons=bool(person), noisy=bool(min_rows)))
     named = {*matches(filter(None, [spec.group, spec.person]), columns).values(), *times, *spec.categories}
     columns = {name: column for name, column in columns.items() if name not in named}
     dropped = dict.fromkeys(unreadable, "has lists or bytes in its cells")
     dropped |= {name: why for name, column in columns.items() if (why := _useless(column))}
     persons = texts[person] if person else pl.Series(grid.lines)
+    rare = "has mostly values that are too rare to leave a site; if they are public, list them in data.categories"
+    keys = persons.gather(grid.lines.searchsorted(next(iter(columns.values())).lines)) if columns else persons
+    dropped |= {name: rare for name, each in columns.items() if name not in dropped and _is_rare(each, keys)}
     dropped |= {name: "is an id" for name in columns if name in ids or (person and _is_alias(texts[name], persons))}
     mixed = {name: odd for name, column in columns.items() if name not in dropped and (odd := _odd_texts(column))}
     codes = [name for name, each in columns.items() if name not in dropped and _has_codes(each, mixed=name in mixed)]
@@ -85,7 +96,28 @@ def survey(path: Path, spec: DataSpec, *, label: str | None, min_rows: int = 0, 
             dropped[name] = "has rare texts among its numbers; if they are public, list them in data.missing_values"
     gaps = {name: odd for name, odd in mixed.items() if name not in (*codes, *dropped)}
     kept = [column for name, column in columns.items() if name not in dropped]
-    return [*decisions, *_of_columns(spec, dropped, codes, gaps), _missing(kept)]
+    free = [name for name, why in dropped.items() if why == _FREE_TEXT]
+    if features and free and not spec.categories and all(column.dates is not None for column in kept):
+        text = max(free, key=lambda name: int(columns[name].cells.str.len_chars().sum()))
+        return [*decisions, Decision("text", text, "The model learns from this column of free text alone.")]
+    return [*decisions, *timed, *_of_columns(spec, dropped, codes, gaps, kept), _missing(kept)]
+
+
+def _labelled_classes(grid: Grid, label: str) -> Iterator[Decision]:
+    """The two classes of a file with value labels, in the order of their codes."""
+    kind = grid.columns[matches([label], grid.columns).get(label, label)].dtype
+    if isinstance(kind, pl.Enum) and len(classes := kind.categories.to_list()) == 2 and classes != sorted(classes):
+        yield Decision("labels", classes, "The classes in the order of their codes in the file.")
+
+
+def _is_rare(column: Column, persons: pl.Series) -> bool:
+    """Whether most rows have a text that so few persons share that it would count as "other"."""
+    if column.figures is not None or column.dates is not None:
+        return False
+    rows = pl.DataFrame({"value": column.cells, "person": persons}).drop_nulls("value")
+    counts = rows.group_by("value").agg(pl.len(), pl.col("person").n_unique())
+    rare = counts.filter(pl.col("person") < _SHARED)["len"].to_list()
+    return len(rare) < len(counts) and is_mostly_other(rare, len(persons))
 
 
 def _label(grid: Grid, left_out: Sequence[str]) -> Decision:
@@ -123,7 +155,7 @@ def _useless(column: Column) -> str:
         return "is an id" if _counts_rows(column, values) else ""
     words = float(np.mean(cells.head(1000).str.count_matches(r"\S+").to_numpy()))
     if words >= _WORDS and len(cells) < _SHARED * values:
-        return "is free text"
+        return _FREE_TEXT
     many = is_of_names(values, len(cells)) or values * len(cells) > _CELLS
     return "has too many different texts, as ids and names do" if many else ""
 
@@ -144,7 +176,7 @@ def _counts_rows(column: Column, values: int) -> bool:
     numbers = numbers[~np.isnan(numbers)]
     if wrong is not None or (numbers % 1).any() or not is_of_names(values, len(numbers)):
         return False
-    marked = np.ptp(numbers) < 2 * values or column.name.lower().endswith("id")
+    marked = np.ptp(numbers) < 2 * values or column.name.lower().endswith(("id", "index"))
     return bool(values == len(numbers) >= _MANY and marked) or _NUMBERED.fullmatch(column.name) is not None
 
 
@@ -169,7 +201,11 @@ def _has_codes(column: Column, *, mixed: bool) -> bool:
 
 
 def _of_columns(
-    spec: DataSpec, dropped: Mapping[str, str], codes: Sequence[str], gaps: Mapping[str, Sequence[str]]
+    spec: DataSpec,
+    dropped: Mapping[str, str],
+    codes: Sequence[str],
+    gaps: Mapping[str, Sequence[str]],
+    kept: Sequence[Column],
 ) -> Iterator[Decision]:
     if dropped:
         reasons = "\n".join(f"{name!r} {why}." for name, why in dropped.items())
@@ -180,7 +216,11 @@ def _of_columns(
     if gaps:
         texts = list(dict.fromkeys(text for odd in gaps.values() for text in odd))
         reason = f"{listed(texts)} among the values of {listed(list(gaps))} count as missing, beside the usual texts."
-        yield Decision("missing_values", [*(spec.missing_values or (*MISSING, *GAPS)), *texts], reason)
+        levels = {text.lower() for each in kept if not (each.figures or each.dates) for text in each.seen()}
+        for column in (each for each in kept if each.figures or each.dates):
+            levels -= {*column.raw.cast(pl.String).str.strip_chars().str.to_lowercase().unique()}
+        usual = [text for text in (*MISSING, *GAPS) if text not in levels]  # "unknown" may be a category
+        yield Decision("missing_values", [*(spec.missing_values or usual), *texts], reason)
 
 
 def _missing(columns: Sequence[Column]) -> Decision:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import json
 import math
 import os
@@ -18,7 +19,7 @@ from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, is_table
 from p2pfl.data.tables.cells import grid_of, read_grid
 from p2pfl.data.tables.features import read_columns, read_csv
 from p2pfl.data.tables.frames import of_frames
-from p2pfl.data.tables.typed import json_lines, read_json_lines
+from p2pfl.data.tables.typed import json_lines, read_json_lines, read_parquet
 from p2pfl.errors import ConfigError
 from tests.data.tables.test_trial_read import workbook
 
@@ -113,3 +114,10 @@ def test_a_json_file_is_a_table(tmp_path: Path) -> None:
     assert read_csv(path, DataSpec(drop=("b", "c"), missing="fill")).x.tolist() == [[1.5], [2], [2.5]]
     with pytest.raises(ConfigError, match="line 3, column 'c'"):
         read_csv(path, DataSpec(drop=("b",), missing="fill"))
+
+
+def test_int96_times_keep_their_century() -> None:
+    days, file = [datetime.datetime(year, 12, 31) for year in (1, 2024, 9999)], pa.BufferOutputStream()
+    table = pa.table({"until": pa.array(days, pa.timestamp("us"))})
+    pq.write_table(table, file, use_deprecated_int96_timestamps=True, store_schema=False)
+    assert read_parquet(file.getvalue().to_pybytes())["until"].to_list() == days

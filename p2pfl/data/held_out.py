@@ -111,10 +111,13 @@ def held_out(
         return _of_persons(keys, share, seed, strata)
     order = np.random.default_rng([seed, _STREAM]).permutation(len(keys)) if order is None else order
     held = _of_rows(order, share, strata)
-    if units.kind == "rows":
+    if units.kind == "rows" or not held.any():
         return held
     _, firsts, numbers = np.unique(keys, return_index=True, return_inverse=True)
-    return held[firsts[numbers]]
+    sides = held[firsts]  # so a split that has kept all units whole stays as it is
+    if sides.all() or not sides.any():
+        sides = np.arange(len(firsts)) == numbers[order[0]]
+    return sides[numbers]
 
 
 def _of_rows(order: _Integers, share: float, strata: _Integers | None) -> Flags:

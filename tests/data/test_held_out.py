@@ -58,6 +58,12 @@ def test_equal_rows_stay_on_one_side(tmp_path: Path, seed: int) -> None:
     assert len(set(dataset.test.row_units.clusters)) == len(dataset.test) // 3
 
 
+def test_a_few_equal_rows_leave_some_on_each_side() -> None:
+    units = RowUnits("equal rows", np.array([4, 4, 4, 7, 7]))
+    drawn = {tuple(held_out(units, share, seed).tolist()) for seed in range(20) for share in (0.2, 0.8)}
+    assert drawn == {(True,) * 3 + (False,) * 2, (False,) * 3 + (True,) * 2}
+
+
 def test_rows_that_are_equal_by_chance_are_drawn_singly(tmp_path: Path) -> None:
     flags = np.random.default_rng(0).integers(2, size=(400, 6))
     assert len(loaded(tmp_path, pl.DataFrame(flags, [*"abcde", "label"])).test) == 80

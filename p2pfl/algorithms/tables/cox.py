@@ -81,6 +81,7 @@ class CoxLearner(RegressionLearner):
     def __init__(self, settings: CoxSettings) -> None:
         super().__init__(settings)
         self._settings, self._common = settings, settings.baseline == "common"
+        self.adds_zeros = self._common  # only then do the censored rows have sums of their own
 
     @property
     def wanted(self) -> Wanted:
@@ -157,11 +158,13 @@ class CoxLearner(RegressionLearner):
         for term in asked.terms if state.moments and not state.few_dropped else ():  # else a mean would count those
             term.centre = state.moments[term.feature][0] if term.kind == "number" else term.centre
         quality = concordance_quality(np.array(total.reals["quality"], np.float64), total.reals)
+        quality = None if state.few_censored else quality  # its interval tells the number of events
         return CoxResult(
             **published_fit(state),
             baseline=self._settings.baseline,
             coefficients=coefficients_of(asked.terms, asked.fitted, np.array(state.newton.inverse)),
-            events=state.events,
+            events=state.rows if state.few_censored else state.events,
+            few_censored=state.few_censored,
             deviance=state.deviance,
             quality=quality.of_merged_rows() if quality and quality.rows < state.rows else quality,
         )

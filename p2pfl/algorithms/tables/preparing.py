@@ -402,11 +402,12 @@ class PreparedMethod:
         return replace(_of_learner(self.learner.begin(design, counts)), same_round=True)
 
     def _classes(self, label: Feature, totals: ColumnTotals, guessed: list[str], known: KnownTotals) -> list[int]:
-        """Keep the guessed classes that `min_rows` rows of all sites have. Returns the counts for these classes."""
+        """Keep the guessed classes that enough rows of all sites have. Returns the counts for these classes."""
         least, values, counts = known.asked.min_rows, label.values or [], totals.counts[0]
         behind, reading = totals.backed(least)[0], self.learner.wanted.label
         _check_classes(label.name, counts, least, reading)
-        kept = [at for at, value in enumerate(values) if value not in guessed or behind[at] >= max(1, least)]
+        enough = max(1, least) if reading == "task" else 1  # of two classes, the rare one has no name to hide
+        kept = [at for at, value in enumerate(values) if value not in guessed or behind[at] >= enough]
         label.values, named = [values[at] for at in kept], [counts[at] for at in kept]
         if unnamed := sum(counts[:-1]) - sum(named):
             _check_classes(label.name, [*named, unnamed, 0], least, reading)

@@ -94,6 +94,7 @@ class FitState(Struct, kw_only=True):
     repeats: bool = False
     """Whether a person has several complete rows."""
     events: int = 0
+    few_censored: bool = False
     newton: Newton | None = None
     sets: RiskSets | None = None
     deviance: float = 0.0
@@ -126,6 +127,9 @@ def next_question(state: FitState) -> Question:
 
 class RegressionLearner(TableLearner):
     """A model that is fitted by Newton's method. A subclass has its likelihood."""
+
+    adds_zeros = True
+    """Whether its sums tell those over the rows with the label 0, so that these must not be few."""
 
     def __init__(self, settings: RegressionSettings) -> None:
         self._shared = settings
@@ -161,7 +165,8 @@ class RegressionLearner(TableLearner):
         census = _census(design, cells, labels, persons) if checks else {}
         if self._shared.privacy == "plain":
             size = len(asked.terms) or len(design.terms(reference=True))
-            _refuse_few(design, census, size, least, "at this site, whose sums are not masked", asked.terms)
+            _refuse_few(design, census, size, least, where := "at this site, whose sums are not masked", asked.terms)
+            _refuse_rare_label(design, census, least, where, zeros=True)
         centres, scales = np.array([(term.centre, term.scale) for term in asked.terms]).reshape(-1, 2).T
         terms = (term_matrix(asked.terms, cells, table.place) - centres) / scales
         roles = {role: column[used] for role, column in roles.items()}
@@ -179,7 +184,7 @@ class RegressionLearner(TableLearner):
         """Take a total, and go on."""
         known = msgspec.msgpack.decode(state, type=FitState)
         if known.asked.stage == "census":
-            _take_census(known, total.counts)
+            _take_census(known, total.counts, zeros=self.adds_zeros)
         return self.take(known, total)
 
     def start_steps(self, state: FitState, intercept: float = 0.0, unit: float = 1.0) -> None:
@@ -268,16 +273,13 @@ def _refuse_few(
     design: Design, census: Mapping[str, Counts], size: int, least: int, where: str, terms: Sequence[Term] = ()
 ) -> None:
     """Raise CourseError if the sums of a model with `size` terms would show single rows."""
-    (rows, ones), (_, zeros) = _sides(census, "rows", least)
+    rows = _sides(census, "rows", least)[0][0]
     if is_small(rows, least):
         raise CourseError(
             f"fewer than {least} rows or persons have no missing cell {where}; list columns in data.drop, or {_LOWER}"
         )
     if rows:
         _refuse_size(rows, size, where)
-    if design.label and design.label.values and (is_small(ones, least) or is_small(zeros, least)):
-        rare = f"data.label is {design.label.name!r}, and one of its values has fewer than {least} complete rows"
-        raise CourseError(f"{rare} or persons {where}; add rows, or {_LOWER}")
     flags = {(term.feature, term.value) for term in terms if term.kind == "flag"}
     for place, feature in enumerate(design.features):
         counts, others = _sides(census, str(place), least)
@@ -286,7 +288,15 @@ def _refuse_few(
             raise _singling_out(feature.name, least, where)
 
 
-def _take_census(state: FitState, counts: Mapping[str, Counts]) -> None:
+def _refuse_rare_label(design: Design, census: Mapping[str, Counts], least: int, where: str, *, zeros: bool) -> None:
+    """Raise CourseError if few rows have the label 1 or, with `zeros`, the label 0."""
+    counts = [ones for _, ones in _sides(census, "rows", least)][: 1 + zeros]
+    if design.label and design.label.values and any(is_small(count, least) for count in counts):
+        rare = f"data.label is {design.label.name!r}, and one of its values has fewer than {least} complete rows"
+        raise CourseError(f"{rare} or persons {where}; add rows, or {_LOWER}")
+
+
+def _take_census(state: FitState, counts: Mapping[str, Counts], *, zeros: bool) -> None:
     design, least = state.asked.design, state.asked.design.min_rows
     (state.rows, state.events), (*missing, state.dropped) = counts["rows"].tolist(), counts["missing"].tolist()
     state.few_dropped = is_small(int(counts.get(OF_PERSONS, [state.dropped])[0]), least)
@@ -298,6 +308,8 @@ def _take_census(state: FitState, counts: Mapping[str, Counts]) -> None:
         raise CourseError(f"too few rows are complete, as {gaps} lack values; fill these in, or list them in data.drop")
     _refuse_size(state.rows, max(1, size), "at all sites together")
     _refuse_few(design, counts, size, least, "at all sites together")
+    _refuse_rare_label(design, counts, least, "at all sites together", zeros=zeros)
+    state.few_censored = is_small(_sides(counts, "rows", least)[1][1], least)
     if design.label and design.label.values and state.events in (0, state.rows):
         raise CourseError(
             f"data.label is {design.label.name!r}, which has only one value in the complete rows; list columns with "

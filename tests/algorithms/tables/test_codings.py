@@ -110,6 +110,15 @@ def test_events_that_are_rare_at_each_site_are_fitted(usual, rare, strict):
     assert records(result) == []
 
 
+def test_cox_fits_a_table_with_few_censored_rows_and_does_not_tell_their_number():
+    few, fewer = (patients().assign(y=(rows <= ROW) * 1) for rows in (9, 4))
+    results = [result_of("cox", each, SURVIVAL) for each in (few, fewer)]
+    assert len({(each.events, each.quality, each.shown().legend) for each in results}) == 1
+    for settings in ({"baseline": "common"}, {"privacy": "plain"}, {"strict": True}):
+        with pytest.raises(CourseError, match="fewer than 10"):
+            result_of("cox", few, SURVIVAL, **settings)
+
+
 def test_a_numbered_class_of_few_rows_at_all_sites_together_is_not_named():
     model = result_of("boost", patients().assign(y=np.where(ROW % 100, patients()["y"], 2)), rounds=1)
     assert (model.design.label.values, model.design.rows) == (["0", "1"], 594)

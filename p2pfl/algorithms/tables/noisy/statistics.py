@@ -81,6 +81,7 @@ class NoisyStatistics(ListedMethod):
             columns=columns,
             correlated=[],
             correlations=[[] for _ in rows],
+            changes=design.changes,
             notes=[*design.notes, *drowned],
             margin=NORMAL_95 * survey.deviation * math.sqrt(max(1, len(named))),
         )

@@ -16,6 +16,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from p2pfl.algorithms.tables.noisy.public import ListedMethod, PublicColumns, PublicRows, RowQuestion
+from p2pfl.data.changes import DataChange
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.site_table import Counts, Numbers
@@ -170,7 +171,7 @@ def surveyed(
             f"privacy.epsilon is {method.epsilon:g}, whose noise drowns so few usable rows, and this run has spent it; "
             f"raise it or bring more rows{classes}"
         )
-    histograms, notes = {}, []
+    histograms, changes = {}, []
     for feature in columns.features:
         noisy = np.cumsum(sums[feature.name], 0)[-1]
         grid = None if feature.values is not None else grid_of(*columns.range(feature), cells)
@@ -178,21 +179,22 @@ def surveyed(
         histograms[feature.name] = found = Histogram.of(noisy, whole, grid)
         unlisted = found.outside if grid is not None else float(noisy[-2])
         if unlisted > max(_NOTED * whole, CLEAR * deviation * math.sqrt(2 * size)):
-            notes.append(_unlisted_note(columns, feature, min(1.0, unlisted / whole)))
+            changes.append(_unlisted(columns, feature, min(1.0, unlisted / whole)))
     design = _estimated(public, histograms, CLEAR * deviation * math.sqrt(size))
     whose = "persons, each of whom counts once" if columns.data.person else "rows"
-    notes.insert(0, f"all numbers have noise for epsilon {method.epsilon:g}, also the counts of {whose}")
-    design = replace(design, rows=round(rows), site_count=noise.sites, notes=notes)
+    notes = [f"all numbers have noise for epsilon {method.epsilon:g}, also the counts of {whose}", *map(str, changes)]
+    design = replace(design, rows=round(rows), site_count=noise.sites, changes=changes, notes=notes)
     return NoisySurvey(design, histograms, deviation, sums)
 
 
-def _unlisted_note(columns: PublicColumns, feature: Feature, share: float) -> str:
-    rows = f"about {share:.0%} of the rows have a value of {feature.name!r}"
+def _unlisted(columns: PublicColumns, feature: Feature, share: float) -> DataChange:
+    """The record of values that the course does not provide for. Its reason has their noisy share, and no count."""
+    rows = f"about {share:.0%} of the rows have a value"
     if feature.values is None:
-        return f"{rows} beyond its range; widen it in data.ranges"
+        return DataChange("rounded", feature.name, None, f"{rows} beyond the column's range", "data.ranges")
     if feature is columns.design.label:
-        return f"{rows} that is not in data.labels, and are left out; add it, or write the same classes at all sites"
-    return f"{rows} that counts as other; add it to data.categories"
+        return DataChange("rows_dropped", feature.name, None, f"{rows} that is no listed class", "data.labels")
+    return DataChange("levels_merged", feature.name, None, f"{rows} that is not listed", "data.categories")
 
 
 def _estimated(public: Design, histograms: dict[str, Histogram], clear: float) -> Design:

@@ -227,6 +227,8 @@ class CoxResult(_Regression, kw_only=True):
     predicts: ClassVar[Literal["label", "risk", "cluster"]] = "risk"
     baseline: Literal["site", "common"]
     events: int
+    few_censored: bool = False
+    """Whether the censored rows are too few to tell. `events` is then the number of all rows."""
 
     @property
     def ratio(self) -> str:
@@ -237,7 +239,9 @@ class CoxResult(_Regression, kw_only=True):
         """The table of estimates, and their forest plot."""
         baseline = "Each site has its own" if self.baseline == "site" else "All sites share one"
         model = "site-stratified Cox regression" if self.baseline == "site" else "Cox regression"
-        return self._shown(model, f"There are {self.events:,} events. {baseline} baseline hazard.")
+        few = f"Fewer than {self.design.min_rows} {'persons' if self.design.by_person else 'rows'} are censored"
+        events = few if self.few_censored else f"There are {self.events:,} events"
+        return self._shown(model, f"{events}. {baseline} baseline hazard.")
 
     def scores(self, table: SiteTable) -> Numbers:
         """The logarithm of the risk, relative to a row with the mean of each term."""

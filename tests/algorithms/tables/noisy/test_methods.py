@@ -142,7 +142,9 @@ def test_values_that_the_course_does_not_list_get_a_note():
     frame, data = study("binomial", 9000, 0)
     frame = frame.with_columns(y=pl.when(pl.col("flag") == 1).then(pl.lit("1")).otherwise("y"))
     data |= {"ranges": {"a": [-1, 1]}, "categories": {"arm": ["high"]}}
-    notes = " ".join(result(setup_of("boost", frame, data, rounds=1)).design.notes)
+    design = result(setup_of("boost", frame, data, rounds=1)).design
+    notes = " ".join(design.notes)
+    assert [each.count for each in design.changes] == [None] * 3
     assert all(setting in notes for setting in ("data.ranges", "data.categories", "data.labels"))
 
 

@@ -148,7 +148,7 @@ class _TablePredictor(Predictor):
         elif run.model.predicts == "risk":
             found = {"relative risk": predictions(outputs.exp(), ())["predicted"]}
         else:
-            found = predictions(outputs.softmax(1) if run.classes else outputs, run.classes)
+            found = predictions(outputs, run.classes)
         return PredictedRows(rows.cells, found, whole, (*rows.notes, *[lacking] * (not whole.all())))
 
     def evaluate(self, asked: Scoring) -> Measured:

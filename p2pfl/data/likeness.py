@@ -211,9 +211,10 @@ def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
         if other := [value for value, place in places.items() if place < 0]:
             notes.append(f"column {name!r} has {listed(other)}, which counts as other")
             rows = [int((dataset.x[:, sources[f"{mine}={each}"]] > 0).sum()) for each in other]
-            most = f'in {dataset.name}, most values of column {name!r} would count as "other", as they are rare or new'
+            most = f'in {dataset.name}, most values of column {name!r} would count as "other", as they are rare'
             mend = "list those that should be features in data.categories, or the column in data.drop"
-            require(not is_mostly_other(rows, len(dataset.x)), f"{most}; {mend}")
+            rare = [count for count in rows if count < _OFTEN]  # a site that joins late may have new, common values
+            require(not is_mostly_other(rare, len(dataset.x)), f"{most}; {mend}")
             changes.append(as_other(name, sum(rows)))
     order, places_ = torch.tensor(list(moves), dtype=torch.int64), torch.tensor(list(moves.values()), dtype=torch.int64)
 

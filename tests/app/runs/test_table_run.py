@@ -208,6 +208,19 @@ def test_a_site_that_lacks_a_class_does_worse_alone(tmp_path):
     assert sum(site["rows"] for site in (first, *others)) == verdict["quality"]["rows"]
 
 
+@pytest.mark.parametrize("course", [BOOST, {"name": "glm"}, {"name": "cox"}])
+def test_more_visits_of_the_same_persons_do_not_narrow_the_interval(tmp_path, course):
+    def interval(visits):
+        def repeated(frame, seat):
+            return frame.assign(who=frame.index + 1000 * seat).loc[frame.index.repeat(visits)]
+
+        (home := tmp_path / str(visits)).mkdir()
+        roles = {"drop": [], "time": "days"} if course["name"] == "cox" else {}
+        return report_of(run(home, course, change=repeated, person="who", **roles))["verdict"]["quality"]["interval"]
+
+    assert np.ptp(interval(9)) == pytest.approx(np.ptp(interval(1)), rel=0.3)
+
+
 def test_noise_is_no_better_than_guessing_although_trees_memorise_it(tmp_path, predicted):
     def shuffled(frame, seat):
         return frame.assign(ill=np.random.default_rng(seat + 10).normal(size=len(frame)))

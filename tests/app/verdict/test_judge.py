@@ -24,6 +24,7 @@ from p2pfl.app.status.stored import stored_status
 from p2pfl.app.verdict import findings
 from p2pfl.app.verdict.judge import Judge
 from p2pfl.compute.inline import Inline
+from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.learn.training.pulse import PULSE
 from p2pfl.rounds.stopping import Goal
@@ -117,6 +118,29 @@ def test_divergence_in_the_rounds_is_the_cause_of_a_bad_model():
     for sign in ("", "NaN"):
         verdict = run_virtual(Judge(setup, Inline(), setup.model.initial, {}, "never", divergence=sign).verdict())
         assert ("lower train.lr" in verdict["cause"]) == bool(sign)
+
+
+@pytest.mark.parametrize(("low", "lead"), [(0.95, -1), (0.85, 0)])
+def test_a_difference_within_the_interval_of_the_verdict_is_no_lead(low, lead):
+    errors = np.random.default_rng(0).normal(size=(400, 1))
+    ours, alone = (Predictions(factor * errors, 0 * errors) for factor in (1.0, 0.9))
+    quality = Quality(400, "rmse", {"rmse": 1.0}, {"rmse": 2.0}, interval=(low, 1.2))
+    assert findings.SiteGain.of(1, ours, alone, quality, own_rows=True).lead == lead
+
+
+def test_the_verdict_names_its_split_and_counts_persons(tmp_path):
+    def verdict(visits):
+        ages = np.random.default_rng(0).normal(size=100).repeat(visits)
+        columns = {"age": ages, "pressure": 0 * ages, "who": np.arange(100).repeat(visits)}
+        columns["diagnosis"] = np.where(ages + np.sin(columns["who"]) > 0, "ill", "well")
+        source = patients(tmp_path / "all.csv", len(ages), **{name: [*map(str, v)] for name, v in columns.items()})
+        data = {"source": source, "label": "diagnosis", "person": "who", "drop": ["pressure"], "test_share": 0.5}
+        return judged(None, "never", data=data, partition={"scheme": "iid"})[0]
+
+    once, often = verdict(1), verdict(20)
+    assert often["split"] == "whole persons" and "whole persons" in often["lines"][0]
+    assert often["quality"]["rows"] == np.sum(often["quality"]["confusion"]) == 20 * once["quality"]["rows"]
+    assert np.ptp(often["quality"]["interval"]) > 0.7 * np.ptp(once["quality"]["interval"])
 
 
 def test_a_site_does_not_gain_over_a_model_that_has_diverged():

@@ -36,11 +36,11 @@ from tests.node.kit import until
 NAMES = ("hub", "a", "b")
 
 
-def pooled_course(source, n=3, topology=None, **settings):
+def pooled_course(source, n=3, topology=None, person="", **settings):
     tables = {
         "topology": topology or {"n": n},
         "metrics": {"pooled": True},
-        "data": {"standardise": False, "prepare": "alone"},
+        "data": {"standardise": False, "prepare": "alone", "person": person},
     }
     return course(source, course={"server_trains": True, "rounds": 2, **settings}, **tables)
 
@@ -60,9 +60,16 @@ class Host:
         pass
 
 
+def visits(file, persons):
+    """Write a table with nine equal rows for each person."""
+    ages, who = np.random.default_rng(len(file.name)).integers(20, 90, persons).repeat(9), np.arange(persons).repeat(9)
+    columns = {"age": ages, "pressure": who % 7, "who": who, "diagnosis": who % 2}
+    return patients(file, len(who), **{name: [*map(str, cells)] for name, cells in columns.items()})
+
+
 @asynccontextmanager
-async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, **settings):
-    files = [patients(tmp_path / f"{name}.csv", 100) for name in names]
+async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, table=patients, **settings):
+    files = [table(tmp_path / f"{name}.csv", 100) for name in names]
     sites, found = Sites(tmp_path, pooled_course(files[0], len(names), **settings)), []
     async with AsyncExitStack() as stack:
         for name, file, least in zip(names, files, min_rows, strict=False):
@@ -95,6 +102,15 @@ async def test_all_sites_get_the_metrics_of_all_rows(tmp_path, names, kind):
     assert all(each == first for each in others) and (first.sites, first.quality.rows) == (len(names), 20 * len(names))
     assert first.quality.metrics == pytest.approx(exact.metrics, abs=0.02) and first.quality.guessing == exact.guessing
     assert found[1].sent - {Reveals.NOTHING, Reveals.NODE} == {kind}
+
+
+async def test_hosts_count_the_persons_of_all_sites_and_show_no_counts_of_them(tmp_path):
+    async with hosts(tmp_path, table=visits, person="who") as found:
+        first, *others = await ends(found)
+    rows = Predictions.joined([host.judge.predictions for host in found])
+    assert first.quality.interval == pytest.approx(quality_of(rows).interval, abs=0.03) and others == [first] * 2
+    assert np.ptp(first.quality.interval) > 2 * np.ptp(quality_from(totals_of(rows), 2).interval)
+    assert first.quality.confusion is first.quality.calibration is None
 
 
 async def test_a_site_with_too_few_rows_sends_no_sum(tmp_path):

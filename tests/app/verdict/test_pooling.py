@@ -60,6 +60,11 @@ class Host:
         pass
 
 
+def different(file, rows):
+    """Write a table without equal rows, so that exactly a fifth is held out."""
+    return patients(file, rows, pressure=[str(100 + row) for row in range(rows)])
+
+
 def visits(file, persons):
     """Write a table with nine equal rows for each person."""
     ages, who = np.random.default_rng(len(file.name)).integers(20, 90, persons).repeat(9), np.arange(persons).repeat(9)
@@ -68,7 +73,7 @@ def visits(file, persons):
 
 
 @asynccontextmanager
-async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, table=patients, **settings):
+async def hosts(tmp_path, names=NAMES, min_rows=(10, 10, 10), *, strict=False, table=different, **settings):
     files = [table(tmp_path / f"{name}.csv", 100) for name in names]
     sites, found = Sites(tmp_path, pooled_course(files[0], len(names), **settings)), []
     async with AsyncExitStack() as stack:

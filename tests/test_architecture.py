@@ -75,7 +75,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "re.compile", "struct.Struct", "threading.Lock", "threading.RLock", "time.get_clock_info", "tuple",
     "slice", "type", "tyro.conf.arg",
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
-    "Command", "Decision", "HelpPage", "Preset", "Versions",  # ours
+    "Command", "Decision", "HelpPage", "Metric", "Preset", "Versions",  # ours
     "RowExposure", "np.arange", "np.ldexp", "np.sqrt",  # a declaration, and small constants
     "FieldKind", "WeakIdKeyDictionary",  # a description, and an empty cache
     "fields", "including", "only",  # make values

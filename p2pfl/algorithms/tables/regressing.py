@@ -172,7 +172,7 @@ class RegressionLearner(TableLearner):
         roles = {role: column[used] for role, column in roles.items()}
         units = related_rows(table)
         linear = combined(terms, asked.fitted)
-        rows = FitRows(labels, roles, terms, linear, table.place, persons, units and units.take(used))
+        rows = FitRows(labels, roles, terms, linear, table.place, persons, units and units.take(np.asarray(used)))
         own = self.share(asked, rows, least)
         if asked.stage != "census":
             return own

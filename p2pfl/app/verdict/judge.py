@@ -26,7 +26,7 @@ from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ComputeError, P2pflError
 from p2pfl.learn.evaluation.evaluate import evaluate
-from p2pfl.learn.evaluation.intervals import Evidence, area_trials, largest_effect, trials_of
+from p2pfl.learn.evaluation.intervals import SampleDesign, area_trials, largest_effect, trials_of
 from p2pfl.learn.evaluation.outputs import predictions_of
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.repeats import repeated_share
@@ -400,5 +400,5 @@ def _of_last_round(metrics: Mapping[str, float], dataset: Dataset) -> Quality | 
     if not math.isfinite(value := metrics.get(by, math.nan)):
         return Quality(rows, by, {}, {by: guessing}) if by in metrics else None
     clusters = dataset.test.row_units.clusters  # without the predictions, the rows of a unit count as copies
-    evidence = Evidence(len(np.unique(clusters)), largest_effect(clusters, np.ones(rows)))
-    return Quality(rows, by, {by: value}, {by: guessing}).with_interval(trials, evidence)
+    sample = SampleDesign(len(np.unique(clusters)), largest_effect(clusters, np.ones(rows)))
+    return Quality(rows, by, {by: value}, {by: guessing}).with_interval(trials, sample)

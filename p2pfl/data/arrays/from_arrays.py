@@ -161,7 +161,7 @@ def graph_or_arrays(
     if "edges" not in members:
         return of_arrays(path, members, spec, classes, codes=codes)
     masks = {name: members[name] for name in ("train_mask", "test_mask") if name in members}
-    blank = unlabelled_nodes(members["y"], masks, classes=spec.task != "regression") if "y" in members else np.zeros(0)
+    blank = unlabelled_nodes(members["y"], masks, classes=spec.task != "regression") if "y" in members else np.arange(0)
     if len(blank):  # they borrow a label, so that theirs does not become a class
         members = {**members, "y": members["y"].copy()}
         members["y"][blank] = np.delete(members["y"], blank, axis=0)[0]

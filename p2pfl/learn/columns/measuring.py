@@ -13,7 +13,7 @@ from p2pfl.errors import CourseError
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.persons import Persons, persons_in
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
-from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, Evidence, largest_effect, unit_sums, unit_totals
+from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, SampleDesign, largest_effect, unit_sums, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, quality_from, totals_of, totals_size
 
@@ -66,7 +66,7 @@ def event_units(events: Numbers, units: RowUnits | None, *, enough: bool) -> dic
     """The same for a concordance. The events of a unit count as copies."""
     if units is None:
         return {}
-    effect = largest_effect(units.clusters, (events > 0) * 1.0)
+    effect = largest_effect(units.clusters, (events > 0).astype(np.float64))
     return {_UNITS: unit_sums(units, effect, effect) * (enough and len(events) > 0)}
 
 
@@ -106,7 +106,7 @@ def concordance_quality(totals: Sequence[float] | Numbers, reals: _Reals | None 
     if min(rows, events, pairs) < 1:
         return None
     quality = Quality(int(rows), "concordance", {"concordance": right / pairs}, {"concordance": 0.5})
-    return quality.with_interval(_PER_EVENT * events, Evidence.of(quality.rows, quality.by, _units(reals or {})))
+    return quality.with_interval(_PER_EVENT * events, SampleDesign.of(quality.rows, quality.by, _units(reals or {})))
 
 
 def _units(reals: _Reals) -> Numbers | None:

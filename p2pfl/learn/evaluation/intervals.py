@@ -19,7 +19,7 @@ from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.metrics.definitions import METRICS, Floats, placements
 
 __all__ = [
-    "UNIT_TOTALS", "Evidence", "area_trials", "largest_effect", "lead_of", "student", "trials_of", "unit_sums",
+    "UNIT_TOTALS", "SampleDesign", "area_trials", "largest_effect", "lead_of", "student", "trials_of", "unit_sums",
     "unit_totals",
 ]  # fmt: skip
 
@@ -36,18 +36,18 @@ def student(freedom: float) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class Evidence:
+class SampleDesign:
     """The number of independent units behind a metric, and the factor by which they raise its variance."""
 
     units: float
     effect: float = 1.0
 
     @classmethod
-    def of(cls, rows: int, by: str, totals: Floats | None) -> Evidence:
+    def of(cls, rows: int, by: str, totals: Floats | None) -> SampleDesign:
         """From the `unit_totals` of all sites. Without them, each row is a unit."""
         if totals is None or min(totals[1:3]) < 1:
             return cls(rows)
-        timed, sites, units, weighted = *totals[:3].tolist(), float(totals[3 + (by == "auc")])
+        timed, sites, units, weighted = map(float, totals[[0, 1, 2, 3 + (by == "auc")]])
         if timed:  # all sites may have the same good and bad days, so their standard errors add up
             return cls(units / sites, max(1.0, min(weighted * weighted, rows * rows * sites / units) / rows))
         return cls(units, max(1.0, weighted / rows))

@@ -37,15 +37,15 @@ __all__ = ["check_metrics", "measure", "own_metric", "warn_left_out"]
 
 log = logging.getLogger("p2pfl.learn")
 
-_FITTING: Mapping[str, tuple[str, tuple[str, ...]]] = {
-    "classification": ("whose targets are classes", metrics_for("classes")),
-    "regression": ("whose targets are numbers", metrics_for("numbers")),
-    "language": ("whose targets are tokens", OF_TOKENS),
-    "links": ("which are links", (*metrics_for("classes"), "hit_rate_10")),
-    "ratings": ("which are ratings", (*metrics_for("numbers"), "hit_rate_10", "ndcg_10")),
-    "multilabel": ("which have several labels for each row", metrics_for("labels")),
-    "contrastive": ("whose task is contrastive", ("probe", "probe_50")),
-    "masks": ("whose targets are masks", metrics_for("labels")),
+_FITTING: Mapping[str, tuple[str, str, tuple[str, ...]]] = {  # words, the kind of targets, and further metrics
+    "classification": ("whose targets are classes", "classes", ()),
+    "regression": ("whose targets are numbers", "numbers", ()),
+    "language": ("whose targets are tokens", "", OF_TOKENS),
+    "links": ("which are links", "classes", ("hit_rate_10",)),
+    "ratings": ("which are ratings", "numbers", ("hit_rate_10", "ndcg_10")),
+    "multilabel": ("which have several labels for each row", "labels", ()),
+    "contrastive": ("whose task is contrastive", "", ("probe", "probe_50")),
+    "masks": ("whose targets are masks", "labels", ()),
 }
 
 
@@ -77,7 +77,9 @@ def check_metrics(paths: Sequence[str], dataset: Dataset) -> None:
 
 def _fitting(dataset: Dataset) -> tuple[str, tuple[str, ...]]:
     """A description of the targets, and the built-in metrics for them."""
-    return _FITTING.get(task_name(dataset), _FITTING["classification" if dataset.classes else "regression"])
+    usual = _FITTING["classification" if dataset.classes else "regression"]
+    words, targets, further = _FITTING.get(task_name(dataset), usual)
+    return words, (*metrics_for(targets), *further)
 
 
 def measure(paths: Sequence[str], outputs: Any, targets: Tensor, users: Tensor | None = None) -> Mapping[str, float]:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.learn.evaluation.intervals import Evidence, trials_of, unit_totals
+from p2pfl.learn.evaluation.intervals import SampleDesign, trials_of, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.metrics import definitions
 from p2pfl.learn.metrics.definitions import BINS, METRICS, Floats, class_counts, error_sums, histograms
@@ -60,14 +60,14 @@ class Quality:
         difference = self.metrics[self.by] - self.guessing[self.by]
         return -difference if definitions.direction_of(self.by) == "lowest" else difference
 
-    def with_interval(self, trials: float, evidence: Evidence) -> Quality:
+    def with_interval(self, trials: float, sample: SampleDesign) -> Quality:
         """The same with the interval and the `chance` that these units give. `trials`: see `trials_of`."""
         value, guess = self.metrics[self.by], self.guessing[self.by]
-        low, high = evidence.interval(self.by, value, trials)
+        low, high = sample.interval(self.by, value, trials)
         if self.by == "rmse":  # outputs that are unrelated to the label correlate with it by reach / sqrt(rows)
-            chance = min(high - value, guess * (1 - math.sqrt(max(0.0, 1 - evidence.reach**2 / self.rows))))
+            chance = min(high - value, guess * (1 - math.sqrt(max(0.0, 1 - sample.reach**2 / self.rows))))
         else:
-            chance = evidence.reach * math.sqrt(max(0.0, guess * (1 - guess)) / max(trials, 1e-3))
+            chance = sample.reach * math.sqrt(max(0.0, guess * (1 - guess)) / max(trials, 1e-3))
         return replace(self, chance=float(f"{chance:.6g}"), interval=(low, high))
 
     def without_small_counts(self, least: float) -> Quality:
@@ -171,6 +171,7 @@ def quality_from(
     that may be shown. `found`: the rows themselves, if they are all here.
     """
     rows, rest = int(totals[0]), totals[2:]
+    known: dict[object, Floats]  # by the function that gives these totals
     if classes:
         counts, ranked = rest[: 3 * classes].reshape(3, classes), rest[3 * classes :].reshape(-1, 2, BINS).clip(0)
         known, quality = {class_counts: counts, histograms: ranked}, _of_classes(rows, counts, ranked, "auc" in wanted)
@@ -191,7 +192,7 @@ def quality_from(
         return replace(quality, metrics={})
     quality = replace(quality, metrics={name: values[name] for name in quality.guessing} | quality.metrics | values)
     trials = trials_of(quality.by, known[METRICS[quality.by].totals], rows)
-    quality = quality.with_interval(trials, Evidence.of(rows, quality.by, units))
+    quality = quality.with_interval(trials, SampleDesign.of(rows, quality.by, units))
     return _with_plots(quality, counts, ranked[0], least) if classes == 2 else quality
 
 
@@ -217,7 +218,7 @@ def _with_plots(quality: Quality, counts: Floats, tallies: Floats, least: float)
     (no, yes), _, (right_no, right_yes) = counts.astype(np.int64).tolist()
     quality = replace(quality, confusion=[[right_no, no - right_no], [yes - right_yes, right_yes]])
     quality = quality.without_small_counts(least)
-    cells = np.column_stack([*tallies, tallies.sum(0) / (1 + np.exp(-definitions.BIN_CENTRES))])
+    cells = np.column_stack([*tallies, tallies.sum(0) * definitions.bin_chances()])
     sides = np.split(cells, 2 if quality.confusion else 1)  # a group across both classes would show as a difference
     size = max(_FEWEST_IN_GROUP, quality.rows / _GROUPS)
     groups = [(said, good, good + bad) for side in sides for good, bad, said in _groups(side, size, least)]

@@ -13,14 +13,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
 __all__ = [
-    "BINS", "BIN_CENTRES", "METRICS", "Floats", "Metric", "class_counts", "direction_of", "error_sums", "f1_parts",
+    "BINS", "METRICS", "Floats", "Metric", "bin_chances", "class_counts", "direction_of", "error_sums", "f1_parts",
     "histograms", "log_odds", "metrics_for", "placements", "score_bins", "tally",
 ]  # fmt: skip
 
@@ -29,7 +28,6 @@ Targets = NDArray[Any]
 
 BINS = 512  # of the log-odds; they are narrowest near 0
 _REACH = 6.0  # arsinh(200): log-odds beyond 200 share the outermost bins
-BIN_CENTRES = np.sinh(((2 * np.arange(BINS) + 1) / BINS - 1) * _REACH)
 _CONFIDENCES = 15
 
 
@@ -66,10 +64,9 @@ def f1_parts(there: Any, said: Any, correct: Any) -> tuple[Any, Any]:
     return 2 * correct, there + said
 
 
-def _over_classes(parts: Callable[[Floats, Floats, Floats], tuple[Floats, Floats]], counts: Floats) -> float:
-    counts = counts[:, int(counts.shape[1] == 2) :]
-    hits, tries = parts(*counts[:, counts[0] + counts[1] > 0])
-    return float((hits / np.maximum(tries, 1)).mean()) if len(hits) else math.nan
+def _over_classes(counts: Floats, hits: Floats, tries: Floats) -> float:
+    counted = (counts[0] + counts[1] > 0) & (np.arange(len(hits)) >= (len(hits) == 2))
+    return float((hits / np.maximum(tries, 1))[counted].mean()) if counted.any() else math.nan
 
 
 def log_odds(logits: Floats) -> dict[int, Floats]:
@@ -83,6 +80,11 @@ def log_odds(logits: Floats) -> dict[int, Floats]:
 def score_bins(odds: Floats) -> Floats:
     """The place of each of these log-odds among the bins, with its fraction."""
     return np.asarray(np.clip((np.arcsinh(odds) / _REACH + 1) * BINS / 2, 0, BINS - 1))
+
+
+def bin_chances() -> Floats:
+    """The probability in the middle of each bin."""
+    return np.asarray(1 / (1 + np.exp(-np.sinh(((2 * np.arange(BINS) + 1) / BINS - 1) * _REACH))))
 
 
 def tally(places: NDArray[Any], has: NDArray[np.bool_], size: int = BINS) -> Floats:
@@ -133,9 +135,9 @@ METRICS: Mapping[str, Metric] = {
         Metric("auc", "highest", _YES_OR_NO, histograms, _area, _area_by_ranks),
         Metric("accuracy", "highest", ("classes",), class_counts, lambda n: float(n[2].sum() / n[0].sum())),
         Metric("calibration", "lowest", ("classes",), _confidence_gaps, lambda n: float(np.abs(n[1:]).sum() / n[0])),
-        Metric("precision", "highest", _YES_OR_NO, class_counts, partial(_over_classes, lambda _, n, hits: (hits, n))),
-        Metric("recall", "highest", _YES_OR_NO, class_counts, partial(_over_classes, lambda n, _, hits: (hits, n))),
-        Metric("f1", "highest", _YES_OR_NO, class_counts, partial(_over_classes, f1_parts)),
+        Metric("precision", "highest", _YES_OR_NO, class_counts, lambda n: _over_classes(n, n[2], n[1])),
+        Metric("recall", "highest", _YES_OR_NO, class_counts, lambda n: _over_classes(n, n[2], n[0])),
+        Metric("f1", "highest", _YES_OR_NO, class_counts, lambda n: _over_classes(n, *f1_parts(*n))),
         Metric("rmse", "lowest", ("numbers",), error_sums, lambda sums: math.sqrt(max(0.0, sums[2] / sums[0]))),
         Metric("mae", "lowest", ("numbers",), error_sums, lambda sums: float(sums[1] / sums[0])),
     )

@@ -4,7 +4,7 @@
     names       each site names the categories that `min_rows` of its rows share
     screening   two sums that find extreme values; see screening.py
     rare cells  only for a regression with a site that forbids single rows: two sums; see rare_cells.py
-    counts      a sum: missing cells, totals, counts of categories, and of codings; see codings.py
+    counts      a sum: missing cells, totals, counts of categories and of codings; see codings.py
     products    a sum of squared deviations from the mean
     cells       only for a method that wants bins: a sum of counts in 4,096 cells for each column
 
@@ -167,6 +167,8 @@ class PreparedMethod:
     settings: TableSettings
     data: DataSpec = field(default_factory=DataSpec)
     seed: int = 0
+    is_dealt: bool = False
+    """Whether all rows come from one table. Sites that have different values then still have one coding."""
 
     @property
     def _roles(self) -> dict[str, str]:
@@ -303,10 +305,9 @@ class PreparedMethod:
     def _take_names(self, prepared: _Prepared, known: KnownTotals, told: Sequence[Told]) -> None:
         take_names(known, told)
         asked, features = known.asked, set(prepared.features)
-        check_width(
-            sum(1 if each.values is None else len(each.values) for each in asked.columns if each.name in features)
-        )
-        check_named_values([decoded(each, SiteNames) for each in told], self.data.label)
+        check_width(sum(len(each.values or [each.name]) for each in asked.columns if each.name in features))
+        if not self.is_dealt:
+            check_named_values([decoded(each, SiteNames) for each in told], self.data.label)
         asked.octaves &= self.learner.wanted.bins > 0
         prepared.guarded &= asked.min_rows > 1
         if prepared.guarded and asked.stage != "spread":
@@ -326,13 +327,13 @@ class PreparedMethod:
             check_pairs(asked, total.counts)
             asked.stage = "counts"
         elif asked.stage == "counts":
-            check_coding(asked.columns, total.counts, self.data.label)
+            if not self.is_dealt:
+                check_coding(asked.columns, total.counts, self.data.label)
             take_counts(known, total, max_pairs=0)
             rows, persons = total.counts.get(OF_DROPPED, (0, 0))
             why = ("a cell is missing", "data.missing") if self.data.missing == "drop" else ("the label is missing", "")
-            known.changes += [DataChange("rows_dropped", None, counted(rows, persons, asked.min_rows), *why)] * bool(
-                rows
-            )
+            if rows:
+                known.changes.append(DataChange("rows_dropped", None, counted(rows, persons, asked.min_rows), *why))
             for column, totals in zip(asked.columns, known.totals, strict=True):
                 if self.learner.wanted.products and None not in (column.mean, totals.centre):
                     column.mean = totals.centre  # the mean may be over other rows than the result
@@ -528,6 +529,7 @@ def learning_algorithm(
     """Declare a method that learns from tables. `learner` makes it from its settings; see `table_algorithm`."""
 
     def method(context: SeatContext) -> PreparedMethod:
-        return PreparedMethod(learner(context.settings), context.settings, context.data, context.learner.seed)
+        settings = context.settings
+        return PreparedMethod(learner(settings), settings, context.data, context.learner.seed, context.is_dealt)
 
     return table_algorithm(name, settings, method, noisy)

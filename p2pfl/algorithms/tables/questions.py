@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from p2pfl.data.names import matches, places_of, value_key
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.description import SiteFigures, SiteStatistics
-from p2pfl.learn.columns.distribution import CELLS, OCTAVES, cell_edges, cells_of
+from p2pfl.learn.columns.distribution import CELLS, cell_edges, cells_of, octave_edges
 from p2pfl.learn.columns.persons import PERSON, Persons, backed, persons_at, persons_in, row_shares, shares_at
 from p2pfl.learn.columns.products import exact_products, exact_squares
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteColumn, SiteTable
@@ -253,10 +253,10 @@ def _products(asked: Enquiry, table: SiteTable, groups: Counts) -> Summand:
 
 
 def _octaves(asked: AskedColumn, table: SiteTable) -> Counts:
-    """The shares of persons in the cells of OCTAVES. An extreme value counts as its bound."""
-    cells, size = table.columns[asked.name].cells, len(OCTAVES) - 1
-    there = ~np.isnan(cells)
-    places = cells_of(cells[there].clip(*asked.bounds or (-np.inf, np.inf)), OCTAVES)
+    """The shares of persons in the cells of `octave_edges`. An extreme value counts as its bound."""
+    cells, edges = table.columns[asked.name].cells, octave_edges()
+    there, size = ~np.isnan(cells), len(edges) - 1
+    places = cells_of(cells[there].clip(*asked.bounds or (-np.inf, np.inf)), edges)
     if table.persons is None:
         return np.bincount(places, minlength=size) * PERSON
     return shares_at(table.persons[there], places, size)

@@ -352,6 +352,7 @@ class Setup:
             self.tables.get(seat),
             least=self.config.topology.least if self.config.topology.open else 0,
             data=self.config.data,
+            is_dealt=self.config.partition.scheme != "own",
         )
         if not self.has_overlay:
             return context

@@ -19,14 +19,11 @@ import numpy as np
 from p2pfl.learn.columns.site_table import Counts, Numbers
 
 __all__ = [
-    "CELLS", "OCTAVES", "cell_edges", "cells_of", "even_bins", "even_cuts", "knots_of", "merged_bins", "quantile",
-    "upper_edge",
+    "CELLS", "cell_edges", "cells_of", "even_bins", "even_cuts", "knots_of", "merged_bins", "octave_edges",
+    "quantile", "upper_edge",
 ]  # fmt: skip
 
 CELLS = 4096
-_POWERS = np.ldexp(1.0, np.arange(-64, 129))
-OCTAVES: Numbers = np.concatenate([-_POWERS[::-1], [0.0], _POWERS])
-"""The edges of cells that suit any column roughly: 0, and the powers of two with both signs."""
 _QUANTILES = 33
 _CROWDED = 0.01  # the share of the rows in one cell
 _BINS = 10
@@ -43,18 +40,25 @@ def cell_edges(mean: float, deviation: float, knots: Sequence[float] = ()) -> Nu
     return np.sort(np.concatenate([edges, between, knots[:1], knots[-1:], knots[-1:]]))  # the outermost ones are open
 
 
+def octave_edges() -> Numbers:
+    """The edges of cells that suit any column roughly: 0, and the powers of two with both signs."""
+    powers = np.ldexp(1.0, np.arange(-64, 129))
+    return np.concatenate([-powers[::-1], [0.0], powers])
+
+
 def knots_of(octaves: Numbers, edges: Numbers, least: int, *, whole: bool) -> list[float]:
     """Rough quantiles that have `least` persons on each side, between powers of two; none if `edges` will do.
 
-    `octaves`: the persons in each cell of OCTAVES. `whole`: whether all values are whole numbers.
+    `octaves`: the persons in each cell of `octave_edges`. `whole`: whether all values are whole numbers.
     """
-    spread = np.where(OCTAVES[1:] == 0, 0, octaves)  # no finer cell parts the zeros
-    expected = np.diff(np.interp(edges, OCTAVES[1:], np.cumsum(spread)))
+    powers = octave_edges()
+    spread = np.where(powers[1:] == 0, 0, octaves)  # no finer cell parts the zeros
+    expected = np.diff(np.interp(edges, powers[1:], np.cumsum(spread)))
     below = np.cumsum(octaves)
     if expected[np.diff(edges) > whole].max(initial=0) <= 1 + _CROWDED * below[-1] or below[-1] < 2 * least:
         return []
     cells = np.searchsorted(below, np.linspace(max(least, 0.5), below[-1] - max(least - 1, 0.5), _QUANTILES))
-    found = ((*OCTAVES[cell : cell + 2].tolist(), parts) for cell, parts in Counter(cells.tolist()).items())
+    found = ((*powers[cell : cell + 2].tolist(), parts) for cell, parts in Counter(cells.tolist()).items())
     return sorted({low + (high - low) * part / parts for low, high, parts in found for part in range(parts + 1)})
 
 

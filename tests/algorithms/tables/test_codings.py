@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 import statsmodels.api as sm
 
+import p2pfl
 from p2pfl.errors import CourseError
 from p2pfl.rounds.sums.method import run_alone
 from tests.algorithms.tables.regressions import column, decoded, matrix_of, setup_of
@@ -68,6 +69,13 @@ def test_values_that_do_differ_are_kept_if_they_are_listed_or_one_site_has_them_
     sites = recoded(patients(), "smokes", {0: 1, 1: 2})
     assert "smokes=2" in column(of_sites("glm", sites, {"categories": {"smokes": ["0", "1", "2"]}}), "p")
     assert "smokes" in column(of_sites("glm", [sites[0].assign(smokes=ROW[:200] % 3), *sites[1:]]), "p")
+
+
+def test_sites_that_are_dealt_different_classes_of_one_table_are_not_refused():
+    frame = patients().assign(y=ROW % 2 + THIRD, site=ROW // 200)
+    course = {"course": {"name": "boost", "rounds": 1}, "topology": {"n": 4}, "partition": {"scheme": "natural"}}
+    result = p2pfl.simulate(course | {"data": {"label": "y", "group": "site"}}, data=frame).result
+    assert decoded("boost", result.encode()).design.label.values == ["0", "1", "2"]
 
 
 @pytest.mark.parametrize("name", ["glm", "boost"])

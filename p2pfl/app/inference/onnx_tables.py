@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from itertools import count
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from p2pfl.learn.columns.clusters import Clusters, term_scales
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.regression.estimates import CoxResult, GlmResult
 from p2pfl.learn.columns.tree_model import LEAST_SHARE, TreeEnsemble
+from p2pfl.learn.columns.xgboost_file import term_splits
 
 __all__ = ["table_onnx"]
 
@@ -81,23 +83,17 @@ def _of_trees(graph: OnnxGraph, model: TreeEnsemble, cells: str) -> str:
 
 def _nodes(model: TreeEnsemble) -> Iterator[tuple[Any, ...]]:
     """For each node the entries of `_OF_NODES`, its cut, its output and its value. Rows above the cut go right."""
-    design, layout, outputs, tree = model.design, layout_of(model.design), model.task.objective.outputs, 0
-    firsts = np.cumsum([0, *(len(each.terms()) for each in design.features)]).tolist()
+    layout, outputs, numbers = layout_of(model.design), model.task.objective.outputs, count()
     for trees in model.rounds:
         nodes = trees.nodes(layout, outputs)
         for root in range(nodes.roots):
-            left = 1
-            for at, node in enumerate(nodes.of_root(root)):
-                if (split := trees.splits[node]) < 0:
-                    yield tree, at, "LEAF", 0, 0, 0, 0, 0.0, root % outputs, trees.values[node]
-                    continue
-                column = int(layout.column[split])
-                feature, first_right = design.features[column], int(layout.low[split] - layout.starts[column])
-                term = firsts[column] + (0 if feature.values is None else first_right)
-                cut = [*feature.cuts, math.inf][first_right - 1] if feature.values is None else 0.5
-                yield tree, at, "BRANCH_GT", term, left, left + 1, int(layout.missing_right[split]), cut, 0, 0.0
-                left += 2
-            tree += 1
+            own, tree = nodes.of_root(root), next(numbers)
+            found = [
+                (tree, at, "LEAF", 0, 0, 0, 0, 0.0, root % outputs, trees.values[node]) for at, node in enumerate(own)
+            ]
+            for place, (at, term, cut, right) in enumerate(term_splits(model.design, nodes, own)):
+                found[at] = tree, at, "BRANCH_GT", term, 2 * place + 1, 2 * place + 2, int(right), cut, 0, 0.0
+            yield from found
 
 
 def _of_clusters(graph: OnnxGraph, model: Clusters, cells: str) -> str:

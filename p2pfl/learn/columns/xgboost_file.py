@@ -6,7 +6,7 @@ Its features are the terms of the design: numbers as they are, and a flag for ea
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -16,7 +16,7 @@ from p2pfl.learn.columns.binned_rows import TreeNodes
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.site_table import Numbers
 
-__all__ = ["feature_names", "xgboost_model", "xgboost_tree"]
+__all__ = ["feature_names", "term_splits", "xgboost_model", "xgboost_tree"]
 
 _VERSION = [2, 0, 0]
 _NO_PARENT = 2**31 - 1
@@ -44,24 +44,34 @@ def feature_names(terms: Iterable[str]) -> list[str]:
     return list(names)
 
 
-def xgboost_tree(design: Design, nodes: TreeNodes, root: int, numbers: Numbers) -> dict[str, Any]:
-    """One of the trees. `numbers`: (3, nodes) the values, gains and weights."""
-    own, layout = nodes.of_root(root), nodes.layout
-    values, gains, weights = numbers[:, own].clip(-_LARGEST, _LARGEST).tolist()
-    firsts = np.cumsum([0, *(len(each.terms()) for each in design.features)]).tolist()
-    left, parents, terms = [-1] * len(own), [_NO_PARENT], [0] * len(own)
-    conditions, default_left = [*values], [0] * len(own)
+def term_splits(design: Design, nodes: TreeNodes, own: Sequence[int]) -> Iterator[tuple[int, int, float, bool]]:
+    """The splits of the tree with the nodes `own`: the place there, the term, its cut, and whether NaN goes right.
+
+    Rows above the cut go right. Split number i has its children at the places 2i + 1 and 2i + 2.
+    """
+    layout, firsts = nodes.layout, np.cumsum([0, *(len(each.terms()) for each in design.features)]).tolist()
     for at, split in enumerate(nodes.splits[own].tolist()):
         if split < 0:
             continue
-        left[at], default_left[at] = len(parents), int(not layout.missing_right[split])
-        parents += [at, at]
         column = int(layout.column[split])
         feature, first_right = design.features[column], int(layout.low[split] - layout.starts[column])
-        terms[at] = firsts[column] + (0 if feature.values is None else first_right)
-        conditions[at] = _above(feature.cuts, first_right - 1) if feature.values is None else 0.5
+        if feature.values is None:
+            yield at, firsts[column], [*feature.cuts, np.inf][first_right - 1], bool(layout.missing_right[split])
+        else:
+            yield at, firsts[column] + first_right, 0.5, False
+
+
+def xgboost_tree(design: Design, nodes: TreeNodes, root: int, numbers: Numbers) -> dict[str, Any]:
+    """One of the trees. `numbers`: (3, nodes) the values, gains and weights."""
+    own = nodes.of_root(root)
+    values, gains, weights = numbers[:, own].clip(-_LARGEST, _LARGEST).tolist()
+    left, parents, terms = [-1] * len(own), [_NO_PARENT], [0] * len(own)
+    conditions, default_left = [*values], [0] * len(own)
+    for at, term, cut, missing_right in term_splits(design, nodes, own):
+        left[at], terms[at], conditions[at], default_left[at] = len(parents), term, _above(cut), int(not missing_right)
+        parents += [at, at]
     return {
-        "tree_param": _texts(num_deleted=0, num_feature=firsts[-1], num_nodes=len(own), size_leaf_vector=1),
+        "tree_param": _texts(num_deleted=0, num_feature=len(design.terms()), num_nodes=len(own), size_leaf_vector=1),
         "left_children": left,
         "right_children": [each + (each >= 0) for each in left],
         "parents": parents,
@@ -76,11 +86,9 @@ def xgboost_tree(design: Design, nodes: TreeNodes, root: int, numbers: Numbers) 
     }
 
 
-def _above(cuts: Sequence[float], place: int) -> float:
-    """The first float32 above a cut, since XGBoost sends smaller values to the left. Past the last cut, all are."""
-    if place == len(cuts) or cuts[place] >= _LARGEST:
-        return _LARGEST
-    return float(np.nextafter(np.float32(max(cuts[place], -_LARGEST)), np.float32(_LARGEST)))
+def _above(cut: float) -> float:
+    """The first float32 above a cut, since XGBoost sends smaller values to the left."""
+    return float(np.nextafter(np.float32(min(max(cut, -_LARGEST), _LARGEST)), np.float32(_LARGEST)))
 
 
 def xgboost_model(design: Design, trees: Sequence[dict[str, Any]], loss: str, outputs: int, base: float) -> bytes:

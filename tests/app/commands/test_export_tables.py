@@ -153,7 +153,7 @@ def test_notes_name_the_columns_that_xgboost_rounds_and_a_missing_runtime(
     [
         ("boost", "model.onnx", (onnx_graph, "_BLANK", "_")),
         ("linear", "model.onnx", (onnx_graph, "CYCLE", 365)),
-        ("boost", "model.json", (xgboost_file, "_above", lambda cuts, place: cuts[min(place, len(cuts) - 1)])),
+        ("boost", "model.json", (xgboost_file, "_above", lambda cut: min(cut, 1e38))),
         ("network", "model.pt2", (exported, "chances_of", lambda outputs, *rest, **more: outputs)),
     ],
 )

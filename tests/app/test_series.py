@@ -55,9 +55,9 @@ def test_init_finds_a_series(names: dict[str, str], options: list[str], expected
     assert {name: data[name] for name in ("timeline", "calendar", "test_from") if name in data} == expected
 
 
-@pytest.mark.parametrize("algorithm", ["fedavg", "boost"])
+@pytest.mark.parametrize("algorithm", ["fedavg", "boost", "boost --epsilon 50"])
 def test_new_rows_need_only_their_date(algorithm: str) -> None:
-    initialised(series().select("day", "label"), "--algorithm", algorithm)
+    initialised(series().select("day", "label"), "--algorithm", *algorithm.split())
     assert main(["simulate", "course.toml", "--run", "r", "--course.rounds", "30", "--compare-alone", "never"]) == 0
     days = [FIRST + timedelta(each) for each in range(140, 147)]
     pl.DataFrame({"day": days}).write_csv("new.csv")

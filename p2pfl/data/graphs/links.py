@@ -130,7 +130,7 @@ def equal_links(dataset: Dataset) -> RowUnits | None:
     if (store := links_of(dataset)) is None or store.pairs is None:
         return None
     keys = store.pairs.amin(0) * len(store.x) + store.pairs.amax(0)
-    return RowUnits("links", keys.numpy()) if len(keys.unique()) < len(keys) else None
+    return RowUnits("links", keys.numpy()) if len(torch.unique(keys)) < len(keys) else None
 
 
 def with_negatives(dataset: Dataset, count: int, seed: int) -> Dataset:

@@ -35,7 +35,7 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def run(name: str, *options: str, source: str = "{seat}.csv") -> int:
     dealing = 'partition.scheme = "own"' if "{" in source else 'partition.scheme = "natural"\ndata.group = "site"'
     data = f'data.source = "{source}"\ndata.person = "who"\ndata.task = "regression"\ndata.standardise = false'
-    rounds = "" if name == "glm" else "course.rounds = 2"
+    rounds = "" if name in ("glm", "cox") else "course.rounds = 2"
     Path("course.toml").write_text(f'course.name = "{name}"\n{rounds}\ntopology.n = 4\n{data}\n{dealing}\n')
     return main(["simulate", "course.toml", "--run", "r", "--compare-alone", "never", *options])
 
@@ -91,6 +91,18 @@ def test_the_sites_have_the_errors_of_least_squares(capsys: pytest.CaptureFixtur
     half = 4.302653 * np.std(errors, ddof=1) * np.sqrt(1 / 3 + 1 / 2)  # Student's t with 2 degrees of freedom
     assert found["interval"] == pytest.approx([np.mean(errors) - half, np.mean(errors) + half], rel=1e-5)
     assert f"cross-validation: {found['lines'][0]}" in capsys.readouterr().out
+
+
+def test_cox_ranks_the_rows_of_each_fold() -> None:
+    for seat in (1, 2, 3):  # the time falls with the dose, up to some noise
+        frame = pl.read_csv(f"{seat}.csv")
+        frame.with_columns(days=(-pl.col("label")).exp(), label=pl.int_range(len(frame)) % 4 > 0).write_csv(
+            f"{seat}.csv"
+        )
+    assert run("cox", "--folds", "3", "--data.time", "days", "--data.task", "classification") == 0
+    found = report()["cross_validation"]
+    assert found["by"] == "concordance"
+    assert found["mean"] == pytest.approx(0.5 + np.arctan(2) / np.pi, abs=0.04)  # from Kendall's tau of two normals
 
 
 def test_an_interruption_keeps_the_run(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -74,7 +74,7 @@ class PublicColumns:
         require(name in own, f"data.{setting} lacks {name!r}, which a course with noise must list; {_INIT}")
         values = list(self.data.categories[own[name]]) if has_categories else None
         require(values != [], f"data.categories.{name} is empty; list its values, or remove it")
-        return Feature(name=name, values=values)
+        return Feature(name=name, values=values, date=not has_categories and bool(matches([name], self.data.calendar)))
 
     def _label(self) -> Feature | None:
         if self.label != "classes":

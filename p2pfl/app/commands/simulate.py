@@ -177,12 +177,7 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
     start = _start(options, where)
     check_config(options.config, checkpoints=start.standing.every > 0)
     setup = prepare(options.config)
-    modelless = f"--keep-every is set, but {setup.algorithm.name} has no weights to keep; leave it out"
-    require(setup.algorithm.has_model or not options.keep_every, modelless)
-    if options.folds or options.leave_site_out:
-        check_folds(setup, options.folds)
-    # Check the availability trace now, because the next step deletes files of an earlier run with this name.
-    Availability(options.config.availability, options.config.seed, setup.topology.n)
+    _check(options, setup)
     display = Display(as_json=options.json, total=options.config.course.rounds, verbose=options.verbose)
     losses, missing = LossHistory(), MissingLines(display.line)
     with (
@@ -234,6 +229,15 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
     if (privacy := setup.report()) is not None:
         display.line(str(privacy))
     return _exit_code(display, outcome, folder)
+
+
+def _check(options: SimulateOptions[Any], setup: Setup) -> None:
+    """Raise ConfigError for what cannot work, before the files of an earlier run with this name are deleted."""
+    modelless = f"--keep-every is set, but {setup.algorithm.name} has no weights to keep; leave it out"
+    require(setup.algorithm.has_model or not options.keep_every, modelless)
+    if options.folds or options.leave_site_out:
+        check_folds(setup, options.folds)
+    Availability(options.config.availability, options.config.seed, setup.topology.n)
 
 
 @contextmanager

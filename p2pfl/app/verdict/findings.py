@@ -53,7 +53,7 @@ class SiteGain:
         """Compare two models on the same rows. A difference that the verdict's interval has room for is no lead."""
         by = "accuracy" if quality.by == "auc" and len(np.unique(ours.targets)) < 2 else quality.by
         values, lead = (ours.value(by), alone.value(by)), lead_of(ours, alone, by)
-        if quality.interval is not None and ours.finite and alone.finite:
+        if quality.interval is not None and quality.by in quality.metrics and ours.finite and alone.finite:
             shifted = quality.metrics[quality.by] + values[1] - values[0]
             lead *= by == quality.by and not quality.interval[0] <= shifted <= quality.interval[1]
         return cls(seat, by, *values, lead, len(ours.targets), own_rows)

@@ -330,6 +330,7 @@ class Judge:
         reference = quality if pooled is None else replace(quality, metrics={quality.by: pooled})
         units = len(np.unique(found.clusters)) if isinstance(found := self.predictions, Predictions) else 0
         few = quality.rows < FEW_ROWS or (0 < units < FEW_ROWS and bool(split_of(config.data)))
+        by_rows = quality.chance * math.sqrt(units / len(self.person_keys) if units else 1)  # if rows were independent
         causes = (
             (quality.guessing[quality.by] == (quality.by == "accuracy"), "all held-out rows have the same label"),
             (config.attack.name, "the course has attackers; try a rule of course.robust"),
@@ -341,7 +342,7 @@ class Judge:
                 "the rows can be learned, but not yet together; raise course.rounds, or train less in each round",
             ),
             (
-                on_training is not None and on_training.lead > max(on_training.chance, 2 * quality.chance),
+                on_training is not None and on_training.lead > max(on_training.chance, 2 * by_rows),
                 "it has only memorised its training rows; the features may say little about the label",
             ),
         )
@@ -360,7 +361,8 @@ class Judge:
             return None, False
         rows = replace(rows, indices=rows.indices[:: 1 + len(rows) // max(1, sample)])
         before, after = (evaluate(each, model, rows).loss for each in (model.initial, params))
-        return quality_of(predictions_of(params, model, rows)), not after <= before + abs(before) / 2
+        found = replace(predictions_of(params, model, rows), units=None)  # the question is how well it knows these
+        return quality_of(found), not after <= before + abs(before) / 2
 
 
 def _is_same(one: Shard, other: Shard) -> bool:

@@ -143,6 +143,16 @@ def test_the_verdict_names_its_split_and_counts_persons(tmp_path):
     assert np.ptp(often["quality"]["interval"]) > 0.7 * np.ptp(once["quality"]["interval"])
 
 
+def test_a_model_that_knows_its_persons_but_no_new_ones_has_memorised_them(tmp_path):
+    rng = np.random.default_rng(0)
+    columns = {f"x{at}": rng.normal(size=30) for at in range(40)} | {"who": range(30), "score": rng.normal(size=30)}
+    lines = [",".join(map(str, row)) for row in zip(*columns.values(), strict=True)]
+    (tmp_path / "a.csv").write_text("\n".join([",".join(columns), *lines * 30]))
+    data = {"source": str(tmp_path / "a.csv"), "label": "score", "task": "regression", "person": "who"}
+    verdict, _, _ = judged(None, "never", data=data, partition={"scheme": "iid"}, train={"lr": 0.05, "steps": 20})
+    assert "memorised" in verdict["cause"]
+
+
 def test_a_site_does_not_gain_over_a_model_that_has_diverged():
     comparison = findings.Comparison((findings.SiteGain(2, "rmse", 4.4, np.nan, 1, 100, False),), np.nan)
     quality = Quality(100, "rmse", {"rmse": 4.4}, {"rmse": 5.0})

@@ -92,7 +92,8 @@ class Quality:
         square = self.confusion is None or [*map(len, self.confusion)] == [classes] * classes
         points = self.calibration or ()
         groups = all(0 <= said <= 1 and 0 <= seen <= 1 and 0 < rows <= self.rows for said, seen, rows in points)
-        return known and rare and square and groups and self.rows > 0 and all(map(math.isfinite, values))
+        counts = all(0 <= count <= self.rows for row in self.confusion or () for count in row)
+        return known and rare and square and groups and counts and self.rows > 0 and all(map(math.isfinite, values))
 
 
 def _has_small(counts: Iterable[float], least: float) -> bool:
@@ -188,7 +189,7 @@ def quality_from(
             elif metric.totals in known:
                 values[name] = metric.value(known[metric.totals])
     values = {name: value for name, value in values.items() if math.isfinite(value)}
-    if quality.by not in values:
+    if not values.keys() >= quality.guessing.keys():
         return replace(quality, metrics={})
     quality = replace(quality, metrics={name: values[name] for name in quality.guessing} | quality.metrics | values)
     trials = trials_of(quality.by, known[METRICS[quality.by].totals], rows)

@@ -150,7 +150,14 @@ async def test_a_site_refuses_other_sums_than_that_of_its_course(tmp_path, asker
 
 
 @pytest.mark.parametrize(
-    "quality", [Quality(9, "auc", {"click here": 1.0}, {"auc": 0.5}), Quality(9, "auc", {}, {"auc": 0.5}, rare=2)]
+    "quality",
+    [
+        Quality(9, "auc", {"click here": 1.0}, {"auc": 0.5}),
+        Quality(9, "auc", {}, {"auc": 0.5}, rare=2),
+        Quality(9, "auc", {}, {"auc": 0.5}, confusion=[[9]]),
+        Quality(9, "auc", {}, {"auc": 0.5}, confusion=[[10, -1], [0, 0]]),
+        Quality(9, "auc", {}, {"auc": 0.5}, calibration=[(0.5, 1e308, 9)]),
+    ],
 )
 async def test_malformed_metrics_are_refused(tmp_path, quality):
     async with hosts(tmp_path) as found:

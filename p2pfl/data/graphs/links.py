@@ -126,11 +126,11 @@ def links_of(dataset: Dataset) -> LinkedStore | None:
 
 
 def equal_links(dataset: Dataset) -> RowUnits | None:
-    """The links by their two nodes, in either direction; None unless some links have the same two."""
+    """The links by their two nodes, in either direction; None unless some, but not all, have the same two."""
     if (store := links_of(dataset)) is None or store.pairs is None:
         return None
     keys = store.pairs.amin(0) * len(store.x) + store.pairs.amax(0)
-    return RowUnits("links", keys.numpy()) if len(torch.unique(keys)) < len(keys) else None
+    return RowUnits("links", keys.numpy()) if 1 < len(torch.unique(keys)) < len(keys) else None
 
 
 def with_negatives(dataset: Dataset, count: int, seed: int) -> Dataset:

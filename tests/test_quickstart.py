@@ -91,8 +91,8 @@ def commands(number: int) -> list[str]:
 
 
 def alike(line: str) -> str:
-    """A pattern for a line of output on the page. Words with digits differ from run to run."""
-    return r"\s+".join(r"\S+" if re.search(r"\d", word) else re.escape(word) for word in line.split())
+    """A pattern for a line of output on the page. Only hashes and names of folders may differ."""
+    return r"\s+".join(r"\S+" if re.search(r"\d.{12}", word) else re.escape(word) for word in line.split())
 
 
 @pytest.mark.sockets

@@ -210,12 +210,12 @@ def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
         moves |= {sources[f"{mine}={value}"]: targets[f"{name}={theirs}"] for value, theirs in known}
         if other := [value for value, place in places.items() if place < 0]:
             notes.append(f"column {name!r} has {listed(other)}, which counts as other")
-            rows = [int((dataset.x[:, sources[f"{mine}={each}"]] > 0).sum()) for each in other]
+            counts = [int((dataset.x[:, sources[f"{mine}={each}"]] > 0).sum()) for each in other]
             most = f'in {dataset.name}, most values of column {name!r} would count as "other", as they are rare'
             mend = "list those that should be features in data.categories, or the column in data.drop"
-            rare = [count for count in rows if count < _OFTEN]  # a site that joins late may have new, common values
+            rare = [count for count in counts if count < _OFTEN]  # a late site may have new, common values
             require(not is_mostly_other(rare, len(dataset.x)), f"{most}; {mend}")
-            changes.append(as_other(name, sum(rows)))
+            changes.append(as_other(name, sum(counts)))
     order, places_ = torch.tensor(list(moves), dtype=torch.int64), torch.tensor(list(moves.values()), dtype=torch.int64)
 
     def moved(x: Tensor) -> Tensor:

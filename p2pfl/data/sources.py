@@ -160,8 +160,8 @@ def _by_place(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
     require(numbered, f"{_APART} one rating can renumber all users and items; list both in data.categories")
     places, source = torch.arange(len(dataset.y)), replace(dataset, groups=None, persons=None, row_units=None)
     if dataset.origin is not None:
-        places, records, train = dataset.origin
-        source = replace(source, train_indices=torch.arange(train), test_indices=torch.arange(train, records))
+        places, records, cut = dataset.origin
+        source = replace(source, train_indices=torch.arange(cut), test_indices=torch.arange(cut, records))
     if dataset.persons is not None:
         _, firsts, persons = np.unique(dataset.persons.numpy(), return_index=True, return_inverse=True)
         places = places[firsts[persons]].where(torch.isin(places, source.train_indices), places)

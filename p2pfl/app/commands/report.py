@@ -15,7 +15,6 @@ import orjson
 from rich.console import Console
 from rich.table import Table
 
-from p2pfl.app.report.document import report_document
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
 from p2pfl.app.runs.summaries import Result, Summary, check_metric, common_metric, read_all, summarise
 from p2pfl.app.runs.verdict_lines import as_block, print_verdict
@@ -72,7 +71,7 @@ def _describe(options: argparse.Namespace, results: list[Result]) -> None:
         raise ConfigError(f"a run of {result.course} has no metrics by round to compare with others; name it alone")
     require(options.csv is None, f"--csv writes metrics by round, but {result.course} has none; use --json or --html")
     if options.html is not None:
-        _write("--html", options.html, report_document(result))
+        _write("--html", options.html, _document(result))
     if options.json:
         sys.stdout.write(json_line(orjson.dumps(figures[method_of(figures)])))
     elif str(options.html) != "-":
@@ -90,7 +89,7 @@ def _tell(options: argparse.Namespace, results: list[Result], summaries: list[Su
             sys.stderr.write(f"note: {result.torn} lines of {file} cannot be read\n")
     if options.html is not None:
         title, is_alone = f"{goal.by} of {len(results)} runs", len(results) == 1
-        html = report_document(results[0]) if is_alone else page(title, columns, rows, results, goal)
+        html = _document(results[0]) if is_alone else page(title, columns, rows, results, goal)
         _write("--html", options.html, html)
     if options.csv is not None:
         _write("--csv", options.csv, _csv(summaries))
@@ -106,6 +105,12 @@ def _tell(options: argparse.Namespace, results: list[Result], summaries: list[Su
         for run, found in _over_nodes(results).items():
             console.print(f"run {one_line(run)}, spread over those of its nodes that you gave:", markup=False)
             console.print(spread_table(found))
+
+
+def _document(result: Result) -> str:
+    from p2pfl.app.report.document import report_document  # noqa: PLC0415 - loads numpy
+
+    return report_document(result)
 
 
 def _fitting(console: Console, title: str, columns: list[str], rows: list[list[str]]) -> Table:

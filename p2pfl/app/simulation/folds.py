@@ -56,7 +56,7 @@ def check_folds(setup: Setup, folds: int) -> None:
     units = sum(each.units for each in (setup.tables or setup.shards).values())
     require(folds <= units, f"--folds is {folds}, but only {units:,} persons or rows are trained on; lower it")
     if not folds:
-        personal = entry_of(config.course.name).kind == "personal" or getattr(config.course, "private", ())
+        personal = entry_of(config.course.name).kind == "personal" or bool(getattr(config.course, "private", None))
         require(not personal, f"{option} needs a common model, but each site has its own here; use --folds")
         numbered = config.nodes or config.attack.name or config.metrics.groups or config.topology.file
         require(not numbered, f"{option} changes the seats, but the course names some by their numbers; use --folds")
@@ -133,7 +133,7 @@ def _units(rows: _Rows, model: TableModel | None) -> RowUnits:
     """The units of the rows of all sites, one site after the other."""
     if model is None:
         parts = [shard.row_units for shard in rows.values()]
-        kind = next((each.kind for each in parts if each.kind != "rows"), "rows")
+        kind = max(parts, key=lambda each: each.kind != "rows").kind
         keys = np.concatenate([each.keys if kind == "times" else each.clusters for each in parts])
         single = np.repeat([each.kind == "rows" for each in parts], [len(each.keys) for each in parts])
         return RowUnits(kind, np.where(single, np.arange(len(keys)), keys))

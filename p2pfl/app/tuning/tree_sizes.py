@@ -15,7 +15,6 @@ from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.learn.columns.measuring import label_predictions
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.columns.tree_model import TreeEnsemble
-from p2pfl.rounds.sums.engine import TableNode
 from p2pfl.rounds.sums.method import run_alone
 
 __all__ = ["TREE_SIZES", "smallest_trees"]
@@ -55,6 +54,8 @@ def smallest_trees(setup: Setup, trying: Callable[[int, int], None]) -> tuple[in
 
 def _scores(setup: Setup, training: SiteTable, held: SiteTable) -> Numbers:
     """The part of each held-out row in the metric; see `Predictions.by_row`. It is 0 where the metric has no value."""
+    from p2pfl.rounds.sums.engine import TableNode  # noqa: PLC0415 - loads the node
+
     method = next(role.method for role in setup.roles(min(setup.tables), Inline()) if isinstance(role, TableNode))
     model = msgspec.json.decode(run_alone(method, [training]), type=TreeEnsemble)
     labels, found = model.design.labels(held), np.zeros(len(held))

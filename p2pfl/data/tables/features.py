@@ -390,7 +390,7 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> tuple[dict[str, Column],
     left_out = set(spec.drop) - {person, spec.timeline or None}
     kept = [name for name in grid.columns if (name in used if spec.text_column else name not in left_out)]
     columns = {name: _column(path, name, grid, spec) for name in kept}
-    why = ("the course does not use it", "data.drop")
+    why = ("the course says so", "data.drop")
     why = ("the model takes one column", "data.text" if spec.text else "data.smiles") if spec.text_column else why
     changes = [*without(grid, [name for name in grid.columns if name not in columns], *why).changes]
     changes += (column.missing_texts() for column in columns.values())

@@ -76,15 +76,15 @@ async def test_bad_data_leave_the_former_ones_with_one_warning(tmp_path, spoil):
             spoil(tmp_path / "hub.csv")
             assert await trained_rows(learner) == 80
         assert [line.split()[0] for line in lines] == ["WARNING:"]
-        patients(tmp_path / "hub.csv", 200)
+        patients(tmp_path / "hub.csv", 200, pressure=[str(100 + row / 2) for row in range(200)])  # no equal rows
         assert await trained_rows(learner) == 160
 
 
 async def test_a_file_is_not_read_while_it_grows(tmp_path):
     async with site(tmp_path) as (learner, lines):
-        for _ in range(10):
+        for row in range(10):
             with Path(tmp_path / "hub.csv").open("a") as file:  # noqa: ASYNC230 - a small file
-                file.write("55,120,ill\n")
+                file.write(f"55,120.{row + 1}1,ill\n")
             await asyncio.sleep(3)
         assert not lines
         assert (await trained_rows(learner), len(lines)) == (88, 1)
@@ -101,7 +101,7 @@ async def test_a_program_gives_new_examples_from_memory():
     x, y = examples()
     setup = prepare(course(course={"endless": True}, data={"subsample": 1.0}, topology={"n": 3}), 1, data=(x, y))
     learner = setup.learner(1, Inline())
-    setup.renew(1, (np.tile(x, (2, 1)), np.tile(y, 2)))
+    setup.renew(1, (np.vstack([x, -x]), np.tile(y, 2)))
     assert await trained_rows(learner) == 40
     with pytest.raises(ConfigError):
         setup.renew(1, (np.tile(x, 2), y))

@@ -161,7 +161,8 @@ def take_counts(state: KnownTotals, total: Total, by: str = "", *, max_pairs: in
         state.changes.append(DataChange("rows_dropped", by, None, reason, "course.by"))
     members += [rest] * asked.rest
     if not members:
-        raise CourseError(f"all sites together have fewer than {least} rows; lower min_rows")
+        unit = "persons" if OF_PERSONS in total.counts else "rows"
+        raise CourseError(f"all sites together have fewer than {least} {unit}; lower min_rows")
     state.rows = [sum(rows[group] for group in groups) for groups in members]
     kept = [group for groups in members for group in groups]
     for column, totals in zip(asked.columns, state.totals, strict=True):

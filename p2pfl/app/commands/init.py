@@ -361,7 +361,7 @@ def _of_table(path: Path, given: Mapping[str, Any], options: argparse.Namespace)
     label = given.get("label", "") or ("" if labelled else None)
     binary, features = bool(least) and algorithm == "glm", algorithm not in ("kaplan-meier", "statistics")
     found = survey(path, spec, label=label, min_rows=least, binary=binary, features=features)
-    decisions = [Decision(f"data.{each.field}", each.value, each.reason) for each in found]
+    decisions = [each if "." in each.field else replace(each, field=f"data.{each.field}") for each in found]
     text = next((each.value for each in found if each.field == "text"), "")
     if text and (of_tables or least):
         whose = algorithm if of_tables else "a course of --epsilon"

@@ -147,9 +147,9 @@ class _Report:
         rows += (_dropped(each, " at all sites") for each in agreed if each.kind == "rows_dropped")
         rows += [["Used at all sites together", f"{design.rows:,}"]] if design is not None else []
         if (quality := quality_in(self.result)) is not None and not self._verdict.get("on_training_rows"):
-            rows.append(
-                [f"Held out to measure the model, {self._verdict.get('scope')}".strip(", "), f"{quality.rows:,}"]
-            )
+            scope = f"Held out to measure the model, {self._verdict.get('scope')}".strip(", ")
+            rows.append([scope, f"{quality.rows:,}"])
+            rows += [["Left for training", f"{design.rows - quality.rows:,}"]] if design is not None else []
         yield grid(["", "rows"], rows) if rows else paragraph("This run has no record of its rows.")
         yield bullets(as_sentence(str(each)) for each in (*own, *agreed) if each.kind != "rows_dropped")
 

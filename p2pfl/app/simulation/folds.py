@@ -41,6 +41,7 @@ from p2pfl.sim.report import Round
 
 __all__ = ["check_folds", "cross_validation"]
 
+_TOO_SMALL = "it has fewer persons or rows than course.min_rows; use fewer folds"
 _Rows = Mapping[int, Any]
 """The `Shard` or the `SiteTable` of each seat."""
 
@@ -80,12 +81,13 @@ def cross_validation(
     for name, trained, measured_on in _folds(rows, units, folds, setup.config):
         held = {seat: each for seat, each in measured_on.items() if len(each)}
         try:
-            require(bool(held) and all(map(len, trained.values())), "a site has too few rows for this fold")
+            known = {seat: each for seat, each in trained.items() if len(each)}  # a site may begin in a later period
+            require(bool(held and known), "no site has rows for it, or before it; use fewer folds")
             least = 0 if table_model is None else table_model.design.min_rows
-            require(sum(each.units for each in held.values()) >= least, "it is smaller than course.min_rows")
-            course = _with_rows(setup, trained)
+            require(sum(each.units for each in held.values()) >= least, _TOO_SMALL)
+            course = _with_rows(setup, known)
             outcome = simulate(course, compute, partial(step, name))
-            outcome = outcome if folds else replace(outcome, own={})  # these seats are others
+            outcome = outcome if known.keys() == rows.keys() else replace(outcome, own={})  # these seats are others
             value, reason = _measured(course, outcome, held, by, table_model), "its rows or predictions give no value"
         except P2pflError as error:
             value, reason = math.nan, str(error)
@@ -177,8 +179,8 @@ def _with_rows(setup: Setup, rows: _Rows) -> Setup:
         config = replace(config, course=replace(config.course, privacy="plain"))
     if hasattr(config.course, "holdout") and not getattr(config.course, "patience", 0):
         config = replace(config, course=replace(config.course, holdout=0.0))
-    if len(rows) < len(setup.tables or setup.shards):
-        config = replace(config, topology=replace(config.topology, n=topology.n - 1))
+    if fewer := len(setup.tables or setup.shards) - len(rows):
+        config = replace(config, topology=replace(config.topology, n=topology.n - fewer))
         check_config(config)
         topology = build_topology(config.topology, setup.algorithm)
     seated = dict(zip(training_seats(config, topology.union), rows.values(), strict=True))

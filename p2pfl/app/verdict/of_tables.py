@@ -109,6 +109,8 @@ class _TableJudge:
             return "all measured rows have the same label"
         if quality.lead > 0 and quality.rows < FEW_ROWS:
             return f"there are too few rows to tell; bring more rows{self._more_held_out}"
+        if self.model.design.by_person:
+            return "there may be too few persons to learn from or to tell; bring more, or try glm"
         return "the columns may say little about the label; check data.label, and look at them with statistics"
 
     def _compared(self, quality: Quality) -> tuple[Comparison, list[str]]:

@@ -72,7 +72,7 @@ def survey(
     reading = replace(spec, label=label, drop=(*spec.drop, *unreadable), missing="fill", task="classification")
     columns = read_columns(path, reading, grid=grid)
     decisions += _task(columns.pop(label), spec, 2 if binary else _CLASSES) if label else ()
-    decisions += _labelled_classes(grid, label) if label and not (spec.labels or min_rows) else ()
+    decisions += _labelled_classes(grid, label, lists=not min_rows) if label and not spec.labels else ()
     if spec.text:
         return decisions
     timed = list(time_settings(columns, spec, persons=bool(person), noisy=bool(min_rows)))
@@ -103,11 +103,12 @@ def survey(
     return [*decisions, *timed, *_of_columns(spec, dropped, codes, gaps, kept), _missing(kept)]
 
 
-def _labelled_classes(grid: Grid, label: str) -> Iterator[Decision]:
-    """The two classes of a file with value labels, in the order of their codes."""
+def _labelled_classes(grid: Grid, label: str, *, lists: bool) -> Iterator[Decision]:
+    """The two classes of a file with value labels in the order of their codes, and the later one as the event."""
     kind = grid.columns[matches([label], grid.columns).get(label, label)].dtype
     if isinstance(kind, pl.Enum) and len(classes := kind.categories.to_list()) == 2 and classes != sorted(classes):
-        yield Decision("labels", classes, "The classes in the order of their codes in the file.")
+        yield from [Decision("labels", classes, "The classes in the order of their codes in the file.")] * lists
+        yield Decision("course.event", classes[1], "The class with the higher code in the file.")
 
 
 def _is_rare(column: Column, persons: pl.Series) -> bool:

@@ -18,6 +18,7 @@ _FIRST = 200  # rows that are checked first, before all others
 _CLOSE = 2.0**-15  # as a share of a number's size: 32-bit floats have only some 256 steps for it
 _ID = re.compile(r"(?i:(.*[\W_])?(id|ids|index|nr|unnamed: \d+))|.*[a-z]I[Dd]")  # id, patient_id, PassengerId
 _DAY = re.compile(r"(?i)date|datum|fecha|day$")
+_PERIOD = re.compile(r"(?i)year|month|week|day|hour|time|period")
 _SERIALS = (10_000, 60_000)  # the years 1927 to 2064, as spreadsheets count days
 _QUANTITY = re.compile(r"[<>≤≥~±$€£¥(]*\s*[+-]?\d")
 
@@ -27,6 +28,8 @@ def number_notes(name: str, cells: pl.Series, values: Floats) -> Iterator[str]:
     whole = not (values[:_FIRST] % 1).any()
     if whole and len(values) >= _MANY and _numbers_rows(name, values):
         yield f"column {name!r} has a different number in each row, like an id; if it is one, list it in data.drop"
+    if whole and not _PERIOD.search(name) and _numbers_blocks(values):
+        yield f"column {name!r} numbers blocks of rows; if each is one person or animal, name it in data.person"
     if whole and (codes := cells.str.contains(r"^0\d+$")).any():
         code = cells.filter(codes)[0]
         yield f"column {name!r} has {code!r}, read as a number; if these are codes, list them in data.categories"
@@ -72,6 +75,14 @@ def _numbers_rows(name: str, values: Floats) -> bool:
     if (np.diff(values[:_FIRST]) == 1).all() and (np.diff(values) == 1).all():
         return True
     return _ID.fullmatch(name) is not None and len(np.unique(values)) == len(values)
+
+
+def _numbers_blocks(values: Floats) -> bool:
+    """Whether each of many numbers fills one run of rows, and most runs are equally long, as those of visits are."""
+    starts = np.flatnonzero(np.diff(values, prepend=np.nan))
+    if not _MANY <= len(starts) <= len(values) / 3 or len(np.unique(values[starts])) < len(starts):
+        return False
+    return bool(np.bincount(np.diff(starts, append=len(values))).max() > len(starts) / 2)
 
 
 def _stands_apart(values: Floats, odd: float) -> int:

@@ -152,7 +152,8 @@ class TreeEnsemble(TableModel, kw_only=True):
         if kept < self.grown:
             notes.append(f"{self.grown - kept:,} more were grown, but did not lower the loss on held-out rows")
         if not (self.drawn or any(shares.values())):
-            notes.append("no tree has a split, so all rows get one prediction; add rows, or lower course.min_rows")
+            more = "persons" if design.by_person else "rows"
+            notes.append(f"no tree has a split, so all rows get one prediction; add {more}, or lower course.min_rows")
         rows = [[name, f"{100 * share:.1f} %"] for name, share in shares.items() if not self.drawn]
         return ShownResult(
             f"{trees}{each}, from {design.rows:,} rows of {design.site_count} site{'s' * (design.site_count != 1)}",

@@ -58,6 +58,11 @@ def test_init_keeps_the_order_of_two_codes(tmp_path: Path) -> None:
     assert load_config(tmp_path / "course.toml").data.labels == ("well", "ill")
 
 
+def test_the_event_is_the_class_with_the_higher_code(tmp_path: Path) -> None:
+    assert main(["init", str(tmp_path), "--data", str(write(tmp_path / "t.sav", 20)), "--algorithm", "glm"]) == 0
+    assert load_config(tmp_path / "course.toml").course.event == "ill"
+
+
 def test_a_damaged_file_and_a_missing_package_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write(tmp_path / "t.sav")
     path.write_bytes(path.read_bytes()[:200])

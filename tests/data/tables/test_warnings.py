@@ -63,3 +63,10 @@ def test_quantities_among_names_are_told(values: list[str]) -> None:
 
 def test_names_raise_none() -> None:
     assert not list(category_notes("town", ["Basel", "Bern", "7th district"]))
+
+
+def test_blocks_of_visits_are_told_and_a_sorted_column_is_not() -> None:
+    blocks = [number for number in range(1, 21) for _ in range(12 - number // 19)]
+    ages = sorted(np.random.default_rng(0).normal(50, 10, 400).round())
+    assert ["data.person" in note for note in notes(blocks, "Chick")] == [True]
+    assert notes(ages) == notes(blocks, "week") == []

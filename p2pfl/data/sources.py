@@ -119,7 +119,8 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
 def _with_parts(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
     """Choose the rows for training and for testing."""
     draws = spec.train_per_class or len(dataset.test_indices) == 0
-    if draws and dataset.row_units is None and dataset.persons is None and not spec.is_apart:  # no row moves another
+    singly = spec.former_split or spec.is_apart  # under DP-SGD, no row may move another
+    if draws and dataset.row_units is None and dataset.persons is None and not singly:
         dataset = replace(dataset, row_units=equal_links(dataset) or equal_rows(dataset))
     if spec.train_per_class:
         dataset = _per_class(dataset, spec.train_per_class, seed)

@@ -209,6 +209,9 @@ class DataSpec:
     calendar: tuple[str, ...] = field(default=(), repr=False)
     """Tables: columns of dates that also give their weekday and their month, as the categories `weekday of NAME` and
     `season of NAME`. New rows need only the date."""
+    former_split: bool = field(default=False, repr=False)
+    """Hold out equal rows, and the two directions of a link, one by one. Runs of releases before 0.4.0 have it, so that
+    they resume with their split. It holds only on this host."""
 
     def __post_init__(self) -> None:
         require(bool(self.source), "data.source is empty; name a data set or a path")

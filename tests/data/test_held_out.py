@@ -12,6 +12,8 @@ import polars as pl
 import pytest
 import torch
 
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.config import course_hash, from_mapping
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.graphs.links import links_of
 from p2pfl.data.held_out import RowUnits, held_out
@@ -144,3 +146,16 @@ def test_the_calendar_agrees_with_python(tmp_path: Path) -> None:
 def test_a_mistake_names_its_setting(tmp_path: Path, settings: dict[str, Any], field: str) -> None:
     with pytest.raises(ConfigError, match=field):
         loaded(tmp_path, series(), **settings)
+
+
+def test_a_former_split_parts_equal_rows_and_is_no_part_of_the_course(tmp_path) -> None:
+    rows = np.random.default_rng(0).normal(size=(100, 2)).repeat(3, axis=0)
+    (file := tmp_path / "t.csv").write_text("a,b,label\n" + "".join(f"{a},{b},{int(a > b)}\n" for a, b in rows))
+    now, former = (
+        from_mapping({"course": {"name": "fedavg"}, "data": {"source": str(file), "former_split": each}})
+        for each in (False, True)
+    )
+    parted = []
+    for dataset in (prepare(config).dataset for config in (now, former)):
+        parted.append(bool({*(dataset.train_indices // 3).tolist()} & {*(dataset.test_indices // 3).tolist()}))
+    assert parted == [False, True] and course_hash(now) == course_hash(former)

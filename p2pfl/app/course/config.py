@@ -17,7 +17,7 @@ import msgspec
 import tyro
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, FLOWER, entry_of
-from p2pfl.app.course.identity import agreed_hash, as_released, is_local_source, own_table
+from p2pfl.app.course.identity import agreed_hash, as_released, has_former_split, is_local_source, own_table
 from p2pfl.app.course.references import (
     advice_for_programs,
     references,
@@ -262,6 +262,8 @@ def _read(path: Path) -> dict[str, Any]:
         content = path.read_bytes()
         if path.suffix == ".json":
             tables = _with_former_dates(path, msgspec.json.decode(content, type=dict[str, Any]))
+            if path.name == "course.json" and has_former_split(tables):
+                tables["data"]["former_split"] = True
             return as_released(tables) if path.name == "course.json" else tables
         return tomllib.loads(decode_text(content))
     except FileNotFoundError:

@@ -19,8 +19,8 @@ from p2pfl.rounds.endless import ENDLESS
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
 
 __all__ = [
-    "ADDED", "FORMER", "agreed_hash", "as_released", "check_names", "chooses_bounds", "differences", "is_local_source",
-    "own_table", "portable", "short_name",
+    "ADDED", "FORMER", "agreed_hash", "as_released", "check_names", "chooses_bounds", "differences",
+    "has_former_split", "is_local_source", "own_table", "portable", "short_name",
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
@@ -46,6 +46,7 @@ ADDED: Mapping[str, Any] = {
         "timeline": "",
         "test_from": "",
         "calendar": (),
+        "former_split": False,
     },
     "DefendedSettings": {"robust": _NO_RULE},
     "dpsgd": {"personal": "none", "personal_epochs": 0, "pull": 0.1, "secagg": {"packed": False}},
@@ -102,7 +103,7 @@ _NAME = re.compile(r"[a-z0-9-]{1,64}", re.ASCII)
 
 def portable(course: Mapping[str, Any]) -> dict[str, Any]:
     """A course, given as nested tables, without the newer settings that it does not use. This is sent and hashed."""
-    kept = _without(course, ADDED)
+    kept = _without(_without(course, ADDED), {"data": {"former_split": True}})
     if isinstance(kept.get("course"), Mapping) and (name := kept["course"].get("name")) in CATALOGUE:
         for owner in (*entry_of(name).bases, name):
             kept["course"] = _without(kept["course"], ADDED.get(owner, {}))
@@ -130,6 +131,12 @@ def as_released(course: dict[str, Any]) -> dict[str, Any]:
     """A stored or received course. If it lacks `data.prepare`, its run prepares the data as earlier releases did."""
     data = course.get("data")
     return {**course, "data": {"prepare": "alone", **data}} if isinstance(data, dict) else course
+
+
+def has_former_split(stored: Mapping[str, Any]) -> bool:
+    """Whether the course.json of a run is from before equal rows were held out together, or keeps that split."""
+    data = stored.get("data")
+    return isinstance(data, dict) and "hops" in data and bool(data.get("former_split", True))
 
 
 def own_table(table: Mapping[str, Any], settings: Any) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import Any
 from p2pfl.app.course.bare import check_own_model
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import Config, from_mapping, seat_tables, to_mapping, with_host_trains
-from p2pfl.app.course.identity import differences
+from p2pfl.app.course.identity import differences, has_former_split
 from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
 from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
 from p2pfl.app.host.course_text import (
@@ -57,10 +57,12 @@ class Joiner:
         self.opener, self.config, self.data, self._code = opener, opener.config, opener.data, opener.code
         self.node, self.options, self.display = opener.node, opener.options, opener.display
         self.vetting, self.site = opener.vetting, opener.site
+        self._former_split = False  # whether the run that this host resumes has it
 
     async def join(self, course: CourseText) -> Enrolled:
         """Join a peer's course. A new node gets a seat from the hub; a restarted one keeps its seat."""
         before = begun(self.options, self.node.id, course.hash, course.run)
+        self._former_split = before is not None and has_former_split(before.course)
         async with self.vetting.declining(course.registrar, new=before is None, if_linked=is_hubless(course)):
             config = self.own_part(course)
             self._show(config, course)
@@ -88,9 +90,8 @@ class Joiner:
         if (self.options.without_data or self.options.dry_run) and not source and agreed.data.source not in SOURCES:
             source = NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
-        return replace(
-            config, data=replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
-        )
+        data = replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
+        return replace(config, data=replace(data, former_split=self._former_split))
 
     def _show(self, config: Config[Any], course: CourseText) -> None:
         named = replace(

@@ -50,7 +50,7 @@ def with_stored_defaults(
             if (shown := begun if chooses_bounds(to_mapping(config)) else before) != config:
                 changed = differences(to_mapping(shown), to_mapping(config))
                 display.line(f"{path} was begun by an earlier release, whose defaults it keeps: {changed}")
-            return begun
+            return replace(begun, data=replace(begun.data, former_split=stored.data.former_split))
     return config
 
 

@@ -39,7 +39,7 @@ async def test_a_run_that_was_begun_is_gone_on_with_behind_its_last_round(tmp_pa
     assert concluded(options, "me") == found
     with (last := resume_run(QUIET, found)).folder:
         last.folder.report({"seat": 3})
-    assert found.figures == {"seat": 3}
+    assert found.figures["seat"] == 3
     last.folder.end()
     assert begun(options, "me") is None
 

@@ -50,7 +50,7 @@ def test_it_is_whole_and_loads_nothing() -> None:
 
 
 def test_there_is_a_chart_for_each_metric_and_each_axis() -> None:
-    titles = re.findall("<h2>(.*?)</h2>", made("a"))
+    titles = re.findall("<h2>(.*?)</h2>", made("a", "b"))
     assert titles == [
         "accuracy by round", "accuracy by virtual seconds", "accuracy by MB sent", "loss by round",
         "client_accuracy by round", "client_accuracy_std by round",
@@ -59,8 +59,9 @@ def test_there_is_a_chart_for_each_metric_and_each_axis() -> None:
 
 def test_a_run_of_hosts_has_rounds_only() -> None:
     rows: list[dict[str, object]] = [{"round": 1, "participants": 2, "metrics": {"accuracy": 0.5}}]
-    assert re.findall("<h2>(.*?)</h2>", made("a", rows=rows)) == ["accuracy by round"]
+    assert re.findall("<h2>(.*?)</h2>", made("a", "b", rows=rows)) == ["accuracy by round"]
 
 
 def test_names_cannot_break_out() -> None:
-    assert "<b>" not in made("<b>bold</b>") and "&lt;b&gt;bold" in made("<b>bold</b>")
+    html = made("<b>bold</b>", "plain")
+    assert "<b>" not in html and "&lt;b&gt;bold" in html

@@ -217,7 +217,8 @@ def test_what_needs_a_fixed_number_is_refused(tables, field):
 
 
 async def test_the_first_sites_prepare_the_data_and_later_ones_get_the_result(tmp_path):
-    files = [patients(tmp_path / f"{name}.csv", rows) for name, rows in (("hub", 60), ("a", 80), ("late", 200))]
+    sizes = {"hub": 60, "a": 80, "late": 200}  # without equal rows, exactly a fifth is held out
+    files = [patients(tmp_path / f"{name}.csv", n, pressure=[*map(str, range(n))]) for name, n in sizes.items()]
     tables = {"course": {"server_trains": True}, "topology": {"n": 3, "open": True}, "data": {"standardise": True}}
     sites = Sites(tmp_path, course(files[0], **tables))
     async with sites.node("hub") as hub, sites.node("a") as first, sites.node("late") as late:

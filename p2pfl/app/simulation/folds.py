@@ -180,6 +180,8 @@ def _with_rows(setup: Setup, rows: _Rows) -> Setup:
     if hasattr(config.course, "holdout") and not getattr(config.course, "patience", 0):
         config = replace(config, course=replace(config.course, holdout=0.0))
     if fewer := len(setup.tables or setup.shards) - len(rows):
+        if topology.n - fewer == 1 and getattr(config.course, "server_trains", False):  # a course needs two nodes
+            config, fewer = replace(config, course=replace(config.course, server_trains=False)), fewer - 1
         config = replace(config, topology=replace(config.topology, n=topology.n - fewer))
         check_config(config)
         topology = build_topology(config.topology, setup.algorithm)

@@ -131,10 +131,12 @@ def test_what_cannot_work_is_refused_before_the_run(
     assert options[0] in capsys.readouterr().err and not Path("runs").exists()
 
 
-def test_sites_with_successive_periods_have_all_folds() -> None:
+@pytest.mark.parametrize("hub", [(), ("--course.server-trains", "--topology.n", "3")])
+def test_sites_with_successive_periods_have_all_folds(hub: tuple[str, ...]) -> None:
     rng = np.random.default_rng(0)
     for site in range(3):
         day, dose = 100 * site + np.arange(100), rng.normal(size=100)
         pl.DataFrame({"day": day, "dose": dose, "label": 2 * dose + rng.normal(size=100)}).write_csv(f"{site + 1}.csv")
-    assert run("boost", "--data.person", "", "--data.timeline", "day", "--course.rounds", "20", "--folds", "5") == 0
+    files = ("--data.files", "1.csv", "2.csv", "3.csv")
+    assert run("boost", *hub, *files, "--data.person", "", "--data.timeline", "day", "--folds", "5") == 0
     assert [fold["failure"] for fold in report()["cross_validation"]["folds"]] == [""] * 5

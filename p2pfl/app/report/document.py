@@ -131,9 +131,10 @@ class _Report:
         if status.simulated:
             files = [Path(each).name for each in self._setting("data", "files") or ()]
             return f"simulated, from {listed(files, _NAMED) if files else self._source}"
-        known = {each.seat: each for each in (status.coordinator, *status.members) if each is not None}
-        names = [f"{each.name}{' (this site)' * each.own}" for _, each in sorted(known.items())]
-        return listed(names, _NAMED) if names else "not recorded"
+        names = {each.seat: each.name for each in (status.coordinator, *status.members) if each is not None}
+        if names and status.seat is not None:  # among peers, the members are only the others
+            names[status.seat] = f"{status.name or f'seat {status.seat}'} (this site)"
+        return listed([name for _, name in sorted(names.items())], _NAMED) if names else "not recorded"
 
     def flow(self) -> Iterator[str]:
         figures, design = self.result.figures, self._design
@@ -145,11 +146,16 @@ class _Report:
         rows += map(_dropped, (each for each in own if each.kind == "rows_dropped"))
         rows += [["Left after reading", f"{figures['rows_used']:,}"]] if len(rows) > 1 else []
         rows += (_dropped(each, " at all sites") for each in agreed if each.kind == "rows_dropped")
-        rows += [["Used at all sites together", f"{design.rows:,}"]] if design is not None else []
-        if (quality := quality_in(self.result)) is not None and not self._verdict.get("on_training_rows"):
-            scope = f"Held out to measure the model, {self._verdict.get('scope')}".strip(", ")
-            rows.append([scope, f"{quality.rows:,}"])
-            rows += [["Left for training", f"{design.rows - quality.rows:,}"]] if design is not None else []
+        quality, noisy = quality_in(self.result), self._setting("privacy", "mode") != "plain"
+        held = 0 if quality is None or self._verdict.get("on_training_rows") else quality.rows
+        if design is not None and not noisy:
+            rows.append(["Used at all sites together", f"{design.rows:,}"])
+        if held:
+            rows.append([f"Held out to measure the model, {self._verdict.get('scope')}".strip(", "), f"{held:,}"])
+        if design is not None and noisy:  # its count has no held-out rows
+            rows.append(["Learned from at all sites, with noise", f"{design.rows:,}"])
+        elif design is not None and held:
+            rows.append(["Left for training", f"{design.rows - held:,}"])
         yield grid(["", "rows"], rows) if rows else paragraph("This run has no record of its rows.")
         yield bullets(as_sentence(str(each)) for each in (*own, *agreed) if each.kind != "rows_dropped")
 

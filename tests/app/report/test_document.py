@@ -5,13 +5,19 @@ from __future__ import annotations
 import re
 from html import unescape
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import orjson
 import pandas as pd
 import pytest
+from msgspec.structs import replace
 
 from p2pfl.app.commands.main import main
+from p2pfl.app.report.document import report_document
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.status.status import MemberStatus
+from p2pfl.app.status.stored import status_of
 
 LABEL, FILES = "<b>ill", ["north.csv", "south.csv", "west.csv"]
 
@@ -20,7 +26,7 @@ def text_of(html: str) -> str:
     return re.sub(r"\s+", " ", unescape(re.sub(r"(?s)<style>.*?</style>|<[^>]*>", " ", html)))
 
 
-def reported(algorithm: str, *more: str) -> tuple[str, dict]:
+def reported(algorithm: str, *more: str, init: tuple[str, ...] = ("--data.missing", "drop")) -> tuple[str, dict]:
     """The document and report.json of three sites with 1,000 rows each, of which 30 lack the dose."""
     draws = np.random.default_rng(0)
     for file in FILES:
@@ -28,7 +34,7 @@ def reported(algorithm: str, *more: str) -> tuple[str, dict]:
         ill = np.where((age - 60) / 10 + dose + draws.logistic(size=1000) > 0, "yes", "no")
         dose[:30] = np.nan
         pd.DataFrame({"age": age, "dose": dose, LABEL: ill}).to_csv(file, index=False)
-    assert main(["init", "--data", *FILES, "--label", LABEL, "--algorithm", algorithm, "--data.missing", "drop"]) == 0
+    assert main(["init", "--data", *FILES, "--label", LABEL, "--algorithm", algorithm, *init]) == 0
     assert main(["simulate", "course.toml", "--run", "a", "--compare-alone", "never", *more]) == 0
     assert main(["report", "runs/a", "--html"]) == 0
     return Path("report.html").read_text(), orjson.loads(Path("runs/a/report.json").read_bytes())
@@ -63,3 +69,19 @@ def test_a_metric_that_is_not_defined_is_left_out():
     Path("runs/a/report.json").write_bytes(orjson.dumps(report))
     assert main(["report", "runs/a", "--html"]) == 0
     assert "guessing accuracy 0.25 " in text_of(Path("report.html").read_text())
+
+
+def test_with_noise_the_rows_that_are_learned_from_and_those_held_out_add_up():
+    text = text_of(reported("boost", "--course.rounds", "10", init=("--epsilon", "8"))[0])
+    counts = re.search(r"with noise ([\d,]+) Learned from at all sites, with noise ([\d,]+)", text).groups()
+    assert sum(int(each.replace(",", "")) for each in counts) == pytest.approx(3000, abs=100)
+    assert "Left for training" not in text
+
+
+def test_a_peer_lists_itself_among_the_sites():
+    reported("glm")
+    result = Result.read(Path("runs/a"))
+    others = [MemberStatus(seat=seat, name=name) for seat, name in ((0, "Kiel"), (2, "Graz"))]
+    status = replace(status_of(result), simulated=False, seat=1, name="Oslo", coordinator=None, members=others)
+    with patch("p2pfl.app.report.document.status_of", return_value=status):
+        assert "Sites Kiel, Oslo (this site) and Graz" in text_of(report_document(result))

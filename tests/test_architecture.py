@@ -17,7 +17,7 @@ import pytest
 ROOT = Path(__file__).parents[1]
 
 LAYERS = (
-    ("atomic", "errors", "text"),
+    ("atomic", "errors", "renamed", "text"),
     ("wire", "crypto", "topology"),
     ("link", "data"),
     ("node", "learn", "aggregators", "privacy", "compute", "journal"),
@@ -69,7 +69,7 @@ BANNED = {
 }  # fmt: skip
 
 PURE_CALLS = {  # at import, a module may make values; it may not do anything
-    "ContextVar", "Fraction", "MappingProxyType", "Meta", "ParamSpec", "Path", "Struct", "TypeVar", "dataclass",
+    "ContextVar", "Fraction", "MappingProxyType", "Meta", "ParamSpec", "Path", "Struct", "TypeVar", "dataclass", "formerly",
     "dataclass_transform", "dataclasses.dataclass", "dataclasses.field", "datetime.timedelta", "dict", "field",
     "frozenset", "functools.lru_cache", "len", "logging.getLogger", "lru_cache", "max", "min", "np.dtype", "range",
     "re.compile", "struct.Struct", "threading.Lock", "threading.RLock", "time.get_clock_info", "tuple",
@@ -230,7 +230,7 @@ def _refuse_cycles(graph: dict[str, set[str]]) -> None:
 
 
 # They choose among the readers and stores in their subfolders, which use the data set and the specs beside them.
-FRONT_DOORS = {"data.files", "data.in_memory", "data.likeness", "data.sources"}
+FRONT_DOORS = {"data.files", "data.in_memory", "data.expected_schema", "data.sources"}
 # Each keeps a public import path for a module that lives elsewhere.
 FORWARDS = {
     "app.build",

@@ -21,7 +21,7 @@ from p2pfl.algorithms.server.hierarchical import Edge
 from p2pfl.app.client.flower.roles import AppClient
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
-from p2pfl.app.host.inquiry import Inquiry
+from p2pfl.app.host.inquiry import DraftServer
 from p2pfl.app.host.own_code import FirstModelServer
 from p2pfl.app.host.registrar import CourseServer, Registrar
 from p2pfl.app.host.service.duplicate_identity import TwinGuard
@@ -53,8 +53,8 @@ from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
 from p2pfl.rounds.secure.messages import Enlist
 from p2pfl.rounds.secure.neighbourhood import SummingMixer
 from p2pfl.rounds.secure_settings import HOOD, PRIVACY
+from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.duties import Duties
 from p2pfl.rounds.server.numpy_client import ArrayTrainer
 from p2pfl.rounds.sums.engine import TableNode
 from p2pfl.rounds.sums.neighbours import NeighbourSite
@@ -71,7 +71,7 @@ from tests.node.kit import until
 from tests.package_classes import package_classes
 
 OF_EVERY_HOST = (Membership, Relay, Introductions, Probed, TwinGuard, AccessGuard, DiskReports, CourseServer)
-OF_THE_HUB = (Registrar, SourceServer, Inquiry)
+OF_THE_HUB = (Registrar, SourceServer, DraftServer)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
     Reveals.UPDATE,
@@ -180,7 +180,7 @@ def own_code(setup):
     settings = setup.config.course
     layout = ArrayLayout(setup.plain_layout)
     trainer = ArrayTrainer(lambda params: (params, 20, 0.5), layout, score=lambda weights: (0.5, 0.5, 20))
-    trainer.duties = Duties.of(settings.name, settings.rounds, settings.evaluate)
+    trainer.duties = AllowedRequests.of(settings.name, settings.rounds, settings.evaluate)
     return trainer
 
 

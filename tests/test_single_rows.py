@@ -27,7 +27,7 @@ from p2pfl.app.site.exposure import DECLARED, exposures
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.results import TableModel
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.exact import Total
 from p2pfl.rounds.sums.engine import TableNode
 from p2pfl.rounds.sums.method import Question
@@ -42,7 +42,7 @@ ROWS, LEAST = 360, 10
 OUTLIER = 9.87654321e14  # no other number of a result comes near it, or near its share in a mean
 PAIR, GAP, FAR = 0, 1, 200  # the only rows with both flags, with a missing cell, and with the outlier
 SURVIVAL = {"label": "ill", "time": "days"}
-STRICT = Floors(min_rows=LEAST, forbids_single_rows=True)
+STRICT = SiteMinimums(min_rows=LEAST, forbids_single_rows=True)
 
 
 @dataclass(frozen=True)

@@ -22,9 +22,9 @@ from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.assembly.summing import SecretServer
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Train
-from p2pfl.rounds.secure.masked_server import Play, SecretClients
+from p2pfl.rounds.secure.masked_server import SecretClients, SessionState
 from p2pfl.rounds.secure.messages import Enlist, Keys, Reveal, Seeds
-from p2pfl.rounds.secure.session import Secrecy
+from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
@@ -55,7 +55,7 @@ def usurped(course: Algorithm, server: type[SecretServer]) -> Algorithm:
     def play(context: SeatContext) -> tuple[object, ...]:
         if context.seat:
             return course.play(context)
-        secrecy = Secrecy.of(context, averaging(context.learner))
+        secrecy = SecAggContext.of(context, averaging(context.learner))
         clients = context.topology.union.neighbors(0)
         return (server(secrecy, context.learner, context.settings, clients, context.stop, context.journal),)
 
@@ -65,7 +65,7 @@ def usurped(course: Algorithm, server: type[SecretServer]) -> Algorithm:
 class _Inconsistent(SecretClients):
     """Sends the model to the first client of a cohort, and to all others one whose updates do not show in the sum."""
 
-    async def _advertise(self, play: Play[Aggregator], request: Train) -> None:
+    async def _advertise(self, play: SessionState[Aggregator], request: Train) -> None:
         honest = play.aggregator
         play.aggregator = Aggregator(honest.session, self.strategy.up.numel, lambda peer, statement, signature: True)
         strategy = self._secrecy.strategy
@@ -105,7 +105,7 @@ class _DoubleReveal(SecretClients):
     the holders.
     """
 
-    async def _reveal(self, play: Play[Aggregator]) -> None:
+    async def _reveal(self, play: SessionState[Aggregator]) -> None:
         victim = min(play.survivors)
         owner = play.aggregator.roster.peers[victim]
         there, lost = play.survivors, [each for each in play.survivors if each != victim]

@@ -3,7 +3,6 @@
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
 from p2pfl.rounds.secure.session import (
     AggregationLeft,
-    Secrecy,
     digest,
     distributed,
     masked_hash,
@@ -13,6 +12,7 @@ from p2pfl.rounds.secure.session import (
     words_of,
     words_schema,
 )
+from p2pfl.rounds.secure.session import SecAggContext as Secrecy
 from p2pfl.rounds.secure.session import SessionInput as Given
 
 __all__ = [

@@ -17,7 +17,7 @@ import numpy.typing as npt
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.names import columns_of, in_order, places_of
 from p2pfl.data.scaling import LARGE, Scaling
-from p2pfl.data.schema import DataKind, is_withheld
+from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.withheld import guesses
 from p2pfl.errors import require
 
@@ -73,7 +73,7 @@ def _single(value: float) -> float:
     return float(f"{value:.7g}")
 
 
-def summand(dataset: Dataset, outline: DataKind, min_rows: int) -> Sums:
+def summand(dataset: Dataset, outline: DataSchema, min_rows: int) -> Sums:
     """A site's part of the sum, from its training rows. `outline`: the features, as the first site has them.
 
     Categories add nothing. Nor does a column with fewer than `min_rows` cells, unless the whole table is that short.
@@ -93,11 +93,11 @@ def summand(dataset: Dataset, outline: DataKind, min_rows: int) -> Sums:
     return {_ROWS: [Fraction(len(rows))], **columns, _LABEL: _label_sums(dataset)}
 
 
-def _names(kind: DataKind) -> Sequence[str]:
+def _names(kind: DataSchema) -> Sequence[str]:
     return kind.features or [f"feature {place}" for place in range(kind.width)]
 
 
-def is_total(total: Sums, outline: DataKind) -> bool:
+def is_total(total: Sums, outline: DataSchema) -> bool:
     """Whether a total has the sums that `summand` gives for this outline."""
     lengths = {_ROWS: 1} | dict.fromkeys((*_names(outline), _LABEL), _SUMS)
     return {name: len(sums) for name, sums in total.items()} == lengths and total[_ROWS][0] >= 1
@@ -142,7 +142,7 @@ def _exact(at: Fraction, cells: Fraction, near: Fraction, squares: Fraction, oth
     return [Fraction(round(each * _UNIT), _UNIT) for each in sums]
 
 
-def united(outline: DataKind, sites: Sequence[DataKind]) -> DataKind:
+def united(outline: DataSchema, sites: Sequence[DataSchema]) -> DataSchema:
     """The outline with the categories and classes that any site names. A value keeps its first spelling."""
     columns = columns_of(outline.features)
     theirs = [columns_of(site.features) for site in sites]
@@ -171,8 +171,8 @@ def _union(lists: Sequence[Sequence[str]]) -> list[str]:
 
 
 def prepared(
-    kind: DataKind, total: Sums, standardise: bool | Literal["auto"], *, raw: Collection[int] = (), label: bool
-) -> DataKind:
+    kind: DataSchema, total: Sums, standardise: bool | Literal["auto"], *, raw: Collection[int] = (), label: bool
+) -> DataSchema:
     """A united description with the figures that follow from the total of all summands.
 
     `raw`: places of features that must not be scaled; `label`: whether a numeric label may be.

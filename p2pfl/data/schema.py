@@ -13,7 +13,7 @@ from typing import Literal
 from p2pfl.data.scaling import Scaling
 from p2pfl.errors import require
 
-__all__ = ["DataKind", "FieldKind", "is_withheld", "placeholder"]
+__all__ = ["DataSchema", "FieldKind", "is_withheld", "placeholder"]
 
 _MAX_WEIGHTS = 1 << 28  # of a single layer from the inputs to the classes: 1 GiB
 _MAX_TOKENS = 1 << 22
@@ -55,7 +55,7 @@ class FieldKind:
 
 
 @dataclass(frozen=True, slots=True)
-class DataKind:
+class DataSchema:
     """A description of examples that contains none of them."""
 
     features: tuple[str, ...] = ()

@@ -32,12 +32,12 @@ from p2pfl.data.arrays.saved import is_saved, read_saved
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.changes import DataChange
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.expected_schema import with_labels
 from p2pfl.data.files import find_idx, idx_classes, is_idx, read_npz
 from p2pfl.data.generated.bookings import bookings
 from p2pfl.data.graphs.links import as_links, equal_links, is_triples, read_triples, with_negatives
 from p2pfl.data.held_out import held_out
 from p2pfl.data.in_memory import read_given, unused_notes
-from p2pfl.data.likeness import with_labels
 from p2pfl.data.limits import within_memory
 from p2pfl.data.published.cifar import is_cifar, read_cifar
 from p2pfl.data.published.leaf import is_leaf, read_leaf

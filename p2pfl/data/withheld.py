@@ -12,7 +12,7 @@ from itertools import groupby
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.names import in_order
 from p2pfl.data.persons import persons_by_code
-from p2pfl.data.schema import DataKind, is_withheld, placeholder
+from p2pfl.data.schema import DataSchema, is_withheld, placeholder
 from p2pfl.data.specs import DataSpec, calendar_columns
 
 __all__ = ["Values", "guesses", "matched", "unlisted_values", "withhold"]
@@ -42,7 +42,7 @@ def _counted(dataset: Dataset, spec: DataSpec) -> Iterator[tuple[str | None, str
             yield from ((column.name, *each) for each in zip(column.values, column.rows, strict=True))
 
 
-def withhold(kind: DataKind, values: Values) -> DataKind:
+def withhold(kind: DataSchema, values: Values) -> DataSchema:
     """The description with a placeholder for each of these values."""
     classes = {value: placeholder(number) for number, value in enumerate(values.get(None, ()), 1)}
     features = {
@@ -54,7 +54,7 @@ def withhold(kind: DataKind, values: Values) -> DataKind:
     return _renamed(kind, features, classes)
 
 
-def matched(kind: DataKind, dataset: Dataset) -> tuple[DataKind, list[str]]:
+def matched(kind: DataSchema, dataset: Dataset) -> tuple[DataSchema, list[str]]:
     """The description with values of these data for its placeholders, and a note for each column with such a guess.
 
     A value takes the placeholder that has its place in the sorted order, if that leaves no choice.
@@ -98,7 +98,7 @@ def _gaps(values: Sequence[str], named: set[str]) -> Iterator[tuple[str | None, 
             yield before, list(run)
 
 
-def _renamed(kind: DataKind, features: Mapping[str, str], classes: Mapping[str, str]) -> DataKind:
+def _renamed(kind: DataSchema, features: Mapping[str, str], classes: Mapping[str, str]) -> DataSchema:
     return replace(
         kind,
         features=tuple(features.get(name, name) for name in kind.features),

@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pfl.data.arrays.augmentations import AUGMENTATIONS, MOVING
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.import_path import failure_of, load_callable
 from p2pfl.learn.seeded import seeded
@@ -32,7 +32,7 @@ class Augmentation:
     names: tuple[str, ...]
 
     @classmethod
-    def of(cls, names: Sequence[str], kind: DataKind) -> Augmentation:
+    def of(cls, names: Sequence[str], kind: DataSchema) -> Augmentation:
         """The changes that `data.augment` names. Raises ConfigError for one that does not suit the examples."""
         for name in names:
             _step(name)
@@ -48,7 +48,7 @@ class Augmentation:
         return inputs
 
 
-def _check(name: str, kind: DataKind) -> None:
+def _check(name: str, kind: DataSchema) -> None:
     has = f"data.augment has {name!r}"
     numbers = not kind.codes and all(each.holds == "numbers" for each in kind.fields)
     require(numbers and kind.is_one_tensor, f"{has}, which needs examples that are one tensor of floats; {_OWN}")

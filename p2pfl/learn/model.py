@@ -20,7 +20,7 @@ from torch import Tensor, UntypedStorage, nn
 from torch.utils._pytree import tree_map_only
 
 from p2pfl.data.dataset import Batch, Dataset
-from p2pfl.data.likeness import kind_of
+from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.specs import DataSpec, is_import_path
 from p2pfl.data.stores.small_graphs import SmallGraphs
 from p2pfl.errors import ConfigError, UserError, unknown

@@ -7,7 +7,7 @@ from typing import Literal
 
 from p2pfl.data.names import name_key
 from p2pfl.errors import require
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.spec import DELTA
 
 __all__ = ["MIN_ROWS", "Policy"]
@@ -86,12 +86,12 @@ class Policy:
         return MIN_ROWS if self.min_rows is None else self.min_rows
 
     @property
-    def floors(self) -> Floors:
+    def floors(self) -> SiteMinimums:
         """The limits that each session of a secure sum must keep."""
-        usual = Floors()
+        usual = SiteMinimums()
         cohort = usual.min_cohort if self.min_cohort is None else self.min_cohort
         threshold = usual.min_threshold if self.min_threshold is None else self.min_threshold
-        return Floors(
+        return SiteMinimums(
             cohort,
             threshold,
             self.sessions_per_hour,

@@ -21,8 +21,9 @@ from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.model import Model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.learn.training.private import check_private
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.spec import PrivacySpec
+from p2pfl.renamed import formerly
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.private_training import PrivateTraining
 from p2pfl.rounds.requirement import Requirement
@@ -54,7 +55,7 @@ class SeatContext:
     compress: CompressSpec = field(default_factory=CompressSpec)
     # counts the bytes of compressed updates, for all seats that share it
     tally: ByteCount = field(default_factory=ByteCount)
-    floors: Floors | None = None  # what this node demands before it sends an update; None: the defaults
+    floors: SiteMinimums | None = None  # what this node demands before it sends an update; None: the defaults
     # the table [privacy]; its mode is one that the algorithm supports
     privacy: PrivacySpec = field(default_factory=PrivacySpec)
     account: Account | None = None  # the privacy account that this seat's noise is charged to, unless the mode is plain
@@ -131,6 +132,7 @@ AVERAGING = ("I1", "I2", "I9", "I10", "I12")
 """The invariants of an algorithm whose server makes the mean of the trained models the next model of all nodes."""
 
 
+@formerly(more="sends_extra_state", single="needs_each_update", alike="comparable_updates")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traits:
     """The traits of an algorithm's updates, its requirements, and its invariants."""
@@ -143,13 +145,13 @@ class Traits:
     """Whether clients keep a state between rounds."""
     difference: bool = False
     """Whether an update is the difference to the received model, or else a model."""
-    more: bool = False
+    sends_extra_state: bool = False
     """Whether an update contains more than a model, such as a control variate."""
     whole: bool = True
     """Whether an update is as long as the model. It is shorter if some tensors stay at their client."""
-    alike: bool = True
+    comparable_updates: bool = True
     """Whether all clients send the same kind of update, so that updates can be compared."""
-    single: bool = False
+    needs_each_update: bool = False
     """Whether the server's half is `Seatwise`: it needs each single update, and answers each seat."""
     splits: bool = True
     """Whether course.private can keep tensors of the model at their node; only for algorithms without a server."""
@@ -171,6 +173,7 @@ class Traits:
     """Those of docs/faults.md that hold besides I3, I7, I8 and I11. None: the default of the declaring function."""
 
 
+@formerly(part="party_model")
 @dataclass(frozen=True, slots=True)
 class Algorithm:
     """The declaration of one algorithm.
@@ -193,7 +196,7 @@ class Algorithm:
     others: Callable[[Any], tuple[type, ...]] = lambda settings: ()
     """The roles that `play` creates instead of `roles` with these settings; empty if it creates `roles`."""
 
-    part: Callable[[Any], ModelSpec] | None = None
+    party_model: Callable[[Any], ModelSpec] | None = None
     """For vertical algorithms: the model that each seat trains on its own columns. No seat has the whole model."""
 
     traits: Traits | None = None

@@ -163,11 +163,11 @@ TABLE = (
         {"compress.up.incremental": UNSET},
         "with compress.up.memory = 'ef21', the server keeps a mean over a fixed set of clients",
     ),
-    Requirement({"algorithm.part": SET}, {"topology.open": UNSET}, "the model needs the columns of every party"),
+    Requirement({"algorithm.party_model": SET}, {"topology.open": UNSET}, "the model needs the columns of every party"),
     Requirement({"algorithm.of_tables": SET}, {"topology.open": UNSET}, "all its sums must be over the same sites"),
     # A server that sees each update and answers each seat
     *(
-        Requirement({option: values}, {"algorithm.single": UNSET}, why)
+        Requirement({option: values}, {"algorithm.needs_each_update": UNSET}, why)
         for option, values, why in (
             ("course.privacy", _SECRET, "its server needs each single update, and would get only their sum"),
             ("privacy.mode", only("cdp", "ddp"), "this noise protects only a sum, and its server uses single updates"),
@@ -205,7 +205,7 @@ TABLE = (
     Requirement({"course.privacy": _SECRET}, {"algorithm.rounds": SET}, "sums are made in rounds, and it has none"),
     Requirement(
         {"course.privacy": _SECRET},
-        {"algorithm.more": UNSET},
+        {"algorithm.sends_extra_state": UNSET},
         "its clients send more than a model, and the range of that is not known",
     ),
     Requirement(
@@ -262,8 +262,10 @@ TABLE = (
         for needs in ({"topology.open": SET}, {"algorithm.server": UNSET})
     ),
     # Robust rules
-    Requirement({"course.robust": SET}, {"algorithm.alike": SET}, "its clients send updates of different things"),
-    Requirement({"course.robust": SET}, {"algorithm.more": UNSET}, "its clients send more than a model"),
+    Requirement(
+        {"course.robust": SET}, {"algorithm.comparable_updates": SET}, "its clients send updates of different things"
+    ),
+    Requirement({"course.robust": SET}, {"algorithm.sends_extra_state": UNSET}, "its clients send more than a model"),
     Requirement({"course.robust": SET, **_SERVER}, {"compress": UNSET}, "the rule compares updates as they were"),
     Requirement(
         {"course.robust": SET, **_SERVER},
@@ -281,7 +283,9 @@ TABLE = (
     Requirement({"course.robust.groups": SET}, {"course.privacy": _SECRET}, "groups are for hidden updates only"),
     Requirement({"attack.lies": SET}, _GOSSIP, "only nodes in gossip ask each other where they are"),
     # Diagnostics of updates
-    Requirement({"course.diagnose": SET}, {"algorithm.alike": SET}, "its clients send updates of different things"),
+    Requirement(
+        {"course.diagnose": SET}, {"algorithm.comparable_updates": SET}, "its clients send updates of different things"
+    ),
     Requirement({"course.diagnose": SET}, {"compress": UNSET}, "the metrics are about updates as they were"),
     Requirement(
         {"course.diagnose": SET, **_SERVER},
@@ -312,7 +316,7 @@ TABLE = (
     ),
     Requirement(
         {"privacy.mode": _NOISY, **_SERVER},
-        {"algorithm.more": UNSET},
+        {"algorithm.sends_extra_state": UNSET},
         "its clients send more than a model, which cannot be clipped as one",
         unless=_DP_SGD,
     ),
@@ -466,7 +470,9 @@ TABLE = (
         {"data.public": Values(lambda public: isinstance(public, str), "a file")},
         "a share would be of other data at each seat",
     ),
-    Requirement({"data.public": SET}, {"algorithm.part": UNSET, "algorithm.of_tables": UNSET}, "it would not use them"),
+    Requirement(
+        {"data.public": SET}, {"algorithm.party_model": UNSET, "algorithm.of_tables": UNSET}, "it would not use them"
+    ),
     Requirement({"algorithm.of_tables": SET}, {VARIED: UNSET}, "it adds up the same columns of all sites"),
     # Settings of one host
     Requirement(_HOSTS_SET, {"nodes": UNSET}, "the hosts' own settings take the place of these tables"),
@@ -482,21 +488,25 @@ TABLE = (
         for option in ("data.live", "data.collate")
     ),
     Requirement({"data.augment": SET}, {"train.function": UNSET}, "your function makes its batches itself"),
-    Requirement({"data.augment": SET}, {"algorithm.part": UNSET, "algorithm.of_tables": UNSET}, "it has no batches"),
+    Requirement(
+        {"data.augment": SET}, {"algorithm.party_model": UNSET, "algorithm.of_tables": UNSET}, "it has no batches"
+    ),
     Requirement(
         {"data.task": only("contrastive")},
         {"metrics.pooled": UNSET},
         "these metrics are of predictions, and the model gives features",
     ),
     # Columns of the same rows
-    Requirement({"partition.scheme": only("columns")}, {"algorithm.part": SET}, "it needs whole rows"),
-    Requirement({"algorithm.part": SET}, {"partition.scheme": only("columns")}, "every party holds other columns"),
+    Requirement({"partition.scheme": only("columns")}, {"algorithm.party_model": SET}, "it needs whole rows"),
+    Requirement(
+        {"algorithm.party_model": SET}, {"partition.scheme": only("columns")}, "every party holds other columns"
+    ),
     Requirement({"course.column_epsilon": SET}, {"course.select": UNSET}, "the selection uses columns without noise"),
     Requirement(
-        {"data.transform": SET}, {"algorithm.part": SET}, "sites with the same columns would fit it differently"
+        {"data.transform": SET}, {"algorithm.party_model": SET}, "sites with the same columns would fit it differently"
     ),
     Requirement(
-        {"algorithm.part": SET},
+        {"algorithm.party_model": SET},
         {
             "train": UNSET,
             "nodes": UNSET,
@@ -509,7 +519,7 @@ TABLE = (
     ),
     Requirement({"partition.scheme": only("columns")}, _DEALING, "rows are not dealt, as all parties have the same"),
     Requirement(
-        {"algorithm.part": UNSET, "algorithm.of_tables": UNSET},
+        {"algorithm.party_model": UNSET, "algorithm.of_tables": UNSET},
         {"data.label": SET},
         "the column to predict must be named",
     ),

@@ -18,8 +18,8 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.terms import Terms
+from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.graphs.molecules import parse_smiles
-from p2pfl.data.likeness import kind_of
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, PolicyError

@@ -143,7 +143,7 @@ def group_of(name: str) -> str:
     if name in ("fedbn", "pens"):
         return {"fedbn": "normalised", "pens": "neighbours"}[name]
     course = ALGORITHMS[name]
-    if course.part is not None:
+    if course.party_model is not None:
         return "vertical"
     return {"clients": "personal", "both": "personal", "server": "server"}.get(course.settings().evaluate, "gossip")
 

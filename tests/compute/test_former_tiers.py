@@ -16,7 +16,7 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.simulation.api import simulate
 from p2pfl.journal.json_lines import object_of
@@ -85,7 +85,7 @@ async def test_hosts_train_in_the_tier_of_their_run(
     former: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if former:
-        monkeypatch.setattr(Vetting, "marked", lambda _, mark: replace(mark, former_tiers=True))
+        monkeypatch.setattr(PolicyCheck, "marked", lambda _, mark: replace(mark, former_tiers=True))
     course = course_file(tmp_path)
     hub = TrainerNode(*host_command(["--course", course, "--code", MODEL, "--listen", ":0", *places(tmp_path / "hub")]))
     async with asyncio.TaskGroup() as group:

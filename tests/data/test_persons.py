@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.held_out import RowUnits, held_out
-from p2pfl.data.likeness import kind_of
 from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.pooled import summand
 from p2pfl.data.sources import load_dataset

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2pfl.data.scaling import Scaling
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError
 
 
@@ -33,10 +33,10 @@ from p2pfl.errors import ConfigError
 )
 def test_a_description_that_fits_no_data_is_refused(said: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):
-        DataKind(**said).check()
+        DataSchema(**said).check()
 
 
 def test_descriptions_of_real_data_are_taken() -> None:
-    DataKind(("age", "dose"), ("ill", "well"), (2,), scaling=Scaling((50.0, 1.0), (9.0, 1.0))).check()
-    DataKind(classes=tuple(map(str, range(1000))), shape=(3, 224, 224)).check()
-    DataKind(shape=(4096,), codes=True, targets=(4096,), vocabulary=256_000).check()
+    DataSchema(("age", "dose"), ("ill", "well"), (2,), scaling=Scaling((50.0, 1.0), (9.0, 1.0))).check()
+    DataSchema(classes=tuple(map(str, range(1000))), shape=(3, 224, 224)).check()
+    DataSchema(shape=(4096,), codes=True, targets=(4096,), vocabulary=256_000).check()

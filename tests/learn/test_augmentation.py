@@ -15,7 +15,7 @@ from p2pfl.app.course.references import references
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.threads import Threads
 from p2pfl.data.arrays.augmentations import AUGMENTATIONS
-from p2pfl.data.schema import DataKind, FieldKind
+from p2pfl.data.schema import DataSchema, FieldKind
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
 from p2pfl.learn.augmentation import Augmentation
@@ -82,15 +82,15 @@ def test_a_function_needs_permission_and_the_built_in_names_do_not() -> None:
 @pytest.mark.parametrize(
     ("name", "kind"),
     [
-        ("noise", DataKind(shape=(5,), codes=True)),
-        ("noise", DataKind(shape=(5,), fields=(FieldKind("a", "numbers", (5,)), FieldKind("b", "numbers", (5,))))),
-        ("flip", DataKind(shape=(5,))),
-        ("grey", DataKind(shape=(1, 8, 8))),
-        ("crop", DataKind(shape=(1, 8, 8), targets=(8, 8))),
-        ("./absent.py:erase", DataKind(shape=(5,))),
+        ("noise", DataSchema(shape=(5,), codes=True)),
+        ("noise", DataSchema(shape=(5,), fields=(FieldKind("a", "numbers", (5,)), FieldKind("b", "numbers", (5,))))),
+        ("flip", DataSchema(shape=(5,))),
+        ("grey", DataSchema(shape=(1, 8, 8))),
+        ("crop", DataSchema(shape=(1, 8, 8), targets=(8, 8))),
+        ("./absent.py:erase", DataSchema(shape=(5,))),
     ],
 )
-def test_a_change_that_does_not_suit_the_examples_is_refused(name: str, kind: DataKind) -> None:
+def test_a_change_that_does_not_suit_the_examples_is_refused(name: str, kind: DataSchema) -> None:
     with pytest.raises(ConfigError, match=r"data\.augment"):
         Augmentation.of([name], kind)
 

@@ -12,7 +12,7 @@ import numpy as np
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.encoding import Encoding, Words
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.privacy.protocols.secagg_masks import add_masks
 from p2pfl.privacy.protocols.secagg_server import Aggregator
@@ -47,7 +47,7 @@ class Play:
     n: int
     session: AggregationSession
     lost: Mapping[str, Collection[int]] = field(default_factory=dict)
-    floors: Floors = field(default_factory=Floors)
+    floors: SiteMinimums = field(default_factory=SiteMinimums)
 
     def __post_init__(self) -> None:
         self.signers = [signer(seat) for seat in range(self.n)]
@@ -149,13 +149,16 @@ class Play:
 def play(
     n: int,
     lost: Mapping[str, Collection[int]] | None = None,
-    floors: Floors | None = None,
+    floors: SiteMinimums | None = None,
     most: int = 0,
     **of_terms: Any,
 ) -> Play:
     """A session that is ready to run. `most`: the largest allowed number of clients, by default all."""
     return Play(
-        n, AggregationSession("run", 0, "nonce", "model", terms(most or n, **of_terms)), lost or {}, floors or Floors()
+        n,
+        AggregationSession("run", 0, "nonce", "model", terms(most or n, **of_terms)),
+        lost or {},
+        floors or SiteMinimums(),
     )
 
 

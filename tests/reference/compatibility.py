@@ -32,14 +32,14 @@ def _described(field: str, values: Values) -> str:
 
 
 _DECLARED = {
-    "algorithm.alike": ("an algorithm with updates of one thing", ""),
+    "algorithm.comparable_updates": ("an algorithm with updates of one thing", ""),
     "algorithm.compresses": ("an algorithm that compresses", ""),
     "algorithm.difference": ("", "an algorithm that sends models, not differences"),
     "algorithm.elects": ("an algorithm that can elect a server", ""),
-    "algorithm.more": ("", "an algorithm that sends nothing but a model"),
+    "algorithm.sends_extra_state": ("", "an algorithm that sends nothing but a model"),
     "algorithm.of_tables": ("an algorithm on tables", "an algorithm that trains"),
     "algorithm.only_fits": ("an algorithm that reads examples only to train once a round", ""),
-    "algorithm.part": ("a vertical algorithm", "an algorithm for whole rows"),
+    "algorithm.party_model": ("a vertical algorithm", "an algorithm for whole rows"),
     "algorithm.rounds": ("an algorithm with rounds", ""),
     "algorithm.server": ("a server", "no server"),
     "algorithm.splits": ("an algorithm that gives nothing but models", ""),

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from p2pfl.algorithms import Traits
+from p2pfl.app.course.catalogue import ALGORITHMS
 from tests.releases.kit import FIRST, RELEASES
 from tests.releases.public_names import described, parameters, public_names
 
@@ -18,6 +21,14 @@ SLOW = {"p2pfl.integrations.lightning:FederatedCallback"}
 MOVED = {
     (FIRST, "p2pfl.data.specs:DataSpec"): ("standardise", "negatives", "window", "image_size", "colour", "hops"),
     (FIRST, "p2pfl:NodeSettings"): ("direct_seconds",),
+}
+RENAMED = {
+    "p2pfl.algorithms:Algorithm": {"part": "party_model"},
+    "p2pfl.algorithms:Traits": {
+        "more": "sends_extra_state",
+        "single": "needs_each_update",
+        "alike": "comparable_updates",
+    },
 }
 
 
@@ -58,10 +69,23 @@ def test_a_public_name_is_imported_and_called_as_before(release: Path, name: str
     now = described(name)
     then = {key: value for key, value in listed(release).items() if owner(key) == name}
     assert [key for key in then if key not in now] == []
+    if renamed := RENAMED.get(name):  # the next test calls them by their former keywords
+        then[name] = {how: [renamed.get(each, each) for each in names] for how, names in then[name].items()}
     known = MOVED.get((release, name), ())
     moved = [f"{each} is not at position {then[name]['position'].index(each)}" for each in known]
     found = {key: broken for key in then if (broken := broken_calls(then[key], now[key]))}
     assert found == ({name: moved} if moved else {})
+
+
+@pytest.mark.parametrize(("name", "old", "new"), [(name, *pair) for name in RENAMED for pair in RENAMED[name].items()])
+def test_a_renamed_field_is_set_and_read_by_its_former_name(name: str, old: str, new: str) -> None:
+    usual, value = ALGORITHMS["fedavg"] if name.endswith("Algorithm") else Traits(), object()
+    with pytest.warns(DeprecationWarning, match=new):
+        made = replace(usual, **{old: value})
+    assert getattr(made, new) is value
+    with pytest.warns(DeprecationWarning, match=new) as caught:
+        assert getattr(made, old) is value
+    assert [each.filename for each in caught] == [__file__]
 
 
 @pytest.mark.parametrize(

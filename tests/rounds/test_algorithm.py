@@ -158,7 +158,7 @@ ALGORITHMS |= {  # those without a line above; vertical ones have no common mode
     name: (each, each.settings(rounds=3), build(each.family, 5))
     for name, each in KNOWN.items()
     if name not in {*ALGORITHMS, *STILL_SERVERS, "fedsage"}
-    and each.part is None
+    and each.party_model is None
     and not each.of_tables
     and not (each.traits and each.traits.contrastive)
 }

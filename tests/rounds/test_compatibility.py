@@ -163,7 +163,7 @@ def test_a_run_that_makes_checkpoints_keeps_its_coordinator() -> None:
         check_config(config, checkpoints=True)
 
 
-STAR = [name for name, each in ALGORITHMS.items() if each.family == "star" and not (each.part or each.of_tables)]
+STAR = [name for name, each in ALGORITHMS.items() if each.family == "star" and not (each.party_model or each.of_tables)]
 
 
 @pytest.mark.parametrize("name", STAR)

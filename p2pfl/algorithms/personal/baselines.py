@@ -94,7 +94,11 @@ def _pool(shard: Shard) -> Shard:
 
 
 LOCAL = server_algorithm(
-    "local", LocalSettings, _local, remembers=True, traits=Traits(whole=False, alike=False, kept=everything)
+    "local",
+    LocalSettings,
+    _local,
+    remembers=True,
+    traits=Traits(whole=False, comparable_updates=False, kept=everything),
 )
 """To compare with: each client trains alone."""
 _REQUIRES = (

@@ -177,6 +177,13 @@ def _fts(learner: Learner, settings: FtsSettings) -> Strategy:
     )  # fmt: skip
 
 
-_TRAITS = Traits(single=True, more=True, whole=False, alike=False, kept=everything, requires=EQUAL_ROUNDS)
+_TRAITS = Traits(
+    needs_each_update=True,
+    sends_extra_state=True,
+    whole=False,
+    comparable_updates=False,
+    kept=everything,
+    requires=EQUAL_ROUNDS,
+)
 FTS = server_algorithm("fts", FtsSettings, _fts, remembers=True, compresses=False, traits=_TRAITS)
 """Each client tunes a model of its own, with hints from the others. https://arxiv.org/abs/2010.10154"""

@@ -220,7 +220,7 @@ def _fedex(learner: Learner, settings: FedExSettings) -> Strategy:
     return Strategy(down, up, central, partial(PersonalExploring if settings.personal else Exploring, down, up, trains))
 
 
-_TRAITS = Traits(more=True, invariants=AVERAGING)
+_TRAITS = Traits(sends_extra_state=True, invariants=AVERAGING)
 FEDEX = server_algorithm(
     "fedex", FedExSettings, _fedex, remembers=lambda settings: settings.personal, compresses=False, traits=_TRAITS
 )

@@ -148,8 +148,8 @@ FEDGC = server_algorithm(
     _fedgc,
     compresses=False,
     traits=Traits(
-        single=True,
-        more=True,
+        needs_each_update=True,
+        sends_extra_state=True,
         contrastive=True,
         requires=(Requirement({}, {"privacy": UNSET}, "the projections of single examples are sent without noise"),),
         invariants=("I1", "I2", "I9", "I10"),

@@ -303,7 +303,9 @@ _REQUIRES = (
 )
 
 
-_TRAITS = Traits(single=True, more=True, requires=_REQUIRES, invariants=("I1", "I2", "I9", "I10"))
+_TRAITS = Traits(
+    needs_each_update=True, sends_extra_state=True, requires=_REQUIRES, invariants=("I1", "I2", "I9", "I10")
+)
 FEDSAGE = server_algorithm(
     "fedsage", FedSageSettings, lambda *given: partial(_fedsage, *given), remembers=True, traits=_TRAITS
 )

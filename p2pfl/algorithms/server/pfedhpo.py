@@ -199,6 +199,11 @@ _PHASES = Requirement(
     {"course.patience": only(0)},
     "it trains the final model in the last quarter of its rounds",
 )
-_TRAITS = Traits(single=True, more=True, invariants=("I1", "I2", "I9", "I10"), requires=(*EQUAL_ROUNDS, _PHASES))
+_TRAITS = Traits(
+    needs_each_update=True,
+    sends_extra_state=True,
+    invariants=("I1", "I2", "I9", "I10"),
+    requires=(*EQUAL_ROUNDS, _PHASES),
+)
 PFEDHPO = server_algorithm("pfedhpo", PFedHpoSettings, _pfedhpo, compresses=False, traits=_TRAITS)
 """Learns training settings for each client from features of its data. https://arxiv.org/abs/2304.05195"""

@@ -14,7 +14,7 @@ from p2pfl.errors import CourseError
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.algorithm import Algorithm
-from p2pfl.rounds.sums.method import Question, TableSettings, Told
+from p2pfl.rounds.sums.method import Question, TableSettings, UnmaskedAnswer
 
 __all__ = ["FinalResult", "FunctionMethod", "sum_algorithm"]
 
@@ -65,7 +65,7 @@ class FunctionMethod:
         """Refuse, as nothing leaves a site but sums."""
         raise CourseError("this site gives only sums")
 
-    def advance(self, state: bytes, total: Total | Sequence[Told]) -> Question | bytes:
+    def advance(self, state: bytes, total: Total | Sequence[UnmaskedAnswer]) -> Question | bytes:
         """Pass on the totals in the shapes of the answers."""
         assert isinstance(total, Total), "all questions are sums"
         totals, reals = {}, {key: np.array(each, float) for key, each in total.reals.items()}

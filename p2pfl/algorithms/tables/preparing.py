@@ -55,7 +55,7 @@ from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.sums.engine import table_algorithm
-from p2pfl.rounds.sums.method import Question, TableSettings, Told
+from p2pfl.rounds.sums.method import Question, TableSettings, UnmaskedAnswer
 from p2pfl.rounds.sums.noisy import BoundedMethod
 
 __all__ = ["PreparedMethod", "TableLearner", "Wanted", "learning_algorithm"]
@@ -284,7 +284,7 @@ class PreparedMethod:
 
     # -- whoever adds ------------------------------------------------------------------------------------------------
 
-    def advance(self, state: bytes, total: Total | Sequence[Told]) -> Question | bytes:
+    def advance(self, state: bytes, total: Total | Sequence[UnmaskedAnswer]) -> Question | bytes:
         """Take the answers of one stage, and go on to the next."""
         if state[:1] == _LEARNING:
             assert isinstance(total, Total), "a learner asks only for sums"
@@ -302,7 +302,7 @@ class PreparedMethod:
             self._take(prepared, known, total)
         return _question(prepared)
 
-    def _take_names(self, prepared: _Prepared, known: KnownTotals, told: Sequence[Told]) -> None:
+    def _take_names(self, prepared: _Prepared, known: KnownTotals, told: Sequence[UnmaskedAnswer]) -> None:
         take_names(known, told)
         asked, features = known.asked, set(prepared.features)
         check_width(sum(len(each.values or [each.name]) for each in asked.columns if each.name in features))
@@ -340,7 +340,7 @@ class PreparedMethod:
         else:
             take_products(known, total)
 
-    def _with_columns(self, told: Sequence[Told]) -> _Prepared:
+    def _with_columns(self, told: Sequence[UnmaskedAnswer]) -> _Prepared:
         sites = [decoded(each, _SiteColumns) for each in told]
         known = KnownTotals(asked=Enquiry(stage="names", min_rows=self.settings.min_rows))
         features = list(shared_columns([site.names for site in sites], known.changes)[0])

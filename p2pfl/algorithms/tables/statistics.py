@@ -45,7 +45,7 @@ from p2pfl.learn.columns.description import ColumnStatistics, SiteStatistics, St
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.engine import table_algorithm
-from p2pfl.rounds.sums.method import Question, TableSettings, Told
+from p2pfl.rounds.sums.method import Question, TableSettings, UnmaskedAnswer
 
 __all__ = ["STATISTICS", "Describing", "StatisticsSettings"]
 
@@ -119,7 +119,7 @@ class Describing:
             raise CourseError("this site tells its own statistics only in a course with course.sites")
         return msgspec.msgpack.encode(own_statistics(asked, table, self.settings.by, least))
 
-    def advance(self, state: bytes, total: Total | Sequence[Told]) -> Question | bytes:
+    def advance(self, state: bytes, total: Total | Sequence[UnmaskedAnswer]) -> Question | bytes:
         """Take the answers of one stage, and go on to the next."""
         known = msgspec.msgpack.decode(state, type=_State)
         asked = known.asked
@@ -196,7 +196,7 @@ def _trim(column: ColumnStatistics, length: int) -> None:
         del part.counts[length:]
 
 
-def _with_sites(result: Statistics, told: Sequence[Told]) -> Statistics:
+def _with_sites(result: Statistics, told: Sequence[UnmaskedAnswer]) -> Statistics:
     for each in told:
         site = decoded(each, SiteStatistics)
         if len(site.columns) != len(result.columns):

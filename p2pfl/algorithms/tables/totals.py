@@ -31,7 +31,7 @@ from p2pfl.learn.columns.distribution import knots_of
 from p2pfl.learn.columns.persons import PERSON
 from p2pfl.learn.columns.site_table import Counts, SiteTable
 from p2pfl.privacy.protocols.exact import Total
-from p2pfl.rounds.sums.method import Question, TableMethod, Told
+from p2pfl.rounds.sums.method import Question, TableMethod, UnmaskedAnswer
 
 __all__ = [
     "KnownTotals", "check_width", "decoded", "named_values", "shared_columns", "take_counts", "take_names",
@@ -57,7 +57,7 @@ class KnownTotals(Struct, kw_only=True):
     notes: list[str] = []
 
 
-def decoded(told: Told, kind: type[ToldT]) -> ToldT:
+def decoded(told: UnmaskedAnswer, kind: type[ToldT]) -> ToldT:
     """The answer of a site. Raises CourseError if it is malformed."""
     try:
         return msgspec.msgpack.decode(told.content, type=kind)
@@ -69,11 +69,11 @@ def named_values(method: TableMethod, table: SiteTable, min_rows: int) -> list[t
     """Each value that a site may tell in the stage `names`, with its column. That stage is the second question."""
     table, first = replace(table, strict=True), method.start()  # another site may be strict
     try:
-        second = method.advance(first.state, [Told("", method.tell(first.content, table, min_rows))])
+        second = method.advance(first.state, [UnmaskedAnswer("", method.tell(first.content, table, min_rows))])
     except CourseError:  # the course would end before any value is named
         return []
     assert isinstance(second, Question), "no method ends with the names of columns"
-    columns = decoded(Told("", method.tell(second.content, table, min_rows)), SiteNames).columns
+    columns = decoded(UnmaskedAnswer("", method.tell(second.content, table, min_rows)), SiteNames).columns
     return [(each.name, str(value)) for each in columns for value in (*each.values, *each.usual)]
 
 
@@ -95,7 +95,7 @@ def shared_columns(sites: Sequence[Collection[str]], changes: list[DataChange]) 
 
 
 def take_names(
-    state: KnownTotals, told: Sequence[Told], by: str = "", cuts: Mapping[str, Sequence[float]] | None = None
+    state: KnownTotals, told: Sequence[UnmaskedAnswer], by: str = "", cuts: Mapping[str, Sequence[float]] | None = None
 ) -> None:
     """Unite the names of the sites' categories."""
     sites, asked = [decoded(each, SiteNames) for each in told], state.asked

@@ -26,7 +26,7 @@ from p2pfl.app.host.play import Played, play, print_saved_report, report
 from p2pfl.app.host.registrar import CourseServer, CourseText, Join
 from p2pfl.app.host.resume import OpenRun, StoredRun, begin, begun, concluded, resume_run
 from p2pfl.app.host.service.process import NodeProcess, SiteOptions
-from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.app.runs.tracker_processes import tracked
 from p2pfl.app.site.rules import SiteFacts, columns_of, protection_of
@@ -43,7 +43,7 @@ from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.node.node import Node
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.open_seats import OpenSeats
-from p2pfl.rounds.server.duties import Duties
+from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ class ArrayClient:
         self._process = NodeProcess(options, bar=False)  # the user's functions may print
         self.node.announce_pauses()  # they may hold the GIL
         self._display = self._process.display
-        self._vetting = Vetting(self.node, options, self._display, self._process.board.sent)
+        self._vetting = PolicyCheck(self.node, options, self._display, self._process.board.sent)
 
     @property
     def node(self) -> Node:
@@ -292,7 +292,7 @@ class ArrayClient:
         facts = replace(self._facts(course, kept.mark.seat), without_torch=True)  # this role uses none in any case
         self._vetting.check(terms, facts)
         trainer.check_rows = lambda rows: self._vetting.check(terms, replace(facts, rows=rows or None))
-        trainer.duties = Duties.of(settings["name"], settings["rounds"], settings.get("evaluate", "none"))
+        trainer.duties = AllowedRequests.of(settings["name"], settings["rounds"], settings.get("evaluate", "none"))
         named = bool(self._path) and self._path == trains[kept.mark.seat].function
         trainer.secret = self._vetting.secret(kept.mark, named_by_course=named)
         return trainer

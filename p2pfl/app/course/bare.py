@@ -14,8 +14,8 @@ from p2pfl.app.course.config import Config, check_config, to_mapping
 from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
 from p2pfl.app.course.seat_data import settled, training_seats
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.likeness import Likeness
-from p2pfl.data.schema import DataKind
+from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, is_import_path
 from p2pfl.errors import require
 from p2pfl.learn.bare_model import BareModel, first_of
@@ -29,7 +29,7 @@ __all__ = ["check_own_model", "named_model", "prepare_bare"]
 _FROM_DATA = ("input_shape", "outputs", "sizes", "mean")  # the parameters that p2pfl fills in
 
 
-def prepare_bare(config: Config[Any], seat: int, first: FirstModel, kind: DataKind) -> Setup:
+def prepare_bare(config: Config[Any], seat: int, first: FirstModel, kind: DataSchema) -> Setup:
     """Build the topology, and stand-ins for model and data. `kind`: the description of the course's data, if any.
 
     Raises UserError if the configuration cannot work.
@@ -40,7 +40,7 @@ def prepare_bare(config: Config[Any], seat: int, first: FirstModel, kind: DataKi
     topology = build_topology(config.topology, algorithm)
     rows = torch.arange(1)
     nothing = Dataset("no data", torch.zeros(1), torch.zeros(1), (), rows, rows[:0])
-    dataset = Likeness(kind, "the hub").blank() if kind.shape else nothing
+    dataset = ExpectedSchema(kind, "the hub").blank() if kind.shape else nothing
     shards = {seat: dataset.train} if seat in training_seats(config, topology.union) else {}
     model = BareModel.like(first, config.model.wire)
     setup = with_budgets(Setup(config, algorithm, topology, dataset, model, shards))

@@ -29,8 +29,8 @@ from p2pfl.data.arrays.from_arrays import undivided
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.described import reading_notes, summary
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.graphs.linked import crossing_notes
-from p2pfl.data.likeness import Likeness
 from p2pfl.data.names import listed
 from p2pfl.data.specs import is_import_path
 from p2pfl.data.tables.vertical import deal_columns, read_party, transformed, with_gaps
@@ -53,7 +53,8 @@ from p2pfl.learn.training.flops import sketched_flops
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
 from p2pfl.learn.training.private import private_notes
 from p2pfl.learn.training.train import fit
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.renamed import formerly
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
 from p2pfl.rounds.endless import ENDLESS
 from p2pfl.rounds.learner import Learner, SeatExamples
@@ -78,6 +79,7 @@ _FEW_FLOPS = 3e5  # of training, by example; torch.func is three times as fast a
 _ALL_AWAKE = 1000  # clients up to which a simulation holds all of them at once, as hosts would
 
 
+@formerly(is_bare="has_external_model")
 @dataclass(frozen=True, slots=True)
 class Setup:
     """A prepared course. `shards` has the training examples by seat, without seats that have none."""
@@ -141,12 +143,12 @@ class Setup:
             return self
         require(seat in self.shards, f"{as_options(own)} is given, but seat {seat} does not train; leave it out")
         setup = replace(self, host_nodes=with_host_trains(self.config, {seat: own}).nodes)
-        if not self.is_bare:
+        if not self.has_external_model:
             tier_of(self.model, setup.trains[seat])
         return setup
 
     @property
-    def is_bare(self) -> bool:
+    def has_external_model(self) -> bool:
         """Whether model and data are stand-ins, because only the sites' own code has them."""
         return isinstance(self.model, BareModel)
 
@@ -242,7 +244,7 @@ class Setup:
         shard, validation = self.shards.get(seat), None
         config = self.config
         holdout, by_class = config.partition.holdout, config.partition.consistent
-        if shard is not None and holdout > 0 and not self.is_bare:
+        if shard is not None and holdout > 0 and not self.has_external_model:
             shard, validation = shard.split(holdout, config.seed, by_class=by_class)
         own: Variant | Setup = self if self.variants is None else self.variants[seat]
         test, own_test = own.dataset.test, self.tests.get(seat)
@@ -268,7 +270,7 @@ class Setup:
 
     def reread(self, config: Config[Any], seat: int, data: Any = None) -> Setup:
         """This course with a seat's present data, prepared like its first ones. `config` says how to read them."""
-        seats, like = training_seats(config, self.topology.union), Likeness.of(self.dataset, "the course")
+        seats, like = training_seats(config, self.topology.union), ExpectedSchema.of(self.dataset, "the course")
         own = config.partition.scheme == "own"
         found = of_files(config, seats, seat, like, data) if own else dealt(config, seats, like, data)
         return replace(self, dataset=found.dataset, shards=found.shards, tests=found.tests, newer={})
@@ -284,7 +286,7 @@ class Setup:
         compute: Compute,
         stop: int | None = None,
         journal: Journal | None = None,
-        floors: Floors | None = None,
+        floors: SiteMinimums | None = None,
     ) -> tuple[object, ...]:
         """The roles of one seat. `stop`: pause before this round, from 0; `floors`: this host's minimum demands.
 
@@ -331,7 +333,7 @@ class Setup:
         compute: Compute,
         stop: int | None = None,
         journal: Journal | None = None,
-        floors: Floors | None = None,
+        floors: SiteMinimums | None = None,
     ) -> SeatContext:
         """The arguments for the roles of a seat; see `roles`."""
         account = None
@@ -463,7 +465,7 @@ def data_record(setup: Setup) -> DataRecord:
 def _output_notes(setup: Setup) -> list[str]:
     """A note if the model can choose classes that the data do not have."""
     model, classes = setup.model, len(setup.dataset.classes)
-    if setup.is_bare or not 0 < classes < model.width or model.loss is not LOSSES["cross_entropy"]:
+    if setup.has_external_model or not 0 < classes < model.width or model.loss is not LOSSES["cross_entropy"]:
         return []
     if task_name(setup.dataset) != "classification" or is_import_path(setup.config.data.task):
         return []
@@ -505,7 +507,12 @@ def training_notes(setup: Setup) -> list[str]:
 
 
 def prepare(
-    config: Config[Any], seat: int | None = None, like: Likeness | None = None, *, blank: bool = False, data: Any = None
+    config: Config[Any],
+    seat: int | None = None,
+    like: ExpectedSchema | None = None,
+    *,
+    blank: bool = False,
+    data: Any = None,
 ) -> Setup:
     """Load the data, and build the model and the topology. `seat`: the seat of this host; None: a simulation of all.
 
@@ -530,7 +537,7 @@ def prepare(
         return _of_tables(config, course, topology, site_tables(config, seats, seat, data))
     _check_groups(config, seats)
     TrainSpecs.of(config.train, config.nodes, config.metrics.groups).check(seats)
-    if course.part is not None:
+    if course.party_model is not None:
         setup = _by_columns(config, course, topology, seat, data)
         setup.check()
         return setup
@@ -553,7 +560,7 @@ def prepare(
 
 
 def _seat_data(
-    config: Config[Any], seats: Sequence[int], seat: int | None, like: Likeness | None, *, blank: bool, data: Any
+    config: Config[Any], seats: Sequence[int], seat: int | None, like: ExpectedSchema | None, *, blank: bool, data: Any
 ) -> SeatData:
     if blank:
         assert like is not None, "a host without data is told what the others have"
@@ -622,12 +629,16 @@ def keeps_missing(config: Config[Any]) -> bool:
     """Whether empty cells reach vertical trees or statistics as NaN: without data.missing and data.transform."""
     course = ALGORITHMS[config.course.name]
     as_read = config.data.missing == "refuse" and not config.data.transform
-    return as_read and course.part is not None and (course.describes or course.part(config.course).name == TREES)
+    return (
+        as_read
+        and course.party_model is not None
+        and (course.describes or course.party_model(config.course).name == TREES)
+    )
 
 
 def _by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat: int | None, data: Any) -> Setup:
     """Prepare a course whose parties have different columns. With `data.group`, each party has a file of its own."""
-    assert course.part is not None, "it is a vertical course"
+    assert course.party_model is not None, "it is a vertical course"
     require(not config.model.start, f"model.start is set, but the parties of {course.name} have models of their own")
     seats = [each for each in range(topology.n) if seat in (None, each)]
     scaled = replace(config.data, standardise=False) if course.describes else config.data
@@ -652,7 +663,7 @@ def _by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat
         config.course.check_labels(len(tables[0].classes))
         config.course.check_selection(len(tables[0].classes))
         check_metrics(config.metrics.own, tables[0])
-    specs = dict.fromkeys(seats, course.part(config.course))
+    specs = dict.fromkeys(seats, course.party_model(config.course))
     if specs[seats[0]].name == TREES and seat is None:  # a host without labels learns the number of trees in round 1
         count = config.course.rounds * trees_in_round(len(tables[0].classes))
         specs |= dict.fromkeys(seats[1:], with_trees(specs[0], count))

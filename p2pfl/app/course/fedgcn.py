@@ -12,20 +12,20 @@ from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.rounds.sums.neighbours import ADDER, NeighbourSite, serve_sites
 
 __all__ = ["with_neighbour_sums"]
 
 
 async def with_neighbour_sums(
-    node: Node, setup: Setup, seat: int, journal: Journal, floors: Floors | None = None
+    node: Node, setup: Setup, seat: int, journal: Journal, floors: SiteMinimums | None = None
 ) -> Setup:
     """The course of a host that has announced its seat, after the exchange. Raises ConfigError and CourseError."""
     config, shard = setup.config, setup.shards.get(seat)
     holders, site, terms = training_seats(config, setup.topology.union), None, None
     sentence = f"partition.edges is {config.partition.edges}, but this node does not know the graphs' features"
-    require(not setup.is_bare, f"{sentence}; let p2pfl read the data, or leave it out")
+    require(not setup.has_external_model, f"{sentence}; let p2pfl read the data, or leave it out")
     if shard is not None:
         store = shard.dataset.store
         assert isinstance(store, LinkedStore), "`uses_graph` has checked it"

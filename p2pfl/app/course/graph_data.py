@@ -11,10 +11,10 @@ import numpy.typing as npt
 
 from p2pfl.app.course.config import Config
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.graphs.links import links_of
 from p2pfl.data.graphs.neighbour_sums import exchanged
 from p2pfl.data.graphs.subgraphs import linked, of_links, of_nodes, without_held_out
-from p2pfl.data.likeness import kind_of
 from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import require
 from p2pfl.learn.model import build_module, task_of

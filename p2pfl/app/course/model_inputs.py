@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from p2pfl.data.scaling import Scaling
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import OwnExport
 from p2pfl.data.transforms import ColumnChange
 from p2pfl.errors import ConfigError
@@ -27,7 +27,7 @@ WHOLE = "whole"
 class ModelInputs:
     """The columns, classes and scale of the examples that a model was trained on."""
 
-    kind: DataKind
+    kind: DataSchema
     standardised: Scaling | None = None
     """The scaling of `data.standardise = true`. None: not scaled so, or hidden; see `hidden`."""
     means: dict[str, float] = field(default_factory=dict)

@@ -10,11 +10,11 @@ from typing import Any
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, seat_tables
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.likeness import Likeness, kind_of
+from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.names import listed, matches
 from p2pfl.data.pooled import Sums, label_figures, label_scale, prepared, summand, united
 from p2pfl.data.scaling import Scaling
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.sources import SOURCES, standardised
 from p2pfl.data.withheld import unlisted_values, withhold
 from p2pfl.errors import require
@@ -50,23 +50,23 @@ def pools(config: Config[Any], sites: int, dataset: Dataset) -> bool:
 
 
 def agreed(
-    config: Config[Any], outline: DataKind, sites: Sequence[DataKind], total: Sums, *, whole: bool = True
-) -> DataKind:
+    config: Config[Any], outline: DataSchema, sites: Sequence[DataSchema], total: Sums, *, whole: bool = True
+) -> DataSchema:
     """The description that all sites use, from their own descriptions and the total of their summands.
 
     `whole`: whether all sites let p2pfl read their data. A site with code of its own trains on labels as they are.
     """
     kind = united(outline, sites)
-    raw = _ids(config, Likeness(kind, "").blank())
+    raw = _ids(config, ExpectedSchema(kind, "").blank())
     kind = prepared(kind, total, config.data.standardise, raw=raw, label=whole and _scales_label(config))
     kind.check()
     return kind
 
 
-def simulated(config: Config[Any], first: Dataset, sites: Sequence[Dataset]) -> Likeness:
+def simulated(config: Config[Any], first: Dataset, sites: Sequence[Dataset]) -> ExpectedSchema:
     """Prepare these data as hosts with the default policy would. `first`: the data that outline the columns."""
 
-    def described(dataset: Dataset) -> DataKind:
+    def described(dataset: Dataset) -> DataSchema:
         rare = unlisted_values(dataset, config.data, lambda column, value, rows: rows >= MIN_ROWS)
         return withhold(kind_of(dataset), {column: values for column, values in rare.items() if column is not None})
 
@@ -75,7 +75,7 @@ def simulated(config: Config[Any], first: Dataset, sites: Sequence[Dataset]) -> 
     total = {
         name: [sum(each, Fraction()) for each in zip(*(part[name] for part in parts), strict=True)] for name in parts[0]
     }
-    return Likeness(agreed(config, outline, [described(site) for site in sites], total), "the course")
+    return ExpectedSchema(agreed(config, outline, [described(site) for site in sites], total), "the course")
 
 
 def standardised_alone(config: Config[Any], dataset: Dataset) -> Dataset:
@@ -124,7 +124,7 @@ def _by_ranges(config: Config[Any], dataset: Dataset) -> Dataset:
     require(not unranged, f"data.ranges lacks {listed(unranged)}, whose missing cells its middle would fill; add it")
     scaling = Scaling(*zip(*(scales.get(name, (0.0, 1.0)) for name in dataset.features), strict=True))
     kind = replace(kind_of(dataset), scaling=scaling, fills=scaling.means, label_scale=scales.get(spec.label))
-    return Likeness(kind, "data.ranges").fit(dataset, dataset.name)
+    return ExpectedSchema(kind, "data.ranges").fit(dataset, dataset.name)
 
 
 def _scales_label(config: Config[Any]) -> bool:
@@ -137,5 +137,5 @@ def _ids(config: Config[Any], dataset: Dataset) -> list[int]:
     """The places of the features that a model of the user takes as ids."""
     if config.model.name in MODELS or dataset.x.dim() != 2 or not dataset.x.is_floating_point():
         return []
-    blank = Likeness.of(dataset, "").blank()
+    blank = ExpectedSchema.of(dataset, "").blank()
     return embedded_features(build_model(config.model, blank, config.seed, data=config.data).module, dataset.x.shape[1])

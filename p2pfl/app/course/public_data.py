@@ -17,8 +17,8 @@ from p2pfl.data.arrays.arrays import with_usual_names
 from p2pfl.data.arrays.from_arrays import features_of
 from p2pfl.data.arrays.images import even_depth, is_image, read_image
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.files import read_npz
-from p2pfl.data.likeness import kind_of
 from p2pfl.data.limits import within_memory
 from p2pfl.data.specs import DataSpec, is_table
 from p2pfl.errors import ConfigError, require

@@ -17,10 +17,10 @@ from p2pfl.app.course.own_data import OwnDataError, load_examples, load_of_seat,
 from p2pfl.app.course.preparation import hides_figures, pools, scaled_alone, simulated, standardised_alone
 from p2pfl.app.course.public_data import set_aside
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.graphs.linked import propagated, settle
-from p2pfl.data.likeness import Likeness, kind_of
 from p2pfl.data.partition import partition, partition_test
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.errors import ConfigError, require
@@ -81,7 +81,7 @@ def training_seats(config: Config[Any], topology: Topology) -> Sequence[int]:
     return OpenSeats(range(seats[0], topology.n)) if config.topology.open else seats
 
 
-def dealt(config: Config[Any], seats: Sequence[int], like: Likeness | None, data: Any = None) -> SeatData:
+def dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | None, data: Any = None) -> SeatData:
     """Partition one data set, which every host has, among the seats. `data`: the examples, if they are in memory."""
     reading = _reading(config, None if like is None else like.kind)
     dataset, public = set_aside(config.data, load_examples(reading, config.seed, data), config.seed)
@@ -97,7 +97,7 @@ def dealt(config: Config[Any], seats: Sequence[int], like: Likeness | None, data
 
 
 def of_files(
-    config: Config[Any], holders: Sequence[int], seat: int | None, like: Likeness | None, data: Any = None
+    config: Config[Any], holders: Sequence[int], seat: int | None, like: ExpectedSchema | None, data: Any = None
 ) -> SeatData:
     """Read the seats' own files. The whole training part of a file is the shard of its seat.
 
@@ -115,7 +115,9 @@ def of_files(
     else:
         if together and seat is None and like is None:
             for at, dataset in datasets.items():
-                Likeness(kind_of(first), f"seat {next(iter(datasets))}", outline=True).check(dataset, f"seat {at}")
+                ExpectedSchema(kind_of(first), f"seat {next(iter(datasets))}", outline=True).check(
+                    dataset, f"seat {at}"
+                )
             like = simulated(config, first, [datasets[at] for at in holders])
         del first  # each data set is freed when its fitted copy replaces it
         _fit_all(config, datasets, None if like is None or like.outline else like, alone=seat is not None)
@@ -133,7 +135,7 @@ def _of_parts(config: Config[Any], common: Dataset, parts: Mapping[int, Dataset]
 
 
 def _read(
-    config: Config[Any], holders: Sequence[int], seat: int | None, like: Likeness | None, data: Any
+    config: Config[Any], holders: Sequence[int], seat: int | None, like: ExpectedSchema | None, data: Any
 ) -> dict[int, Dataset]:
     """The data of one seat or of all, not scaled. The columns of the first guide the reading of the others."""
     files, kind = config.data.files if seat is None else (), None if like is None else like.kind
@@ -165,7 +167,7 @@ def _read(
     return datasets
 
 
-def _reading(config: Config[Any], kind: DataKind | None) -> DataSpec:
+def _reading(config: Config[Any], kind: DataSchema | None) -> DataSpec:
     """The table [data] for reading examples that are not scaled yet, and must fit a kind if one is given."""
     spec = replace(config.data, standardise=False)
     if config.privacy.per_example:
@@ -174,13 +176,13 @@ def _reading(config: Config[Any], kind: DataKind | None) -> DataSpec:
     return spec if kind is None else SiteSpec.of(spec, features=kind.features)
 
 
-def _fit_all(config: Config[Any], datasets: dict[int, Dataset], like: Likeness | None, *, alone: bool) -> None:
+def _fit_all(config: Config[Any], datasets: dict[int, Dataset], like: ExpectedSchema | None, *, alone: bool) -> None:
     """Fit each data set to `like`, or else to the first. `alone`: there is only that of this host."""
     for at, dataset in datasets.items():
         whose = "this host" if alone else f"seat {at}"
         found = dataset if like is not None and like.kind.rows else standardised_alone(config, dataset)
         found = scaled_alone(config, found) if like is None else like.fit(found, whose)
-        like = like or Likeness.of(found, whose)
+        like = like or ExpectedSchema.of(found, whose)
         datasets[at] = found
 
 
@@ -237,14 +239,14 @@ def why_without_data(config: Config[Any], holders: Sequence[int], seat: int, *, 
         return ""
     why = "--without-data is given" if chosen else f"{_source_of(config.data, seat)} does not exist on this host"
     trains = f"{why}, but seat {seat} of the course trains; give this node examples with --data.source"
-    require(seat not in holders and ALGORITHMS[config.course.name].part is None, trains)
+    require(seat not in holders and ALGORITHMS[config.course.name].party_model is None, trains)
     evaluate = getattr(config.course, "evaluate", "none")
     tests = f"{why}, but course.evaluate is {evaluate!r}, which tests the model on this node; set it to 'clients'"
     require(evaluate in ("clients", "none"), f"{tests}, or give this node examples with --data.source")
     return why
 
 
-def told_kind(config: Config[Any], dataset: Dataset) -> DataKind:
+def told_kind(config: Config[Any], dataset: Dataset) -> DataSchema:
     """The description of the data that other hosts receive.
 
     It leaves out the mean of ratings where the course hides such statistics. Where one data set is partitioned, every

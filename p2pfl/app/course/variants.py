@@ -17,7 +17,7 @@ import torch
 from p2pfl.app.course.config import Config, config_of, seat_tables
 from p2pfl.app.course.seat_data import SeatData, dealt, is_divided, of_files
 from p2pfl.data.dataset import Dataset, Shard
-from p2pfl.data.likeness import Likeness
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.names import listed
 from p2pfl.data.schema import is_withheld
 from p2pfl.errors import ConfigError, require
@@ -73,7 +73,7 @@ def read_variants(
     algorithm: Algorithm,
     holders: Sequence[int],
     build: Builder,
-    host: tuple[int | None, Likeness | None, bool],
+    host: tuple[int | None, ExpectedSchema | None, bool],
     data: Any,
 ) -> tuple[SeatVariants, SeatData]:
     """Read the data of the seats, and build their models. Raises ConfigError if the shared tensors do not agree.
@@ -149,7 +149,7 @@ class _Maker:
     @property
     def has_all_models(self) -> bool:
         """Whether the server needs the model of each client."""
-        return self.algorithm.traits is not None and self.algorithm.traits.single
+        return self.algorithm.traits is not None and self.algorithm.traits.needs_each_update
 
     def variant(
         self, whole: Config[Any], own: Config[Any], dataset: Dataset, general: Variant | None = None

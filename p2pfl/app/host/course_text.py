@@ -16,8 +16,8 @@ from p2pfl.app.course.permission import with_sources
 from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.site.terms import Terms
-from p2pfl.data.likeness import Likeness
-from p2pfl.data.schema import DataKind
+from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require
@@ -51,7 +51,7 @@ def _unnamed(spec: DataSpec) -> str:
     return "./data.txt" if spec.is_plain_text else "./data"
 
 
-def text_of(setup: Setup, hub: str, run: str, kind: DataKind) -> CourseText:
+def text_of(setup: Setup, hub: str, run: str, kind: DataSchema) -> CourseText:
     """The complete course for other nodes, with this description of the data. It takes long for a large model."""
     draft, setup = draft_of(setup.config, hub, run), setup.at(None)
     unsent = _unsent(setup, started=bool(setup.config.model.start))
@@ -153,6 +153,6 @@ def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:
     return config
 
 
-def likeness_of(course: CourseText) -> Likeness:
+def likeness_of(course: CourseText) -> ExpectedSchema:
     """The data that a peer's course needs. A draft has at most an outline."""
-    return Likeness(course.kind, "the hub", outline=course.draft)
+    return ExpectedSchema(course.kind, "the hub", outline=course.draft)

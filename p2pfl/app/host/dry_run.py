@@ -18,7 +18,7 @@ from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.budget import budget_warning, refuse_spent
-from p2pfl.data.likeness import Likeness
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.privacy.account import Account
@@ -28,7 +28,7 @@ __all__ = ["Review", "review_course"]
 
 
 class Review(NamedTuple):
-    """The arguments of `Vetting.show`."""
+    """The arguments of `PolicyCheck.show`."""
 
     terms: Terms
     site: SiteFacts
@@ -44,7 +44,7 @@ async def review_course(enrolment: Enrolment) -> Review:
         facts = site.before_reading(config, seat)
         more: list[Breach] = []
         if not site.is_absent(config, seat):
-            setup = await site.read(config, seat, Likeness.unknown())
+            setup = await site.read(config, seat, ExpectedSchema.unknown())
             facts, more = site.facts(setup, seat, describes=True), _budget(options, setup, seat)
         return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
     left = begun(options, enrolment.node.id)

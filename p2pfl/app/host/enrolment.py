@@ -38,9 +38,9 @@ from p2pfl.app.host.service.contact import remember
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.site_data import SiteData, terms_of
 from p2pfl.app.host.source_files import SourceServer, sources_of
-from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.terminal.console import Display
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError
 from p2pfl.node.node import Node
 
@@ -59,12 +59,12 @@ class Enrolment:
         config: Config[Any] | None,
         data: LocalData,
         display: Display,
-        vetting: Vetting | None = None,
+        vetting: PolicyCheck | None = None,
         code: OwnCode | None = None,
     ) -> None:
         """`config`: its own course file, if it has one; `code`: its own code, if that trains."""
         self.node, self.options, self.config, self.data, self.display = node, options, config, data, display
-        self.vetting = vetting or Vetting(node, options, display)
+        self.vetting = vetting or PolicyCheck(node, options, display)
         self.vetting.own_train = data.train
         self.site = SiteData(options, data, display, own_course=config is not None, own_code=code is not None)
         self.opener = RunOpener(node, options, display, self.vetting, self.site, config, data, code)
@@ -73,15 +73,15 @@ class Enrolment:
     async def enrol(self) -> Enrolled:
         """Become the hub of a course, or join or resume a run. Raises UserError, CourseError."""
         enrolled = await self._enrol()
-        setup, office = enrolled.setup, self.founder.office
+        setup, seat_allocator = enrolled.setup, self.founder.seat_allocator
         if terms_of(setup.config).is_hubless:
             try:
                 await self._admit_newcomers(enrolled)
             except BaseException:
                 enrolled.close()
                 raise
-        elif office is not None and setup.model.layout.numel and not setup.parts:
-            self._serve_first_model(setup, lambda peer: office.seat_of(peer) is not None)
+        elif seat_allocator is not None and setup.model.layout.numel and not setup.parts:
+            self._serve_first_model(setup, lambda peer: seat_allocator.seat_of(peer) is not None)
         return enrolled
 
     async def completed(self, enrolled: Enrolled) -> Enrolled:
@@ -111,8 +111,8 @@ class Enrolment:
         """Let others join an open course through this node."""
         setup, say = enrolled.setup, self.display.line
         self._serve_first_model(setup, lambda peer: True)  # any node that may link may also claim a seat
-        if self.founder.office is None:  # the author has done the rest while it founded the run
-            self.node.add(SourceServer({} if setup.is_bare else sources_of(setup.config)))
+        if self.founder.seat_allocator is None:  # the author has done the rest while it founded the run
+            self.node.add(SourceServer({} if setup.has_external_model else sources_of(setup.config)))
             await open_port(self.node, self.options, enrolled.kept.journal, say)
             for command in join_lines(self.node, self.options, script=setup.config.model.name == OWN_MODEL):
                 say(f"others join with: {command}")
@@ -154,7 +154,7 @@ class Enrolment:
             return None
         mark, (config, like) = before.mark, as_begun(self._stored(before), before)
         if (first := await asyncio.to_thread(stored_first, before)) is not None:
-            setup = await self.opener.bare(config, mark.seat, first, DataKind() if like is None else like.kind)
+            setup = await self.opener.bare(config, mark.seat, first, DataSchema() if like is None else like.kind)
         else:
             setup = await self.site.read(config, mark.seat, like, blank=self.site.is_absent(config, mark.seat))
         own = OwnSeat(mark.seat, mark.grant)

@@ -37,7 +37,7 @@ from p2pfl.app.host.service.contact import remember
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.host.source_files import different_sources
 from p2pfl.app.status.budget import refuse_spent
-from p2pfl.data.likeness import Likeness
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import is_withheld
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import is_table
@@ -69,7 +69,7 @@ class Joiner:
             await self._vet(config, course, before)
             if before is None:
                 await self.vetting.ask_user(terms_of(config), self.site.before_reading(config, self.options.seat))
-            if self._is_bare(config):
+            if self._has_external_model(config):
                 return await self._join_bare(course, config, before)
             own = await self._seat(course, before)
             if course.draft:
@@ -84,7 +84,7 @@ class Joiner:
             allowed = (*allowed, self.config.course.name)
         agreed, source = read_course(course, allowed), self.data.source
         with_host_trains(agreed, {holders_of(agreed)[0]: self.data.train} if self.data.train else {})  # only checks
-        if self._is_bare(agreed):
+        if self._has_external_model(agreed):
             config = bare_part(agreed, self.config, self.options.code)
             return replace(config, data=agreed.data)
         if (self.options.without_data or self.options.dry_run) and not source and agreed.data.source not in SOURCES:
@@ -110,7 +110,7 @@ class Joiner:
         wish = Join(course.hash, self.options.name, self.vetting.wanted_seat(), self.data.train)
         return await take_seat(self.node, course.registrar, course.run, wish)
 
-    def _is_bare(self, config: Config[Any]) -> bool:
+    def _has_external_model(self, config: Config[Any]) -> bool:
         """Whether this host joins a course without building its model and reading its data."""
         return self._code is not None or config.model.name == OWN_MODEL
 
@@ -160,7 +160,7 @@ class Joiner:
         source, counts = config.data.source, bool(terms.sums) or self.options.min_rows is not None or course.draft
         limited = config.privacy.per_example and bool(self.options.example_epsilon_max) and not config.nodes
         alike = config.partition.scheme == "own" and is_table(Path(source)) and "{seat}" not in source
-        reads = not (self.options.without_data or self._is_bare(config))
+        reads = not (self.options.without_data or self._has_external_model(config))
         if (
             before is None and (counts or limited) and alike and reads and not seat_tables(config).with_data
         ):  # a table is quick to read twice
@@ -205,7 +205,7 @@ class Joiner:
         setup, holders = None, holders_of(config)
         trains = own.seat in holders and not self.site.is_absent(config, own.seat)
         if trains and own.seat == holders[0] and draft.data is None:
-            setup = await self.opener.prepared(config, own.seat, Likeness.unknown(), describes=True)
+            setup = await self.opener.prepared(config, own.seat, ExpectedSchema.unknown(), describes=True)
             ours = self.site.description(setup, own.seat)
             signs = bool(draft.signature) or self.node.transport.signer is None
             older = "this site withholds rare values, but the hub's p2pfl is too old to pass that on; upgrade the hub"

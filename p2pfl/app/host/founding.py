@@ -22,7 +22,7 @@ from p2pfl.app.host.course_text import (
     draft_of,
     text_of,
 )
-from p2pfl.app.host.inquiry import Inquiry, Offer
+from p2pfl.app.host.inquiry import DraftServer, Offer
 from p2pfl.app.host.joining import OwnSeat
 from p2pfl.app.host.open_entry import claim_seat
 from p2pfl.app.host.own_code import (
@@ -40,8 +40,8 @@ from p2pfl.app.host.service.site_access import appoint_managers, new_run
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, sources_of
 from p2pfl.app.runs.agreement import Agreement
-from p2pfl.data.likeness import Likeness
-from p2pfl.data.schema import DataKind
+from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.sources import SOURCES
 from p2pfl.errors import ConfigError, LinkError, PolicyError, require
 from p2pfl.journal.journal import Journal
@@ -59,7 +59,7 @@ class Founder:
         self.opener, self.data, self._code = opener, opener.data, opener.code
         self.node, self.options, self.display = opener.node, opener.options, opener.display
         self.vetting, self.site = opener.vetting, opener.site
-        self.office: Registrar | None = None
+        self.seat_allocator: Registrar | None = None
         """The role that gives the seats, once this node does that."""
 
     async def found(self, config: Config[Any]) -> Enrolled:
@@ -87,7 +87,7 @@ class Founder:
         self.vetting.check(terms_of(config), replace(facts, columns=()) if blank else facts)
         if (first := await self._first_at_hand(config, own.seat, before)) is not None:
             setup: Setup | None = await self.opener.bare(
-                config, own.seat, first, DataKind() if like is None else like.kind
+                config, own.seat, first, DataSchema() if like is None else like.kind
             )
         elif not blank:
             setup = await self._of_hub(config, own.seat, like)
@@ -99,7 +99,7 @@ class Founder:
         elif before is None and signer is not None:
             grant = Grant.signed(signer, next_number(), run=run, seat=own.seat, holder=self.node.id)
             own = OwnSeat(own.seat, grant)
-        if setup is None or (like is None and not setup.is_bare and self.site.is_raw(setup)):
+        if setup is None or (like is None and not setup.has_external_model and self.site.is_raw(setup)):
             return await self._found_with_others(config, setup, run, own, before)
         course = await self.opener.told(setup, run, own, before)
         enrolled = await self.opener.opened(setup, course, own, before, received=hubless)
@@ -133,19 +133,19 @@ class Founder:
             return await asyncio.to_thread(self._code.first)
         return stored
 
-    async def _of_hub(self, config: Config[Any], seat: int, like: Likeness | None) -> Setup:
+    async def _of_hub(self, config: Config[Any], seat: int, like: ExpectedSchema | None) -> Setup:
         """Read the hub's data. A server does without the default data set if the model is not made for it."""
         try:
-            return await self.opener.prepared(config, seat, like or Likeness.unknown(), describes=like is None)
+            return await self.opener.prepared(config, seat, like or ExpectedSchema.unknown(), describes=like is None)
         except ConfigError as error:
             may = self.data.unnamed and seat not in holders_of(config) and not isinstance(error, PolicyError)
             if not may or seat_tables(config).varied or (first := await asyncio.to_thread(named_model, config)) is None:
                 raise
-        setup = await self.opener.bare(config, seat, first, DataKind())
+        setup = await self.opener.bare(config, seat, first, DataSchema())
         self.display.line(f"the course has no [data], and {config.model.name} is not for digits: sites bring their own")
         return setup
 
-    async def _first_of_client(self, config: Config[Any], inquiry: Inquiry) -> FirstModel | None:
+    async def _first_of_client(self, config: Config[Any], inquiry: DraftServer) -> FirstModel | None:
         """Wait for the first seat that trains. Returns the course's model if own code sits there, and tells no data."""
         seat = inquiry.holders[0]
         with self.node.waiting(f"the client in seat {seat}, which describes its data or brings the model"):
@@ -179,29 +179,31 @@ class Founder:
         enrolled: Enrolled | None = None
         ended = asyncio.Event()
 
-        async def finish(kind: DataKind, whose: str, setup: Setup | None = None) -> CourseText:
+        async def finish(kind: DataSchema, whose: str, setup: Setup | None = None) -> CourseText:
             nonlocal enrolled
-            setup = setup or await self.site.read(config, own.seat, Likeness(kind, whose), blank=raw is None, raw=raw)
+            setup = setup or await self.site.read(
+                config, own.seat, ExpectedSchema(kind, whose), blank=raw is None, raw=raw
+            )
             course = self.opener.announced(await asyncio.to_thread(text_of, setup, draft.registrar, run, kind))
             enrolled = await self.opener.enrolled(
                 await self.opener.bounded(setup, own.seat, run, new=before is None), course, kept, received=True
             )
             return course
 
-        async def adopt(kind: DataKind, pools: bool) -> CourseText:
+        async def adopt(kind: DataSchema, pools: bool) -> CourseText:
             pools = pools and may_pool(config, len(holders))
             return draft.describing(kind).signed(signer) if pools else await finish(kind, "the first client")
 
         try:
-            await Agreement(DataKind(), config.data.standardise, config.data.prepare).keep(kept.journal)
-            office = await self._receive(config, draft, own, kept)
+            await Agreement(DataSchema(), config.data.standardise, config.data.prepare).keep(kept.journal)
+            seat_allocator = await self._receive(config, draft, own, kept)
             told = (draft if outline is None else draft.describing(outline)).signed(signer)
-            self.node.add(inquiry := Inquiry(told, holders, office.seat_of, adopt, ended=ended))
+            self.node.add(inquiry := DraftServer(told, holders, seat_allocator.seat_of, adopt, ended=ended))
             # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
             await self.node.members.announce(seat=own.seat, run=run, grant=own.grant)
             if (first := await self._first_of_client(config, inquiry)) is not None:
-                bare = await self.opener.bare(config, own.seat, first, DataKind())
-                inquiry.course = await finish(DataKind(), "the first client", bare)
+                bare = await self.opener.bare(config, own.seat, first, DataSchema())
+                inquiry.course = await finish(DataSchema(), "the first client", bare)
             if enrolled is not None:
                 return enrolled
             self.node.add(courier := CourseServer(inquiry.course))
@@ -217,8 +219,8 @@ class Founder:
             ended.set()
 
     async def _pooled(
-        self, config: Config[Any], inquiry: Inquiry, raw: Setup | None, seat: int, journal: Journal
-    ) -> DataKind:
+        self, config: Config[Any], inquiry: DraftServer, raw: Setup | None, seat: int, journal: Journal
+    ) -> DataSchema:
         """Wait for the sites that begin the course, and prepare the data with them."""
         pooling, offers = JointPreparation(self.node, config, self.options, inquiry.course), inquiry.offers
         if raw is not None and seat in inquiry.holders:
@@ -249,7 +251,7 @@ class Founder:
         if course.registrar == self.node.id:
             self.node.add(registrar, SourceServer(sources_of(config)))
             self.node.members.given_up = registrar.given_up
-            self.office = registrar
+            self.seat_allocator = registrar
         else:
             first = course.registrar[:10]
             self.display.line(f"note: only node {first}, which began this run, can give seats to new nodes")

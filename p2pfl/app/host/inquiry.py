@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from p2pfl.app.host.registrar import CourseText
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["DescribeData", "FetchDraft", "Inquiry", "Offer", "OfferData"]
+__all__ = ["DescribeData", "DraftServer", "FetchDraft", "Offer", "OfferData"]
 
 
 class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):
@@ -30,7 +30,7 @@ class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):
 class DescribeData(Request[CourseText], reveals=Reveals.DESCRIPTION):
     """My data are of this kind. Answer with the complete course, or with an outlined draft if `pools`."""
 
-    kind: DataKind
+    kind: DataSchema
     pools: bool = False
     """Whether sites prepare such data together."""
 
@@ -41,7 +41,7 @@ class OfferData(Request[CourseText], reveals=Reveals.DESCRIPTION):
     A hub that stops answers with the draft.
     """
 
-    kind: DataKind | None
+    kind: DataSchema | None
     """None: I have no data, or code of my own reads them."""
 
 
@@ -49,11 +49,11 @@ class Offer(NamedTuple):
     """The offer of one site."""
 
     peer: str
-    kind: DataKind | None
+    kind: DataSchema | None
 
 
 @dataclass(eq=False)
-class Inquiry:
+class DraftServer:
     """Sends the draft of a course to clients, and collects what they tell of their data.
 
     Only one seat may describe its data. So the same files give the same model, whichever client connects first.
@@ -64,7 +64,7 @@ class Inquiry:
     holders: Sequence[int]
     """The seats that train."""
     seat_of: Callable[[str], int | None]
-    adopt: Callable[[DataKind, bool], Awaitable[CourseText]]
+    adopt: Callable[[DataSchema, bool], Awaitable[CourseText]]
     """Makes the course, or the outlined draft, for data of this kind. Raises ConfigError if they have no model."""
     offers: dict[int, Offer] = field(default_factory=dict)
     ended: asyncio.Event = field(default_factory=asyncio.Event)

@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeVar
 
 from p2pfl.app.host.inquiry import FetchDraft, OfferData
 from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RemoteUnready, RunReplaced
 from p2pfl.node.naming import called
 from p2pfl.node.node import Node
@@ -116,7 +116,7 @@ async def fetch_from_hub(node: Node, registrar: str, *, drafts: bool = False) ->
     return await _answer_of(node, registrar, partial(_asked, drafts=drafts))
 
 
-async def offer_data(node: Node, draft: CourseText, kind: DataKind | None) -> CourseText:
+async def offer_data(node: Node, draft: CourseText, kind: DataSchema | None) -> CourseText:
     """Offer data for the joint preparation, and wait for the hub's complete course. `kind`: see OfferData.
 
     Raises RunReplaced if the hub has begun another run, and RemoteError if it refuses.
@@ -131,7 +131,7 @@ async def offer_data(node: Node, draft: CourseText, kind: DataKind | None) -> Co
     return course
 
 
-async def _offered(node: Node, draft: CourseText, kind: DataKind | None) -> CourseText:
+async def _offered(node: Node, draft: CourseText, kind: DataSchema | None) -> CourseText:
     """The hub's answer to an offer; the draft itself if the hub has stopped."""
     with suppress(LinkClosed):
         try:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.own_data import names_function
 from p2pfl.app.host.site_data import SiteData, terms_of
-from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.terminal.words import counted
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.sources import SOURCES
@@ -42,7 +42,7 @@ class NewData:
     setup: Setup
     seat: int
     site: SiteData
-    vetting: Vetting
+    vetting: PolicyCheck
     since_ns: int = field(default_factory=time.time_ns)
 
     def __post_init__(self) -> None:
@@ -54,7 +54,12 @@ class NewData:
     async def watched(self) -> AsyncIterator[None]:
         """Give new data to the roles of the seat during the block, if the course is endless and p2pfl reads them."""
         setup = self.setup
-        if not setup.is_endless or setup.is_bare or self._source in SOURCES or not len(setup.dataset.train_indices):
+        if (
+            not setup.is_endless
+            or setup.has_external_model
+            or self._source in SOURCES
+            or not len(setup.dataset.train_indices)
+        ):
             yield
             return
         watching = asyncio.create_task(self._call() if names_function(self._source) else self._watch())

@@ -17,11 +17,11 @@ from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.terminal.words import counted
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.pooled import Sums, is_total, summand
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
 
@@ -39,7 +39,7 @@ class JointPreparation:
     policy: Policy
     draft: CourseText
 
-    async def contribute(self, dataset: Dataset, journal: Journal, floors: Floors) -> None:
+    async def contribute(self, dataset: Dataset, journal: Journal, floors: SiteMinimums) -> None:
         """Answer the hub's sum from these data. Raises ConfigError if this site has answered from others."""
         from p2pfl.rounds.sums.contributor import Contributor, SumRules  # noqa: PLC0415 - only courses that pool need sums
 
@@ -70,7 +70,7 @@ class JointPreparation:
                 reword(f"{counted(least - len(here), 'more site')}, to prepare the data together")
                 await node.change()
 
-    async def agree(self, offers: Mapping[int, Offer], own: Dataset | None) -> DataKind:
+    async def agree(self, offers: Mapping[int, Offer], own: Dataset | None) -> DataSchema:
         """Add the sums of the sites, and return the description for all. Raises CourseError and ConfigError.
 
         `own`: the hub's data. They count only if no site that trains lets p2pfl read its own.

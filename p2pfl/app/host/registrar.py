@@ -11,7 +11,7 @@ import msgspec
 
 from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.crypto.signing import Signer
-from p2pfl.data.schema import DataKind, is_withheld
+from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import Laid
@@ -55,7 +55,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
     """The names of the data's columns, if they have names."""
     classes: list[str] = field(default_factory=list)
     """The names of the classes, in the order of their numbers."""
-    data: DataKind | None = None
+    data: DataSchema | None = None
     """The rest of the description of the data, for hosts without data. None in a first draft, from an older p2pfl, and
     where every host has columns of its own."""
     draft: bool = False
@@ -83,7 +83,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
             raise CourseError("the course withholds rare values, which needs a newer p2pfl; upgrade the asking host")
         return self
 
-    def describing(self, kind: DataKind) -> CourseText:
+    def describing(self, kind: DataSchema) -> CourseText:
         """The same course with this description of the data."""
         rest = replace(kind, features=(), classes=())
         return replace(self, columns=list(kind.features), classes=list(kind.classes), data=rest)
@@ -107,9 +107,9 @@ class CourseText(Message, reveals=Reveals.COURSE):
         return b"p2pfl course v1\0" + msgspec.json.encode(given, order="sorted")
 
     @property
-    def kind(self) -> DataKind:
+    def kind(self) -> DataSchema:
         """The complete description of the data, as far as it is known."""
-        return replace(self.data or DataKind(), features=tuple(self.columns), classes=tuple(self.classes))
+        return replace(self.data or DataSchema(), features=tuple(self.columns), classes=tuple(self.classes))
 
 
 class FetchCourse(Request[CourseText], reveals=Reveals.NOTHING):

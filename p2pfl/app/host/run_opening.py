@@ -28,13 +28,13 @@ from p2pfl.app.host.own_code import (
 from p2pfl.app.host.registrar import CourseServer, CourseText
 from p2pfl.app.host.resume import OpenRun, StoredRun, begin, resume_run
 from p2pfl.app.host.site_data import SiteData, terms_of
-from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.status.budget import budget_warning, refuse_spent
 from p2pfl.app.terminal.console import Display
-from p2pfl.data.likeness import Likeness
-from p2pfl.data.schema import DataKind
+from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import OwnExport
 from p2pfl.errors import PolicyError, require
 from p2pfl.learn.first_model import FirstModel
@@ -69,7 +69,7 @@ class RunOpener:
     node: Node
     options: NodeOptions
     display: Display
-    vetting: Vetting
+    vetting: PolicyCheck
     site: SiteData
     config: Config[Any] | None
     """The host's own course file, if it has one."""
@@ -78,14 +78,14 @@ class RunOpener:
     """The site's own code, if that trains."""
 
     async def prepared(
-        self, config: Config[Any], seat: int, like: Likeness | None, *, describes: bool = False
+        self, config: Config[Any], seat: int, like: ExpectedSchema | None, *, describes: bool = False
     ) -> Setup:
         """Read this host's data, and check the course against them. Raises PolicyError, and other UserErrors."""
         setup = await self.site.read(config, seat, like)
         self.vetting.check(terms_of(config), await asyncio.to_thread(self.site.facts, setup, seat, describes=describes))
         return setup
 
-    async def bare(self, config: Config[Any], seat: int, first: FirstModel, kind: DataKind) -> Setup:
+    async def bare(self, config: Config[Any], seat: int, first: FirstModel, kind: DataSchema) -> Setup:
         return await asyncio.to_thread(prepare_bare, config, seat, first, kind)
 
     async def told(self, setup: Setup, run: str, own: OwnSeat, before: StoredRun | None = None) -> CourseText:
@@ -117,14 +117,16 @@ class RunOpener:
 
     async def enrolled(self, setup: Setup, course: CourseText, kept: OpenRun, *, received: bool) -> Enrolled:
         """Store the hosts' agreement about their data. `received`: others have shaped the course, so it is stored."""
-        export = await asyncio.to_thread(self.site.export, setup.config, None if setup.is_bare else kept.mark.seat)
+        export = await asyncio.to_thread(
+            self.site.export, setup.config, None if setup.has_external_model else kept.mark.seat
+        )
         enrolled, kind = Enrolled(setup, CourseServer(course), kept, export), course.kind
         if not setup.parts:  # with this host's own values in place of withheld ones
             general = setup.at(None).dataset
             kind = replace(kind, features=general.features, classes=general.classes)
         try:
             enrolled = replace(enrolled, setup=setup.with_host_train(kept.mark.seat, self.data.train))
-            if setup.is_bare and not has_first(kept):
+            if setup.has_external_model and not has_first(kept):
                 await store_first(kept.journal, first_model(setup))
             await Agreement(kind, setup.config.data.standardise, setup.config.data.prepare).keep(kept.journal)
             if received:
@@ -208,7 +210,7 @@ async def _unless_cancelled(work: Callable[[], OpenT], close: Callable[[OpenT], 
         raise
 
 
-def as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any], Likeness | None]:
+def as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any], ExpectedSchema | None]:
     """The course with the hosts' agreement from the start of the run, and the description of their data, if known."""
     if before is None:
         return config, None
@@ -217,7 +219,7 @@ def as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any]
         return replace(
             config, data=replace(config.data, standardise=config.data.standardise is True, prepare="alone")
         ), None
-    like = Likeness(agreement.kind, "the hub") if agreement.kind.shape else None
+    like = ExpectedSchema(agreement.kind, "the hub") if agreement.kind.shape else None
     return replace(
         config, data=replace(config.data, standardise=agreement.standardise, prepare=agreement.prepare)
     ), like

@@ -26,9 +26,9 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import counted
 from p2pfl.compute.inline import Inline
-from p2pfl.data.likeness import Likeness
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.names import matches, name_key
-from p2pfl.data.schema import DataKind, is_withheld
+from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, calendar_columns, is_table
 from p2pfl.data.withheld import Values, unlisted_values, withhold
@@ -73,7 +73,13 @@ class SiteData:
         return True
 
     async def read(
-        self, config: Config[Any], seat: int, like: Likeness | None, *, blank: bool = False, raw: Setup | None = None
+        self,
+        config: Config[Any],
+        seat: int,
+        like: ExpectedSchema | None,
+        *,
+        blank: bool = False,
+        raw: Setup | None = None,
     ) -> Setup:
         """Prepare the course for this seat, and settle what the course file leaves to the hub.
 
@@ -180,7 +186,7 @@ class SiteData:
             return False
         return len(matches(read, {*config.data.names, *_column_names(path)})) < len(read)
 
-    def description(self, setup: Setup, seat: int) -> DataKind:
+    def description(self, setup: Setup, seat: int) -> DataSchema:
         """The description of this host's own data that may leave it. Prints which columns have withheld values."""
         withheld = self._withheld(setup, seat)
         for column, values in withheld.items():

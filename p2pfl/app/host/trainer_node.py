@@ -43,7 +43,7 @@ from p2pfl.app.host.play import Played, play, print_saved_report, report, report
 from p2pfl.app.host.service.newcomer_port import join_lines
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
-from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.method_results import result_figures
@@ -71,7 +71,7 @@ from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.rounds.algorithm import HoldsModel, HoldsResult
 from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.offload import HUGE, offload
@@ -92,7 +92,7 @@ class TrainerNode:
         config: Config[Any] | None,
         data: LocalData,
         code: OwnCode | None = None,
-        vetting: Vetting | None = None,
+        vetting: PolicyCheck | None = None,
         process: NodeProcess | None = None,
     ) -> None:
         """`code`: the site's own code, if that trains; `vetting`, `process`: those of a client that has them already.
@@ -111,7 +111,7 @@ class TrainerNode:
         source = data.source or (config.data.source if config and options.peers else "")
         self._process = process or NodeProcess(options, data=source)
         self._display = self._process.display
-        self._vetting = vetting or Vetting(self.node, options, self._display, self._process.board.sent)
+        self._vetting = vetting or PolicyCheck(self.node, options, self._display, self._process.board.sent)
 
     @property
     def node(self) -> Node:
@@ -192,7 +192,7 @@ class TrainerNode:
         setup, newest = enrolled.setup, None
         for role in roles:
             if isinstance(role, Trainer):
-                newest = await role.newest(personal=not setup.is_bare)  # the site's own code has stopped
+                newest = await role.newest(personal=not setup.has_external_model)  # the site's own code has stopped
             elif isinstance(role, HoldsModel) and played.rounds:
                 newest = played.rounds, role.params
         if newest is None:
@@ -221,7 +221,7 @@ class TrainerNode:
         whole = "an open course" if setup.config.topology.open else f"{setup.topology.n} ({setup.topology.family})"
         self._display.line(f"seat {seat} of {whole}")
         self._display.detail(repr(setup.topology))
-        if setup.is_bare:
+        if setup.has_external_model:
             self._compute = self._own_compute(enrolled)
         if seat in setup.shards:
             self._display.detail(f"training is computed by {self._compute!r}")
@@ -232,7 +232,9 @@ class TrainerNode:
             exposed = [*privacy_notes(setup.config), *strangers, *filterfalse(self._vetting.has_warned, rows)]
         config = setup.config
         code, data = (
-            ([], _bare_notes(setup, self._code)) if setup.is_bare else (code_notes(config), data_notes(setup.at(seat)))
+            ([], _bare_notes(setup, self._code))
+            if setup.has_external_model
+            else (code_notes(config), data_notes(setup.at(seat)))
         )
         said = (*code, *exposed, *attack_notes(config), *compression_notes(config), *data)
         for warning in setup.noise_warnings:
@@ -241,16 +243,18 @@ class TrainerNode:
             self._display.line(f"note: {note}")
         if self._code is not None or (config.train.function and seat in setup.shards):
             self.node.announce_pauses()  # the user's code may hold the GIL
-        compute = FormerTiers(self._compute) if kept.mark.former_tiers and not setup.is_bare else self._compute
+        compute = (
+            FormerTiers(self._compute) if kept.mark.former_tiers and not setup.has_external_model else self._compute
+        )
         compute = self._attempts.on(seat, self._meter.on(compute))
-        if not setup.is_bare and (seconds := self._checkpoint_seconds(config, seat)):
+        if not setup.has_external_model and (seconds := self._checkpoint_seconds(config, seat)):
             plan = Checkpoints(str(kept.folder.path), seconds)
             compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))
         if secret := self._secret(enrolled):
             compute = SecretSeeds(compute, secret)
         return setup.roles(seat, compute, journal=kept.journal, floors=self._floors(enrolled))
 
-    def _floors(self, enrolled: Enrolled) -> Floors:
+    def _floors(self, enrolled: Enrolled) -> SiteMinimums:
         setup, mark = enrolled.setup, enrolled.kept.mark
         adds = setup.data_of(mark.seat) is not None
         return self._vetting.floors(terms_of(setup.config), mark.run) if adds else self._options.floors
@@ -356,7 +360,7 @@ class TrainerNode:
             self._display.line(str(spent))
             if enrolled.kept.mark.seat in setup.shards and spent.run_rounds < (rounds := setup.config.course.rounds):
                 self._display.line(f"this site trained in {spent.run_rounds} of {rounds} rounds")
-        if setup.is_bare and self._code is not None and params.equal(setup.model.initial):
+        if setup.has_external_model and self._code is not None and params.equal(setup.model.initial):
             self._display.line("WARNING: the final model is the first one, because no round has changed it")
         layout, more["verdict"] = setup.own_layout(len(params)), verdict
         report(enrolled.kept, self._display, played, layout, params.numpy(), train_flops=self._meter.flops, **more)

@@ -28,15 +28,15 @@ from p2pfl.app.terminal.questions import can_ask, confirm
 from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
 from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 
-__all__ = ["Vetting"]
+__all__ = ["PolicyCheck"]
 
 _DECLINE_SECONDS = 5.0
 
 
 @dataclass(slots=True, eq=False)
-class Vetting:
+class PolicyCheck:
     """The checks of one node. Every kind of client uses them before it takes a seat, and again with its data."""
 
     node: Node
@@ -81,7 +81,7 @@ class Vetting:
             self.display.line(f"WARNING: {sentence}")
             self.display.row("warning", text=sentence)
 
-    def floors(self, terms: Terms, run: str) -> Floors:
+    def floors(self, terms: Terms, run: str) -> SiteMinimums:
         """The gate for all sums of a run. Raises JournalError if the record of secure sums cannot be used."""
         if not terms.sums:
             return self.options.floors

@@ -17,7 +17,7 @@ from p2pfl.app.course.model_inputs import ModelInputs
 from p2pfl.app.course.run_files import is_of_hosts
 from p2pfl.app.inference.joint_model import open_parts
 from p2pfl.app.inference.trained_model import TrainedModel
-from p2pfl.data.likeness import Likeness
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.scaling import Scaling
 from p2pfl.errors import require
 from p2pfl.learn.columns.boosted_trees import Trees
@@ -47,7 +47,7 @@ def open_joined(folder: Path, code: Collection[str] = ()) -> TrainedModel:
     fills = {name: _fill(trees, place, means[name]) for place, name in enumerate(features) if name in means}
     part = ALGORITHMS[config.course.name].part
     assert part is not None, "it is a vertical course"
-    model = build_model(part(config.course), Likeness(kind, str(folder)).blank(), config.seed)
+    model = build_model(part(config.course), ExpectedSchema(kind, str(folder)).blank(), config.seed)
     params = torch.cat([each.flatten() for each in model.layout.tensors(trees)])
     return TrainedModel(folder, config, ModelInputs(kind, None, fills), model, params)
 

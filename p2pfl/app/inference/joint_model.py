@@ -22,8 +22,8 @@ from p2pfl.app.course.new_rows import NewRows, read_rows
 from p2pfl.app.course.run_files import MODEL, is_of_hosts
 from p2pfl.app.inference.trained_model import course_of, inputs_in, read_weights, scaled
 from p2pfl.data.arrays.arrays import class_name
-from p2pfl.data.likeness import Likeness
-from p2pfl.data.schema import DataKind
+from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.tables.features import Column
 from p2pfl.data.transforms import changed_columns
 from p2pfl.errors import ConfigError, require
@@ -107,7 +107,7 @@ class JointExamples:
 def is_joint(folder: Path, code: Collection[str] = ()) -> bool:
     """Whether a run folder has the parts of several parties. Raises ConfigError if its algorithm needs permission."""
     course = folder / "course.json"
-    return course.is_file() and ALGORITHMS[stored_course(folder, code).course.name].part is not None
+    return course.is_file() and ALGORITHMS[stored_course(folder, code).course.name].party_model is not None
 
 
 def open_parts(folder: Path, code: Collection[str] = ()) -> JointModel:
@@ -121,7 +121,7 @@ def open_parts(folder: Path, code: Collection[str] = ()) -> JointModel:
         prefix, spec = "" if is_of_hosts(folder) else f"{seat}.", make(config.course)
         if seat and spec.name == TREES:
             spec = with_trees(spec, _stored_trees(folder / MODEL, prefix))
-        model = build_model(spec, Likeness(each.kind, str(folder)).blank(), config.seed)
+        model = build_model(spec, ExpectedSchema(each.kind, str(folder)).blank(), config.seed)
         layout, params = model.layout, read_weights(model, folder / MODEL, prefix)
         for tensor, view in zip(layout.tensors(model.module), layout.views(params), strict=True):
             attach(tensor, view)
@@ -154,7 +154,7 @@ def _common(source: str, model: JointModel, labelled: bool) -> JointExamples:
     require(twice is None, f"several parties have a column {twice!r}; give a table for each, with {{seat}} in the name")
     means = {name: mean for each in model.inputs.values() for name, mean in each.means.items()}
     dates = tuple(name for each in model.inputs.values() for name in each.kind.dates)
-    inputs = ModelInputs(DataKind(tuple(features), dates=dates), means=means)
+    inputs = ModelInputs(DataSchema(tuple(features), dates=dates), means=means)
     found = model.read(Path(source).expanduser(), inputs, labelled=labelled)
     widths = [len(each.kind.features) for each in model.inputs.values()]
     x = dict(zip(model.inputs, torch.split(found.x[torch.from_numpy(found.whole)], widths, 1), strict=True))

@@ -21,11 +21,11 @@ from p2pfl.data.arrays.from_arrays import features_of
 from p2pfl.data.arrays.images import even_depth, is_image, read_image
 from p2pfl.data.arrays.items import NoLabelError
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.files import read_npz
 from p2pfl.data.graphs.edges import read_edges
 from p2pfl.data.graphs.linked import propagated
 from p2pfl.data.graphs.subgraphs import linked
-from p2pfl.data.likeness import Likeness
 from p2pfl.data.limits import SizeLimit, within_memory
 from p2pfl.data.names import places_of
 from p2pfl.data.sources import SOURCES
@@ -210,7 +210,7 @@ def _loaded(source: str, trained: TrainedModel) -> Dataset:
     strange = [name for name, place in zip(dataset.classes, places, strict=True) if kind.classes and place < 0]
     sentence = f"{source} has the class {strange[:1]}, but the model knows {', '.join(kind.classes[:8])}"
     require(not strange, f"{sentence}; correct the data")
-    unscaled = Likeness(replace(kind, scaling=None, label_scale=None), str(trained.folder))
+    unscaled = ExpectedSchema(replace(kind, scaling=None, label_scale=None), str(trained.folder))
     dataset = unscaled.fit(dataset, source)
     return dataset if level_of(kind.fields) else propagated(dataset, own.hops)
 

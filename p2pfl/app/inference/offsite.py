@@ -13,7 +13,7 @@ import torch
 
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.app.terminal.console import writing
-from p2pfl.data.likeness import Likeness
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import require
 from p2pfl.learn.model import build_model
 from p2pfl.learn.models.emulator import emulator_of, ends_of
@@ -65,7 +65,7 @@ def put_into(trained: TrainedModel, whole: str) -> TrainedModel:
     tuned = ends > 0 and config.model.parameters.get("method") == "ends"
     require(tuned, f"--into is set, but {trained.folder} has not trained the ends of an emulator; leave it out")
     spec = replace(config.model, parameters={**config.model.parameters, "pretrained": whole, "ends": ends})
-    model = build_model(spec, Likeness(trained.kind, str(trained.folder)).blank(), config.seed, data=config.data)
+    model = build_model(spec, ExpectedSchema(trained.kind, str(trained.folder)).blank(), config.seed, data=config.data)
     same = torch.equal(model.initial, trained.model.initial)
     require(same, f"--into is {whole}, whose ends are not those of the run's emulator; name the model it was made of")
     return replace(trained, model=model)

@@ -28,9 +28,9 @@ from p2pfl.app.inference.table_run import TableModule, has_table_result, open_ta
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import RunMark, read_mark
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.likeness import Likeness, kind_of
+from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.scaling import Scaling
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.journal.disk import Folder
@@ -57,7 +57,7 @@ class TrainedModel:
     """The trained weights, as one vector."""
 
     @property
-    def kind(self) -> DataKind:
+    def kind(self) -> DataSchema:
         """The columns and classes of the data that the model was trained on."""
         return self.inputs.kind
 
@@ -80,7 +80,7 @@ class TrainedModel:
 def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False) -> dict[str, ModelInputs]:
     """What a run folder stores about the data of its model; see `read_inputs`. `whole`: with hidden statistics."""
     if setup.algorithm.of_tables:  # its result describes the columns
-        return {WHOLE: ModelInputs(DataKind(), own=own or OwnExport())}
+        return {WHOLE: ModelInputs(DataSchema(), own=own or OwnExport())}
     if setup.parts:
         return {str(seat): _party_inputs(setup, seat) for seat in setup.parts}
     varied = () if setup.variants is None else setup.variants.seats
@@ -135,20 +135,20 @@ def open_run(folder: Path, code: Collection[str] = (), seat: int | None = None) 
     Raises ConfigError if there is no model, if it does not fit its course, or if the course needs permission.
     """
     config = course_of(folder, code)
-    vertical = ALGORITHMS[config.course.name].part is not None
+    vertical = ALGORITHMS[config.course.name].party_model is not None
     require(not vertical, f"{folder} has a model whose parts belong to several parties; use p2pfl predict")
     mark, stored, weights = read_mark(folder), inputs_in(folder, config), partial(weights_of, folder, config, seat)
     at = seat if mark is None else mark.seat
     config, inputs = config_of(config, at), stored.get(str(at)) or stored[WHOLE]
     if seat_tables(config).varied:
-        suiting = suitable_metrics(config.metrics.own, Likeness(inputs.kind, str(folder)).blank())
+        suiting = suitable_metrics(config.metrics.own, ExpectedSchema(inputs.kind, str(folder)).blank())
         config = replace(config, metrics=replace(config.metrics, own=suiting))
     own = f"only the sites' own code can run the model of {folder}; load {MODEL} there, with safetensors"
     require(bool(inputs.kind.shape or inputs.kind.fields), own)
     unscaled = config.data.standardise is True and inputs.standardised is None and inputs.kind.scaling is None
     sentence = f"{folder} is of a node without data, and data.standardise is true, so each node has a scale of its own"
     require(not unscaled or bool(config.data.smiles), f"{sentence}; use the run folder of a client")
-    blank = Likeness(inputs.kind, str(folder)).blank()
+    blank = ExpectedSchema(inputs.kind, str(folder)).blank()
     model = build_model(config.model, blank, config.seed, noised=not config.privacy.plain, data=config.data)
     return TrainedModel(folder, config, inputs, model, read_weights(model, *weights()))
 
@@ -259,9 +259,9 @@ def prepared_again(folder: Path, config: Config[Any]) -> Setup:
     return replace(prepare(own, mark.seat, _agreed(folder, mark)), config=config)
 
 
-def _agreed(folder: Path, mark: RunMark) -> Likeness | None:
+def _agreed(folder: Path, mark: RunMark) -> ExpectedSchema | None:
     agreement = Agreement.of(Journal(Folder(folder), mark.run))
-    return None if agreement is None or not agreement.kind.shape else Likeness(agreement.kind, "the hub")
+    return None if agreement is None or not agreement.kind.shape else ExpectedSchema(agreement.kind, "the hub")
 
 
 def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:

@@ -10,7 +10,7 @@ from typing import Literal, Self
 
 import msgspec
 
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.journal.journal import Journal
 
 __all__ = ["Agreement"]
@@ -22,7 +22,7 @@ _KEPT = "agreement"
 class Agreement:
     """The description of all hosts' data, and the values of `data.standardise` and `data.prepare` of the hub."""
 
-    kind: DataKind
+    kind: DataSchema
     standardise: bool | Literal["auto"]
     prepare: str = "alone"
 

@@ -14,7 +14,7 @@ from p2pfl.app.site.exposure import exposures
 from p2pfl.app.site.terms import WEAK_EPSILON, Terms
 from p2pfl.data.names import name_key
 from p2pfl.errors import PolicyError
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.secure_settings import HOOD
@@ -244,7 +244,7 @@ def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         yield Breach(
             "min_cohort",
             f"min_cohort is {floors.min_cohort}, but a sum of this course has at most {terms.cohort} sites; ask the "
-            f"hub for more sites{', or lower --min-cohort' * (terms.cohort >= Floors().min_cohort)}",
+            f"hub for more sites{', or lower --min-cohort' * (terms.cohort >= SiteMinimums().min_cohort)}",
         )
     elif with_hub and not floors.counts_server and terms.cohort == floors.min_cohort:
         rule = "min_cohort" if policy.min_cohort else policy.sum_rules[0]

@@ -183,7 +183,7 @@ class Judge:
     def _obstacle(self) -> str:
         """Why the final model is not measured here; empty if it is."""
         setup = self.setup
-        if setup.is_bare:
+        if setup.has_external_model:
             return "only the sites' own code has the data, so p2pfl has no held-out rows to measure the model on"
         if setup.parts:
             return "the party with the labels measures the model, if course.min_rows test rows are common"
@@ -210,7 +210,7 @@ class Judge:
     def _assessed(self, pooled: Pooled) -> Verdict:
         """The verdict without the comparison."""
         config, found = self.setup.config, self.predictions
-        notes = [] if self.setup.is_bare else [training_rows_note(to_mapping(config), self.metrics)]
+        notes = [] if self.setup.has_external_model else [training_rows_note(to_mapping(config), self.metrics)]
         quality: Quality | None
         if pooled.quality is not None:
             quality, scope = pooled.quality, f"pooled over {pooled.sites} sites"
@@ -263,7 +263,13 @@ class Judge:
     async def _compared(self, quality: Quality) -> Comparison:
         setup, config = self.setup, self.setup.config
         trains = self.seat is None or self.seat in setup.shards
-        if self.compare == "never" or not trains or config.course.name == "local" or setup.parts or setup.is_bare:
+        if (
+            self.compare == "never"
+            or not trains
+            or config.course.name == "local"
+            or setup.parts
+            or setup.has_external_model
+        ):
             return Comparison()
         if setup.dataset.vocabulary:
             return Comparison(skipped="that is not done for language models")

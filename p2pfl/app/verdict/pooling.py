@@ -31,7 +31,7 @@ from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, quality_from, totals_of, totals_size
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -71,10 +71,12 @@ class TakePooled(Request[PooledTaken], reveals=Reveals.POOLED):
 class MetricsPool:
     """The role of a host in a course with `metrics.pooled`. Make it before the run, and call `pooled` after it."""
 
-    def __init__(self, node: Node, setup: Setup, journal: Journal, min_rows: int, floors: Floors | None = None) -> None:
+    def __init__(
+        self, node: Node, setup: Setup, journal: Journal, min_rows: int, floors: SiteMinimums | None = None
+    ) -> None:
         self._node, self._setup, self._journal = node, setup, journal
         self._terms = Terms(to_mapping(setup.config))
-        self._floors = floors or Floors(min_rows=min_rows, needs_masks=bool(self._terms.sums))
+        self._floors = floors or SiteMinimums(min_rows=min_rows, needs_masks=bool(self._terms.sums))
         self._masked = self._terms.pooling == "masked"
         self._seats = training_seats(setup.config, setup.topology.union)
         self._related = UNIT_TOTALS * bool(split_of(setup.config.data))  # further totals, about persons or periods
@@ -83,9 +85,9 @@ class MetricsPool:
         self._count = 0  # of the sites in the sum
         self._told: asyncio.Future[Quality | None] = asyncio.get_running_loop().create_future()
         if self._terms.pooling:
-            from p2pfl.rounds.sums.contributor import SumDesk  # noqa: PLC0415 - only courses that pool need sums
+            from p2pfl.rounds.sums.contributor import SumRouter  # noqa: PLC0415 - only courses that pool need sums
 
-            SumDesk.of(node)  # it puts off an adder that is ready before this site
+            SumRouter.of(node)  # it puts off an adder that is ready before this site
             node.add(self)
 
     async def pooled(self, judge: Judge) -> Pooled:

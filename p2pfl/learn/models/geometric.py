@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from torch import nn
 
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.stores.linked import level_of
 from p2pfl.data.stores.small_graphs import SmallGraphs
 from p2pfl.errors import require
@@ -15,7 +15,7 @@ from p2pfl.learn.tasks.calling import parameters_of
 __all__ = ["has_lazy_layers", "refuse_cached", "takes_edges", "with_channels"]
 
 
-def with_channels(arguments: Mapping[str, object], kind: DataKind) -> Mapping[str, object]:
+def with_channels(arguments: Mapping[str, object], kind: DataSchema) -> Mapping[str, object]:
     """The arguments of a model's constructor; for graphs, also under the names that `torch_geometric` gives them."""
     if not (level_of(kind.fields) or SmallGraphs.describes(kind.fields)):
         return arguments

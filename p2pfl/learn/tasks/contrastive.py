@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pfl.data.dataset import Batch, Shard
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.tasks.task import Augment, Loss, Task
@@ -74,7 +74,7 @@ class ContrastiveTask(Task):
         self.temperature, self.augment = temperature, augment
 
     @classmethod
-    def of(cls, kind: DataKind, criterion: Loss | None, data: DataSpec) -> Task:
+    def of(cls, kind: DataSchema, criterion: Loss | None, data: DataSpec) -> Task:
         require(criterion is None, "model.loss is set, but the contrastive task has a loss of its own; leave it out")
         several = "data.task is contrastive, but an example is not one tensor of a fixed shape"
         require(kind.is_one_tensor, f"{several}; list the other fields in data.drop, and give all the same shape")
@@ -85,7 +85,7 @@ class ContrastiveTask(Task):
     def augmented(self, augment: Augment) -> Task:
         return ContrastiveTask(self.temperature, augment)
 
-    def arguments(self, kind: DataKind) -> Mapping[str, object]:
+    def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         return {**super().arguments(kind), "outputs": FEATURES}
 
     def completed(self, module: nn.Module, batch: Batch) -> nn.Module:

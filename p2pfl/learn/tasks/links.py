@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.stores.linked import NO_LINK
 from p2pfl.learn.metrics.definitions import METRICS
@@ -25,7 +25,7 @@ class LinksTask(ClassificationTask):
     negatives = False
 
     @classmethod
-    def of(cls, kind: DataKind, criterion: Loss | None, data: DataSpec) -> Task:
+    def of(cls, kind: DataSchema, criterion: Loss | None, data: DataSpec) -> Task:
         task = super().of(kind, criterion, data)
         assert isinstance(task, LinksTask)
         task.negatives = kind.classes[0] == NO_LINK

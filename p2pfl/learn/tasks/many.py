@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from p2pfl.data.dataset import Batch, Shard
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.stores.small_graphs import SmallGraphs
 from p2pfl.data.tokens import PADDING
@@ -108,7 +108,7 @@ class MultiLabelTask(Task):
     head = ""
 
     @classmethod
-    def of(cls, kind: DataKind, criterion: Loss | None, data: DataSpec) -> Task:
+    def of(cls, kind: DataSchema, criterion: Loss | None, data: DataSpec) -> Task:
         return (GappedLabelsTask if cls is MultiLabelTask and SmallGraphs.describes(kind.fields) else cls)(criterion)
 
     def measure(self, outputs: Any, batch: Batch) -> Mapping[str, Tensor]:
@@ -140,7 +140,7 @@ class GappedLabelsTask(MultiLabelTask):
 class MasksTask(MultiLabelTask):
     """Predicts masks of 0 and 1, by a logit for each pixel: one mask (height, width), or several on axis 1."""
 
-    def arguments(self, kind: DataKind) -> Mapping[str, object]:
+    def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         return {**super().arguments(kind), "outputs": kind.targets[0] if len(kind.targets) > 2 else 1}
 
     def at_once(self, shard: Shard, most: int) -> int:

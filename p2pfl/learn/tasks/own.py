@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.data.dataset import Batch, Dataset, Shard
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.tasks.flat_losses import flat_losses
 from p2pfl.learn.tasks.task import Task, WrappedTask
@@ -36,7 +36,7 @@ class OwnTask(WrappedTask):
     def _of(self, method: str) -> Any:
         return getattr(self.own if method in self._has else self.inner, method)
 
-    def arguments(self, kind: DataKind) -> Mapping[str, object]:
+    def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         return {**self.inner.arguments(kind), **self._of("arguments")(kind)}
 
     def batch(self, shard: Shard, rows: Tensor, seed: int | None) -> Batch:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pfl.data.dataset import Batch, Dataset, Shard
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.stores.linked import LinkedStore, level_of
 from p2pfl.data.tokens import PADDING
@@ -71,7 +71,7 @@ class Task:
         """The function that `model.loss` names."""
 
     @classmethod
-    def of(cls, kind: DataKind, criterion: Loss | None, data: DataSpec) -> Task:
+    def of(cls, kind: DataSchema, criterion: Loss | None, data: DataSpec) -> Task:
         """The task for examples of this kind. `criterion` is None if `model.loss` is `auto`."""
         return cls(criterion)
 
@@ -80,7 +80,7 @@ class Task:
         """Whether training is `criterion(module(x), y)` on rows of tensors, which the fast tiers rely on."""
         return all(getattr(type(self), name) is getattr(Task, name) for name in ("batch", "outputs", "loss"))
 
-    def arguments(self, kind: DataKind) -> Mapping[str, object]:
+    def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         """The values for those parameters of the model's constructor that follow from the data."""
         shapes = {"fields": {each.name: each.shape for each in kind.fields}} if kind.fields else {}
         graph: dict[str, object] = {}
@@ -186,7 +186,7 @@ class WrappedTask(Task):
         self.inner, self.separable, self.draws = inner, inner.separable, inner.draws
         self.head = inner.head
 
-    def arguments(self, kind: DataKind) -> Mapping[str, object]:
+    def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         return self.inner.arguments(kind)
 
     def completed(self, module: nn.Module, batch: Batch) -> nn.Module:

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pfl.data.dataset import Batch, Shard
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError
 from p2pfl.learn.tasks.many import TaggingTask
@@ -44,7 +44,7 @@ class SpansTask(Task):
 
     usual_loss = "cross_entropy"
 
-    def arguments(self, kind: DataKind) -> Mapping[str, object]:
+    def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         return {**super().arguments(kind), "outputs": 2, "per_token": True}
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:

@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pfl.data.dataset import Batch, Dataset, Shard
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require
 from p2pfl.learn.tasks.task import LOSSES, Loss, Task, ratio
@@ -31,13 +31,13 @@ class ClassificationTask(Task):
         self.classes = classes  # 0: unknown
 
     @classmethod
-    def of(cls, kind: DataKind, criterion: Loss | None, data: DataSpec) -> Task:
+    def of(cls, kind: DataSchema, criterion: Loss | None, data: DataSpec) -> Task:
         classes = kind.vocabulary or len(kind.classes)
         sentence = f"model.loss is 'bce', which needs two classes, but the data have {classes}"
         require(criterion is not LOSSES["bce"] or classes <= 2, f"{sentence}; set it to 'cross_entropy'")
         return cls(criterion, classes)
 
-    def arguments(self, kind: DataKind) -> Mapping[str, object]:
+    def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         single = self.criterion in (LOSSES["bce"], LOSSES["mse"])
         return {**super().arguments(kind), "outputs": 1 if single else self.classes}
 
@@ -88,7 +88,7 @@ class RegressionTask(Task):
 class RatingsTask(RegressionTask):
     """Predicts the rating of an item by a user."""
 
-    def arguments(self, kind: DataKind) -> Mapping[str, object]:
+    def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         return {**super().arguments(kind), "sizes": kind.sizes, "mean": kind.level}
 
     def users(self, shard: Shard) -> Tensor:

@@ -22,7 +22,7 @@ from p2pfl.crypto.masks import open_sealed, seal
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.privacy.encoding import Ring, Words
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.unanimous import Collector, Party
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionStage, Verifies
 
@@ -42,7 +42,7 @@ def sealed_bytes(size: int, ring: Ring = RING) -> int:
 class Splitter(Party):
     """The client's side of one session. Any invalid input ends the session for this client."""
 
-    def __init__(self, session: AggregationSession, signer: Signer, floors: Floors) -> None:
+    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
         super().__init__(session, signer, floors)
         self._held: Words | None = None  # our own share, later the sum of our shares
 

@@ -24,7 +24,7 @@ from p2pfl.crypto.masks import Binding
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Encoding
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_masks import SeededMask
 from p2pfl.privacy.protocols.unanimous import Party
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionStage, SessionTerms
@@ -56,7 +56,7 @@ class Neighbour(Party):
         self,
         session: AggregationSession,
         signer: Signer,
-        floors: Floors,
+        floors: SiteMinimums,
         members: Collection[str],
         *,
         whole: bool = True,

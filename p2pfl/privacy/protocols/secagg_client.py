@@ -27,7 +27,7 @@ from p2pfl.crypto.masks import (
 from p2pfl.crypto.shares import split
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_masks import SeededMask
 from p2pfl.privacy.secagg import (
     KEY_BYTES,
@@ -50,7 +50,7 @@ _SHARES_BYTES = 2 * SCALAR_BYTES  # a share of the own seed, then one of the mas
 class Client:
     """One client in one session. After any exception, the session is over for it: see `wipe`."""
 
-    def __init__(self, session: AggregationSession, signer: Signer, floors: Floors) -> None:
+    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
         self.session = session
         self.stage = SessionStage.ADVERTISED
         self._signer = signer

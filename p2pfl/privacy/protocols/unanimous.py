@@ -15,7 +15,7 @@ from p2pfl.crypto.masks import agree, public_of
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Words
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.secagg import KEY_BYTES, AdvertisedKeys, AggregationSession, SessionRoster, SessionStage, Verifies
 
 __all__ = ["Collector", "Party"]
@@ -24,7 +24,7 @@ __all__ = ["Collector", "Party"]
 class Party:
     """The side of a node whose vector is part of the sum, in one session."""
 
-    def __init__(self, session: AggregationSession, signer: Signer, floors: Floors) -> None:
+    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
         self.session = session
         self._stage = SessionStage.ADVERTISED
         self._signer = signer

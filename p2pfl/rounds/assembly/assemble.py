@@ -39,10 +39,10 @@ def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> St
     if not settings.robust.plain:
         others = context.least - 1 if context.least else len(context.topology.union.neighbors(0))
         _check_members(context, settings.enough(others + settings.server_trains))
-    if algorithm.traits is not None and algorithm.traits.single and not context.seat:
+    if algorithm.traits is not None and algorithm.traits.needs_each_update and not context.seat:
         require(
             isinstance(plain.central(), Seatwise),
-            f"course.name is {algorithm.name!r}, which declares Traits(single=True); derive its server's half from "
+            f"course.name is {algorithm.name!r}, which declares needs_each_update; derive its server's half from "
             "Seatwise",
         )
     plain = tuned(plain, context.learner, settings)
@@ -183,9 +183,9 @@ def server_algorithm(
         found = checked(context)
         context.settings.rules.sampling.sampler()  # raises if it names no function
         if context.settings.privacy != "plain":
-            from p2pfl.rounds.secure.session import Secrecy  # noqa: PLC0415 - loads what few courses need
+            from p2pfl.rounds.secure.session import SecAggContext  # noqa: PLC0415 - loads what few courses need
 
-            Secrecy.of(context, found)
+            SecAggContext.of(context, found)
         else:
             compressed(found, context.learner, context.compress, context.tally)
 
@@ -197,10 +197,14 @@ def server_algorithm(
         return (server, ProfileCollector, Trainer, ProfileServer) if settings.ask else other_roles(settings)
 
     traits = replace(traits or Traits(), rounds=server is Server, stateful=remembers is True)
-    server = SeatwiseServer if traits.single else server
+    server = SeatwiseServer if traits.needs_each_update else server
     fits = compresses and server is Server  # compression needs updates that start from the model that was sent last
     if traits.invariants is None:
-        shared = ("I9",) if traits.whole and traits.alike and not (remembers or traits.single) else ()
+        shared = (
+            ("I9",)
+            if traits.whole and traits.comparable_updates and not (remembers or traits.needs_each_update)
+            else ()
+        )
         traits = replace(traits, invariants=(("I1", "I2", "I10") if traits.rounds else ("I1",)) + shared)
     algorithm = Algorithm(
         name, settings, (server, Trainer), play, clients_of, "star", star_needed, sleepers,

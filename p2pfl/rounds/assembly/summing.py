@@ -11,7 +11,7 @@ from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
 from p2pfl.rounds.secure.masked_server import SecretClients
-from p2pfl.rounds.secure.session import Secrecy
+from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.secure.shares_client import AdditiveTrainer, ThresholdTrainer
 from p2pfl.rounds.secure.shares_server import AdditiveClients
 from p2pfl.rounds.secure_settings import ADDITIVE, CONSISTENT, SECAGG, THRESHOLD
@@ -31,7 +31,7 @@ class SummingServer(Server):
 
     def __init__(
         self,
-        secrecy: Secrecy,
+        secrecy: SecAggContext,
         learner: Learner,
         settings: FedAvgSettings,
         clients: Iterable[int] | Opening,
@@ -92,7 +92,7 @@ def secret_role(context: SeatContext, strategy: Strategy) -> SummingServer | Ple
 
     Raises ConfigError if the strategy does not allow them.
     """
-    secrecy = Secrecy.of(context, strategy)
+    secrecy = SecAggContext.of(context, strategy)
     server, client = SECRET_ROLES[context.settings.privacy]
     member = partial(client, context.learner, 0, context.journal, secrecy, context.floors, duties_of(context))
     if context.seat:

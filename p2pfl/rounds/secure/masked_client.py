@@ -18,7 +18,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.encoding import Encoding, Words
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
@@ -27,9 +27,17 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
-from p2pfl.rounds.secure.session import UNSAVED, AggregationLeft, Secrecy, SessionInput, digest, signer_of, unhurried
+from p2pfl.rounds.secure.session import (
+    UNSAVED,
+    AggregationLeft,
+    SecAggContext,
+    SessionInput,
+    digest,
+    signer_of,
+    unhurried,
+)
+from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.duties import Duties
 from p2pfl.wire.message import Message, Request, handled_by
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
@@ -45,7 +53,7 @@ class Takes(Protocol):
     session: AggregationSession
     advert: AdvertisedKeys
 
-    def __init__(self, session: AggregationSession, signer: Signer, floors: Floors) -> None: ...
+    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None: ...
 
     def wipe(self) -> None:
         """End the session and erase its secrets."""
@@ -91,13 +99,13 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         learner: Learner,
         server: int,
         journal: Journal | None,
-        secrecy: Secrecy,
-        floors: Floors | None = None,
-        duties: Duties | None = None,
+        secrecy: SecAggContext,
+        floors: SiteMinimums | None = None,
+        duties: AllowedRequests | None = None,
     ) -> None:
         super().__init__(learner, server, journal, secrecy.strategy, duties)
         self._secrecy = secrecy
-        self._floors = floors or Floors()
+        self._floors = floors or SiteMinimums()
         self._journal = journal
         self._cuts = CutWatch()
         self._runs = False  # as a role of its node, and not as a part of a server
@@ -201,7 +209,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             self._cuts.entries(server.node, session.round, encoding, difference, weight)
             self._cuts.loss(server.node, session.round, encoding, update.loss)
 
-    def _floors_with(self, server: Peer, me: str) -> Floors:
+    def _floors_with(self, server: Peer, me: str) -> SiteMinimums:
         """This client's requirements in a session of this server, which is a member only if the course says so."""
         trains, trusts = self._secrecy.server_trains, server.node.transport.admits
         return replace(

@@ -31,14 +31,14 @@ from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
-from p2pfl.rounds.secure.session import Secrecy, digest, signer_of, unhurried
+from p2pfl.rounds.secure.session import SecAggContext, digest, signer_of, unhurried
 from p2pfl.rounds.server.clients import Clients, Cohort, Collected, ReplyT, seat_of
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.message import Request
 
-__all__ = ["ModelShifted", "Play", "SecretClients", "SummedClients"]
+__all__ = ["ModelShifted", "SecretClients", "SessionState", "SummedClients"]
 
 _NONCE_BYTES = 16
 _SHIFT = 0.05  # the largest relative change of an entry; rounds of the examples move a model by 3 %
@@ -59,7 +59,7 @@ class Enlists(Protocol):
 AggregatorT = TypeVar("AggregatorT", bound=Enlists)
 
 
-class Play(Generic[AggregatorT]):
+class SessionState(Generic[AggregatorT]):
     """The state of a session in progress."""
 
     def __init__(self, node: Node, aggregator: AggregatorT, cohort: Cohort) -> None:
@@ -110,7 +110,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         seats: Iterable[int] | Opening,
         rules: RoundRules,
         learner: Learner,
-        secrecy: Secrecy,
+        secrecy: SecAggContext,
         own: PledgedTrainer[Any] | None = None,
         *,
         certify: bool = False,
@@ -227,7 +227,11 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         return AggregationSession(self._secrecy.run, request.round, nonce, model, self._secrecy.terms)
 
     async def _ask(
-        self, play: Play[AggregatorT], requests: Mapping[Peer, Request[ReplyT]], take: _Take[ReplyT], enough: int = 0
+        self,
+        play: SessionState[AggregatorT],
+        requests: Mapping[Peer, Request[ReplyT]],
+        take: _Take[ReplyT],
+        enough: int = 0,
     ) -> None:
         """Run a stage of a session, until there are `enough` answers.
 
@@ -239,7 +243,9 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         asking = Replies(node, others, self.patience(node))
         await self._gather(asking, node, play.round, take, enough or len(requests), first)
 
-    async def _ask_own(self, play: Play[AggregatorT], own: Peer, request: Request[ReplyT], take: _Take[ReplyT]) -> int:
+    async def _ask_own(
+        self, play: SessionState[AggregatorT], own: Peer, request: Request[ReplyT], take: _Take[ReplyT]
+    ) -> int:
         """Let the server's own client answer. Returns the number of usable answers."""
         assert self._member is not None, "the server is in the cohort but does not train"
         try:
@@ -249,7 +255,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
             return 0
         return 1
 
-    async def _advertise(self, play: Play[AggregatorT], request: Train) -> None:
+    async def _advertise(self, play: SessionState[AggregatorT], request: Train) -> None:
         async def take(peer: Peer, keys: Keys, _: float) -> None:
             if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
                 self._revealing = self._refused = True
@@ -261,7 +267,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         await self._ask(play, dict.fromkeys(play.peers.values(), enlist), take, enough)
 
     def _collected(
-        self, play: Play[AggregatorT], total: Words, hashes: Mapping[str, bytes], request: Train, members: int
+        self, play: SessionState[AggregatorT], total: Words, hashes: Mapping[str, bytes], request: Train, members: int
     ) -> Collected:
         """The result of a session with `members` clients.
 
@@ -289,7 +295,7 @@ class SecretClients(SummedClients[Aggregator]):
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         session = await self._begin(node, request)
         aggregator = Aggregator(session, self._secrecy.strategy.up.numel, signer_of(node).verifies)
-        play = Play(node, aggregator, cohort)
+        play = SessionState(node, aggregator, cohort)
         await self._advertise(play, request)
         await self._share(play)
         await self._mask(play)
@@ -298,7 +304,7 @@ class SecretClients(SummedClients[Aggregator]):
         await self._reveal(play)
         return await self._add_up(play, request)
 
-    async def _share(self, play: Play[Aggregator]) -> None:
+    async def _share(self, play: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, shares: Shares, _: float) -> None:
             play.aggregator.deal(peer.id, Dealt(shares.commitment, shares.sealed, shares.signature))
 
@@ -306,7 +312,7 @@ class SecretClients(SummedClients[Aggregator]):
         request = Share(play.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
         await self._ask(play, dict.fromkeys(play.of(advert.peer for advert in adverts), request), take)
 
-    async def _mask(self, play: Play[Aggregator]) -> None:
+    async def _mask(self, play: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, masked: Masked, _: float) -> None:
             words = self._secrecy.words(masked.words)
             play.aggregator.add(peer.id, words, await digest(words), masked.signature)
@@ -317,14 +323,14 @@ class SecretClients(SummedClients[Aggregator]):
         await self._ask(play, asks, take)
         play.survivors = play.aggregator.close_sum()
 
-    async def _confirm(self, play: Play[Aggregator]) -> None:
+    async def _confirm(self, play: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, confirmation: Confirmation, _: float) -> None:
             play.aggregator.confirm(peer.id, confirmation.signature)
 
         request = Confirm(play.nonce, play.survivors)
         await self._ask(play, dict.fromkeys(play.of(play.aggregator.survivors), request), take)
 
-    async def _reveal(self, play: Play[Aggregator]) -> None:
+    async def _reveal(self, play: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, seeds: Seeds, _: float) -> None:
             play.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))
 
@@ -334,7 +340,7 @@ class SecretClients(SummedClients[Aggregator]):
         request = Reveal(play.nonce, play.survivors, dict(play.aggregator.confirmations))
         await self._ask(play, dict.fromkeys(asked, request), take)
 
-    async def _add_up(self, play: Play[Aggregator], request: Train) -> Collected:
+    async def _add_up(self, play: SessionState[Aggregator], request: Train) -> Collected:
         """Remove the masks from the sum, and exclude clients that broke the protocol."""
         aggregator = play.aggregator
         try:

@@ -25,7 +25,7 @@ from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.encoding import Encoding, Words
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sum_bits, unpack
 from p2pfl.privacy.protocols.exposure import refuse_exposure
 from p2pfl.privacy.protocols.neighbourhood import Neighbour, neighbourhood_session
@@ -117,7 +117,7 @@ class SummingMixer(Stepping):
         super().__init__(context.learner, settings, context.topology, steps, context.stop, context.journal)
         self._seat = context.learner.seat
         self._deadline = settings.deadline_seconds or None
-        self._floors = context.floors or Floors()
+        self._floors = context.floors or SiteMinimums()
         self._record = self._floors.record or SumRecord()
         self._run = context.journal.run if context.journal is not None else ""
         self._numel = steps.parts.numel
@@ -311,7 +311,7 @@ class SummingMixer(Stepping):
     def _encoding(self) -> Encoding:
         return self._terms[0]
 
-    def _admitting(self, node: Node) -> Floors:
+    def _admitting(self, node: Node) -> SiteMinimums:
         """The conditions that every sum must meet, our own and those of others."""
         return replace(self._floors, admits=node.transport.admits)
 

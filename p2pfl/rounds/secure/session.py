@@ -38,7 +38,7 @@ from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = [
-    "UNSAVED", "AggregationLeft", "Secrecy", "SessionInput", "digest", "distributed", "masked_hash", "signer_of",
+    "UNSAVED", "AggregationLeft", "SecAggContext", "SessionInput", "digest", "distributed", "masked_hash", "signer_of",
     "tensors_of", "unhurried", "words_of", "words_schema",
 ]  # fmt: skip
 
@@ -81,7 +81,7 @@ class SessionInput:
 
 
 @dataclass(frozen=True, slots=True)
-class Secrecy:
+class SecAggContext:
     """The parameters of secure aggregation that the server and the clients share."""
 
     strategy: Strategy
@@ -96,7 +96,7 @@ class Secrecy:
     """The numbers of clients, if the course is open."""
 
     @classmethod
-    def of(cls, context: SeatContext, strategy: Strategy) -> Secrecy:
+    def of(cls, context: SeatContext, strategy: Strategy) -> SecAggContext:
         """Derive the parameters from the settings of a course. Raises ConfigError for settings that conflict."""
         settings, learner = context.settings, context.learner
         examples = learner.test if learner.shard is None else learner.shard

@@ -13,7 +13,7 @@ from p2pfl.privacy.encoding import Ring
 from p2pfl.privacy.protocols.additive import MAX_CLIENTS, Adder, sealed_bytes
 from p2pfl.privacy.protocols.threshold_shares import Interpolator
 from p2pfl.rounds.messages import Train
-from p2pfl.rounds.secure.masked_server import Play, SummedClients
+from p2pfl.rounds.secure.masked_server import SessionState, SummedClients
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.session import digest, signer_of, unhurried
 from p2pfl.rounds.server.clients import Cohort, Collected
@@ -68,7 +68,7 @@ class AdditiveClients(SummedClients[Adder]):
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
         session, kind = await self._begin(node, request), Adder if self._secrecy.additive else Interpolator
-        play = Play(node, kind(session, self._secrecy.size, signer_of(node).verifies), cohort)
+        play = SessionState(node, kind(session, self._secrecy.size, signer_of(node).verifies), cohort)
         await self._advertise(play, request)
         await self._split(play)
         await self._add(play)
@@ -78,7 +78,7 @@ class AdditiveClients(SummedClients[Adder]):
         total = play.aggregator.total()
         return self._collected(play, total, play.aggregator.added, request, len(play.survivors))
 
-    async def _split(self, play: Play[Adder]) -> None:
+    async def _split(self, play: SessionState[Adder]) -> None:
         async def take(peer: Peer, shares: SplitShares, _: float) -> None:
             play.aggregator.deal(peer.id, shares.sealed.buffers)
 
@@ -87,7 +87,7 @@ class AdditiveClients(SummedClients[Adder]):
         await self._ask(play, dict.fromkeys(play.of(advert.peer for advert in adverts), request), take)
         play.survivors = play.aggregator.close_shares()
 
-    async def _add(self, play: Play[Adder]) -> None:
+    async def _add(self, play: SessionState[Adder]) -> None:
         async def take(peer: Peer, masked: Masked, _: float) -> None:
             words = self._secrecy.words(masked.words)
             play.aggregator.add(peer.id, words, await digest(words), masked.signature)

@@ -15,7 +15,7 @@ from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, number
 from p2pfl.rounds.offload import offload
-from p2pfl.rounds.server.duties import Duties
+from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import ClientSide, PersonalModelTraining, Strategy, Training, averaging
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import Tensors
@@ -68,10 +68,10 @@ class Outbox:
         return self._strategy.up.tensors(as_tensor(kept["vector"]))
 
 
-def duties_of(context: SeatContext, each: int = 1) -> Duties:
+def duties_of(context: SeatContext, each: int = 1) -> AllowedRequests:
     """The requests that the course has for a client. `each`: its rounds in one round of the course."""
     settings = context.settings
-    return Duties.of(settings.name, settings.rounds * each, settings.evaluate, noisy=not context.privacy.plain)
+    return AllowedRequests.of(settings.name, settings.rounds * each, settings.evaluate, noisy=not context.privacy.plain)
 
 
 async def score(learner: Learner, local: ClientSide, served: Tensor, round: int) -> Score:
@@ -90,10 +90,10 @@ class Trainer:
         server: int,
         journal: Journal | None = None,
         rule: Strategy | None = None,
-        duties: Duties | None = None,
+        duties: AllowedRequests | None = None,
     ) -> None:
         """`server`: the seat whose requests it accepts; `rule`: the strategy, federated averaging by default."""
-        self._duties = duties or Duties()
+        self._duties = duties or AllowedRequests()
         self.params: Tensor = learner.model.initial
         self.server = server
         self._learner = learner

@@ -29,7 +29,7 @@ from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.seeds import seed_of
-from p2pfl.rounds.server.duties import Duties
+from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
@@ -65,7 +65,7 @@ class ArrayTrainer:
 
         Raises ConfigError if the function has a required parameter that is not offered.
         """
-        self.duties = Duties()
+        self.duties = AllowedRequests()
         """The requests that it answers."""
         self.secret = b""
         """Mixed into all seeds, so that the server cannot compute noise that the functions add."""

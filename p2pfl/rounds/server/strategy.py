@@ -177,7 +177,7 @@ class Averaging:
 
 
 class Seatwise(Averaging):
-    """A server's half that sees each update and answers each seat. Its algorithm declares `Traits(single=True)`.
+    """A server's half that sees each update and answers each seat. Its algorithm declares `needs_each_update`.
 
     The server calls the three methods below instead of `broadcast`, `absorb` and `serve`. Only `absorb_each` may change
     the state, because the others are called again when a request is repeated.

@@ -24,7 +24,7 @@ import msgspec
 from p2pfl.errors import AggregationAborted, CourseError, LinkError, RemoteError, RemoteUnready, UnknownRequest, require
 from p2pfl.node.node import Node
 from p2pfl.privacy.protocols.exact import MIN_MASKED, SignedKey, SiteList, SumWords, Total, is_signed
-from p2pfl.rounds.sums.contributor import SumDesk, scope_of
+from p2pfl.rounds.sums.contributor import SumRouter, scope_of
 from p2pfl.rounds.sums.messages import (
     AddMasked,
     AddPlain,
@@ -164,7 +164,7 @@ class SumAdder:
                     node.dialler.want_peer(member)
                 await node.change(seen)
                 continue
-            reply = await (SumDesk.of(node).reply(request, None) if site == node.id else self._try(site, request))
+            reply = await (SumRouter.of(node).reply(request, None) if site == node.id else self._try(site, request))
             if not isinstance(reply, NoContributor):
                 return reply
             with suppress(TimeoutError):

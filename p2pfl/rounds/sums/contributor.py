@@ -3,14 +3,14 @@
     async def answer(question: bytes) -> Summand:
         return Summand(counts={"age": [len(age)]}, reals={"age": [exact_sum(age, "age")]})
 
-    rules = SumRules(lambda peer_id: peer_id == hub, floors=Floors(min_cohort=5, needs_masks=True), rows=len(age))
+    rules = SumRules(lambda peer_id: peer_id == hub, floors=SiteMinimums(min_cohort=5, needs_masks=True), rows=len(age))
     contributor = Contributor(run, "preparation", node.transport.signer, rules, answer)
     contributor.remember_in(journal, table=digest_of_the_rows)
     contributor.serve(node)
 
 A node may serve several topics at once. `withdraw` ends one. See adder.py for the other side.
 
-Every answer passes the site's `Floors` here, whatever its topic.
+Every answer passes the site's `SiteMinimums` here, whatever its topic.
 
 Two totals that differ by one site, or by a few rows, would show the difference. So a contributor answers for one set of
 sites only, which its first answer fixes, and gives one answer to each question. With `remember_in`, the set of sites
@@ -31,7 +31,7 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.exact import PairMasks, Summand, SumWords
 from p2pfl.rounds.sums.history import QuestionHistory
 from p2pfl.rounds.sums.messages import (
@@ -50,7 +50,7 @@ from p2pfl.rounds.sums.messages import (
     bulk,
 )
 
-__all__ = ["Contributor", "SumDesk", "SumRules", "scope_of"]
+__all__ = ["Contributor", "SumRouter", "SumRules", "scope_of"]
 
 _RECENT, _RECENT_BYTES = 16, 1 << 26  # the answers that are kept for peers that are some questions behind
 
@@ -69,7 +69,7 @@ class SumRules:
     check: Callable[[tuple[str, ...], bool], Awaitable[None]] | None = None
     """Gets the sorted ids of all sites of a sum and whether it is masked, before the first answer. It raises
     CourseError, whose text the adder gets, if the course has no such sum."""
-    floors: Floors = field(default_factory=Floors)
+    floors: SiteMinimums = field(default_factory=SiteMinimums)
     """The requirements of the site's policy."""
     rows: int | None = None
     """The rows or persons behind each answer; None if noise protects them."""
@@ -133,12 +133,12 @@ class Contributor:
     def serve(self, node: Node) -> None:
         """Answer on this node from now on, in place of an earlier contributor of the topic."""
         self._node = node
-        SumDesk.of(node).contributors[self.topic] = self
+        SumRouter.of(node).contributors[self.topic] = self
         node.notify_change()
 
     def withdraw(self, node: Node) -> None:
         """Stop answering, and let the node drop this contributor."""
-        SumDesk.of(node).contributors.pop(self.topic, None)
+        SumRouter.of(node).contributors.pop(self.topic, None)
 
     def admits(self, peer_id: str) -> bool:
         """Whether this peer may ask."""
@@ -216,7 +216,7 @@ class Contributor:
                 await self._journal.keep(self._kept_name, {"promise": msgspec.json.encode(promise).decode()})
             self._checked = True
 
-    def _floors(self, sites: tuple[str, ...]) -> Floors:
+    def _floors(self, sites: tuple[str, ...]) -> SiteMinimums:
         """The site's requirements for this list. A site that it does not know could be the adder in disguise."""
         node, floors = self._node, self._rules.floors
         assert node is not None, "only a contributor that serves is asked"
@@ -228,16 +228,16 @@ class Contributor:
         )
 
 
-class SumDesk:
+class SumRouter:
     """The role that passes each request to the contributor of its topic. A node has at most one."""
 
     def __init__(self) -> None:
         self.contributors: dict[str, Contributor] = {}
 
     @classmethod
-    def of(cls, node: Node) -> SumDesk:
+    def of(cls, node: Node) -> SumRouter:
         """The desk of a node. It is added if the node has none."""
-        desk = next((role for role in node.roles if isinstance(role, SumDesk)), None)
+        desk = next((role for role in node.roles if isinstance(role, SumRouter)), None)
         if desk is None:
             node.add(desk := cls())
         return desk

@@ -27,7 +27,7 @@ from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.noise import source_of
 from p2pfl.privacy.noisy_sums import SumNoise
 from p2pfl.privacy.protocols.exact import MIN_MASKED, Summand, Total
@@ -35,10 +35,10 @@ from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.sums.adder import SumAdder
-from p2pfl.rounds.sums.contributor import Contributor, SumDesk, SumRules
+from p2pfl.rounds.sums.contributor import Contributor, SumRouter, SumRules
 from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.rounds.sums.messages import ResultTaken, TakeResult, bulk, bytes_of
-from p2pfl.rounds.sums.method import Question, RecallingMethod, TableMethod, TableSettings, Told
+from p2pfl.rounds.sums.method import Question, RecallingMethod, TableMethod, TableSettings, UnmaskedAnswer
 from p2pfl.rounds.sums.noisy import BoundedMethod, NoisyAnswers, NoisyMethod
 from p2pfl.text import one_line
 from p2pfl.topology.graph import Topology
@@ -53,7 +53,7 @@ _RETRY_SECONDS = 0.5
 _MAX_REASON = 1000  # characters
 
 
-class TableNode(SumDesk):
+class TableNode(SumRouter):
     """The role of every seat. It answers if it has a table, and adds if it is the server or a peer."""
 
     def __init__(self, context: SeatContext, method: TableMethod, holders: Sequence[int]) -> None:
@@ -63,7 +63,7 @@ class TableNode(SumDesk):
         self._seat, self._seats, self._holders = context.seat, range(graph.n), holders
         self._adders = self._seats if graph.family == _PEERS else range(1)
         self._settings: TableSettings = context.settings
-        self._table, self._floors = context.table, context.floors or Floors()
+        self._table, self._floors = context.table, context.floors or SiteMinimums()
         self._store, self._account, self._seed = RoundStore(context.journal), context.account, context.learner.seed
         self.method = method
         self.watch: Callable[[Question, Total], None] = lambda question, total: None
@@ -197,13 +197,13 @@ class TableNode(SumDesk):
     ) -> Question | bytes | CourseError:
         """The next question, the result, or the reason why there can be none."""
         asked = (self._round + 1).to_bytes(_ROUND_BYTES) + question.content
-        total: Total | list[Told]
+        total: Total | list[UnmaskedAnswer]
         if question.summed:
             total = await adder.total(asked, question.history)
             self.watch(question, total)
         else:
             notes = await adder.collect(asked)
-            total = [Told(name, notes[site]) for site, name in names.items()]
+            total = [UnmaskedAnswer(name, notes[site]) for site, name in names.items()]
         try:
             return await offload(_WORK * _WORK * len(question.content), self.method.advance, question.state, total)
         except CourseError as error:

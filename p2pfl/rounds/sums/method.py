@@ -12,7 +12,7 @@ from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.privacy.protocols.exact import Summand, SumWords, Total
 
-__all__ = ["Question", "RecallingMethod", "TableMethod", "TableSettings", "Told", "run_alone"]
+__all__ = ["Question", "RecallingMethod", "TableMethod", "TableSettings", "UnmaskedAnswer", "run_alone"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class Question:
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class UnmaskedAnswer:
     """The unmasked answer of one site. Nothing has checked the content yet."""
 
     site: str
@@ -87,7 +87,7 @@ class TableMethod(Protocol):
     def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
         """Give a site's answer without masks. `min_rows`: the limit of its policy."""
 
-    def advance(self, state: bytes, total: Total | Sequence[Told]) -> Question | bytes:
+    def advance(self, state: bytes, total: Total | Sequence[UnmaskedAnswer]) -> Question | bytes:
         """The next question, or the result as a JSON object. `total`: the sum, or what sites have told, by seat."""
 
     def check_result(self, result: bytes) -> None:
@@ -99,7 +99,7 @@ def run_alone(method: TableMethod, tables: Sequence[SiteTable], min_rows: int = 
     tables = [replace(table, place=place, min_rows=min_rows) for place, table in enumerate(tables)]
     question: Question | bytes = method.start()
     while isinstance(question, Question):
-        total: Total | list[Told]
+        total: Total | list[UnmaskedAnswer]
         if question.summed:
             answer: Callable[[bytes, SiteTable], Summand] = method.answer
             if isinstance(method, RecallingMethod):
@@ -109,7 +109,7 @@ def run_alone(method: TableMethod, tables: Sequence[SiteTable], min_rows: int = 
                 words.add(other.content())
             total = words.total()
         else:
-            total = [Told(each.name, method.tell(question.content, each, min_rows)) for each in tables]
+            total = [UnmaskedAnswer(each.name, method.tell(question.content, each, min_rows)) for each in tables]
         question = method.advance(question.state, total)
     return question
 

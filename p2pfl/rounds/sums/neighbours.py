@@ -27,7 +27,7 @@ from p2pfl.errors import CourseError, LinkError, RemoteProtocolError, RemoteUnre
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.exact import Summand
 from p2pfl.rounds.sums.adder import SumAdder
 from p2pfl.rounds.sums.contributor import Contributor, SumRules
@@ -87,7 +87,7 @@ class NeighbourSite:
         terms: NeighbourTerms,
         seat: int,
         holders: Sequence[int],
-        floors: Floors | None = None,
+        floors: SiteMinimums | None = None,
     ) -> None:
         """Raises ConfigError if the site's graph has changed since it gave terms in this run."""
         self._node, self._journal, self._terms, self._seat, self._holders = node, journal, terms, seat, holders
@@ -97,7 +97,7 @@ class NeighbourSite:
         self._found = ForeignSums(
             torch.zeros_like(terms.wanted), torch.zeros(len(terms.wanted), terms.width, dtype=torch.int64)
         )
-        floors = replace(floors or Floors(), needs_masks=True)
+        floors = replace(floors or SiteMinimums(), needs_masks=True)
         rules = SumRules(lambda peer_id: node.members.seat_of(peer_id) == ADDER, self._check, floors)
         contributor = Contributor(journal.run, _TOPIC, node.transport.signer, rules, self._answer)
         contributor.remember_in(journal, terms.digest())

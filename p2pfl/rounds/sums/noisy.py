@@ -26,7 +26,7 @@ from p2pfl.privacy.noise import Keyed, Source
 from p2pfl.privacy.noisy_sums import NoisyTotal, RowTerms, SumNoise
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.offload import offload
-from p2pfl.rounds.sums.method import Question, Told
+from p2pfl.rounds.sums.method import Question, UnmaskedAnswer
 
 __all__ = ["MAX_SUMS", "BoundedMethod", "NoisyAnswers", "NoisyMethod", "NoisyQuestion"]
 
@@ -101,7 +101,7 @@ class NoisyMethod:
         """Refuse, as the course lists all columns and values."""
         raise CourseError("this site gives only sums with noise")
 
-    def advance(self, state: bytes, total: Total | Sequence[Told]) -> Question | bytes:
+    def advance(self, state: bytes, total: Total | Sequence[UnmaskedAnswer]) -> Question | bytes:
         """Give the method a total. After a restart, it first gets all earlier ones again."""
         assert isinstance(total, Total), "all questions are sums"
         if state != self._state:

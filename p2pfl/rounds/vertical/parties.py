@@ -593,5 +593,5 @@ def vertical_algorithm(
 
     return Algorithm(
         name, settings, (active, passive), play, lambda star: range(star.n), "star", _needs_star,
-        part=part or (lambda _: ModelSpec()), describes=part is None,
+        party_model=part or (lambda _: ModelSpec()), describes=part is None,
     )  # fmt: skip

@@ -14,7 +14,7 @@ from p2pfl.algorithms.tables.cox import CoxLearner, CoxSettings
 from p2pfl.algorithms.tables.regressing import FitState
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.columns.regression.estimates import CoxResult
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from tests.algorithms.tables.regressions import SURVIVAL, column, dealt, fitted, gbsg2, matrix_of, setup_of
 from tests.rounds.sums.test_engine import played, world_of
 
@@ -96,7 +96,7 @@ def test_one_site_that_does_not_allow_exact_times_gets_them_merged_for_all():
     frame = gbsg2()[["time", "cens", "pnodes"]]
     setup = setup_of("cox", frame, SURVIVAL, **EXACT)
     world = world_of(
-        setup, lambda seat, compute: setup.roles(seat, compute, floors=Floors(min_rows=40 if seat == 2 else 1))
+        setup, lambda seat, compute: setup.roles(seat, compute, floors=SiteMinimums(min_rows=40 if seat == 2 else 1))
     )
     result = msgspec.json.decode(played(world)[0], type=CoxResult)
     assert column(result, "estimate").equals(column(cox(frame, baseline="common", min_rows=40), "estimate"))

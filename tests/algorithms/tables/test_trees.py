@@ -26,7 +26,7 @@ from p2pfl.learn.columns.tree_model import GrownTrees
 from p2pfl.learn.columns.tree_objectives import ONE
 from p2pfl.learn.columns.xgboost_file import feature_names
 from p2pfl.node.events import RoundStarted
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.sum_record import SumRecord
 from tests.algorithms.tables.tree_kit import bin_numbers, model_of, setup_of, table_of
@@ -300,7 +300,7 @@ def test_a_limit_on_sums_that_the_policy_accepts_lasts_for_the_whole_run(family)
     setup = setup_of([*frame("two").iter_slices(225)], family=family, rounds=4, depth=3, bins=16, patience=4)
 
     def roles(seat, compute):
-        return setup.roles(seat, compute, floors=Floors(sessions_per_hour=19, record=SumRecord()))
+        return setup.roles(seat, compute, floors=SiteMinimums(sessions_per_hour=19, record=SumRecord()))
 
     for limit, rules in [(18, ["sessions_per_hour"]), (19, [])]:
         found = breaches(Policy(sessions_per_hour=limit), terms_of(setup.config), SiteFacts())

@@ -27,7 +27,7 @@ from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.simulation.run import simulate
 from p2pfl.data.scaling import Scaling
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError
 from tests.chaos.record import committed
 from tests.end_to_end.process import Running, node, places
@@ -277,11 +277,11 @@ def test_mistakes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_a_function_is_told_how_the_other_hosts_scale_features() -> None:
     """It reads its examples itself, so nobody else can do it."""
-    kind = DataKind(shape=(1,), scaling=Scaling((41.0,), (9.5,)))
+    kind = DataSchema(shape=(1,), scaling=Scaling((41.0,), (9.5,)))
     course = CourseText("{}", "hash", "hub", "run", columns=["age"], data=kind)
     (note,) = _scaling_notes(course, "auto")
     assert "{'age': (41.0, 9.5)}" in note and "data.standardise to false" in note
     assert _scaling_notes(course, standardise=True) == [note]
-    (note,) = _scaling_notes(replace(course, data=DataKind(shape=(1,), label_scale=(7.0, 2.0))), "auto")
+    (note,) = _scaling_notes(replace(course, data=DataSchema(shape=(1,), label_scale=(7.0, 2.0))), "auto")
     assert "(label - 7.0) / 2.0" in note
-    assert not _scaling_notes(replace(course, data=DataKind(shape=(1,))), standardise=False)
+    assert not _scaling_notes(replace(course, data=DataSchema(shape=(1,))), standardise=False)

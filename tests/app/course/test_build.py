@@ -101,7 +101,7 @@ def test_a_consistent_partition_deals_the_test_part_too() -> None:
 
 def test_models_lie_openly_where_clients_only_train() -> None:
     """As names, shapes and strides, for clients without torch."""
-    whole = {name for name, course in ALGORITHMS.items() if course.part is None}
+    whole = {name for name, course in ALGORITHMS.items() if course.party_model is None}
     others = (whole & RELEASED.keys()) - {"fedbn"}  # which is for models with batch normalisation
     plain = {name for name in others if prepare(config(course={"name": name})).plain_layout}
     assert plain == {"fedavg", "fedopt", "fedavgm", "fedswa", "fedasync", "diloco"}

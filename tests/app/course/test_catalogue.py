@@ -22,7 +22,7 @@ def test_an_entry_agrees_with_the_declaration(name: str) -> None:
     """Sites decide by the entry, and nodes run the declaration."""
     entry, algorithm = CATALOGUE[name], ALGORITHMS[name]
     traits, settings = algorithm.traits, algorithm.settings
-    assert (entry.kind == "vertical") == (algorithm.part is not None)
+    assert (entry.kind == "vertical") == (algorithm.party_model is not None)
     assert (entry.kind == "tables") == algorithm.of_tables
     assert (entry.kind in ("server", "personal")) == (traits is not None and traits.server)
     if traits is not None and traits.server:

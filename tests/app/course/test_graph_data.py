@@ -17,8 +17,8 @@ from p2pfl.app.course.config import course_text
 from p2pfl.app.inference.predictions import predictions
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.graphs.neighbour_sums import exchanged
-from p2pfl.data.likeness import Likeness
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS
@@ -126,7 +126,7 @@ def test_drawn_neighbours_are_few_and_real_and_all_of_them_give_the_whole_graph(
 def test_a_host_without_data_and_one_with_data_build_the_hubs_model(given, data):
     config = graph_course(data=data)
     hub = prepare(config, 0, data=given)
-    like = Likeness.of(hub.dataset, "the hub")
+    like = ExpectedSchema.of(hub.dataset, "the hub")
     assert prepare(config, 0, like, blank=True).model.initial.equal(hub.model.initial)
     assert prepare(config, 1, like, data=given).model.initial.equal(hub.model.initial)
     assert isinstance(hub.model.module.input, nn.Embedding) == ("x" not in given)

@@ -17,7 +17,7 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import Config, course_hash, course_text, from_mapping
 from p2pfl.app.course.own_data import load_examples, names_function
 from p2pfl.app.simulation.run import simulate
-from p2pfl.data.likeness import Likeness
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
@@ -107,7 +107,7 @@ def test_each_host_has_examples_of_its_own() -> None:
     config = course("./load.py:of_hospital", "own")
     setup = prepare(config)
     assert sizes(setup) == [16, 32, 48]
-    host = prepare(config, 3, Likeness.of(setup.dataset, "the course"))
+    host = prepare(config, 3, ExpectedSchema.of(setup.dataset, "the course"))
     assert torch.equal(host.shards[3].dataset.x, setup.shards[3].dataset.x)
     with pytest.raises(ConfigError, match="returns None for seat 0; start this node with --without-data"):
         prepare(config, seat=0)

@@ -17,7 +17,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import course_text, from_mapping, load_config
 from p2pfl.data.pooled import united
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError
 
 NET = """
@@ -175,7 +175,7 @@ def test_pooled_figures_are_those_of_all_rows_however_they_are_cut(mean, spread,
     ],
 )
 def test_classes_of_all_sites_are_united(sites, classes):
-    kinds = [DataKind(classes=each, shape=(1,)) for each in sites]
+    kinds = [DataSchema(classes=each, shape=(1,)) for each in sites]
     assert united(kinds[0], kinds).classes == classes
 
 

@@ -12,7 +12,7 @@ from p2pfl.app.course.permission import host_part
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.course_text import check_model, text_of
 from p2pfl.app.simulation.run import simulate
-from p2pfl.data.likeness import kind_of
+from p2pfl.data.expected_schema import kind_of
 from p2pfl.errors import ConfigError
 from tests.app.host.kit import patients
 

@@ -16,7 +16,7 @@ from p2pfl.app.course.build import Setup, data_notes, prepare, scaling_figures
 from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.course.seat_data import why_without_data
 from p2pfl.app.simulation.run import simulate
-from p2pfl.data.likeness import Likeness
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
 from tests.end_to_end.process import Running, free_port, launch, node
@@ -49,7 +49,7 @@ def test_seats_that_prepare_alone_scale_by_the_figures_of_the_first_that_has_dat
     assert setup.dataset.scaling == alone.dataset.scaling is not None
     for seat, shard in setup.shards.items():
         assert shard.dataset.scaling == alone.dataset.scaling
-        host = prepare(config, seat, Likeness.of(alone.dataset, "the first"))
+        host = prepare(config, seat, ExpectedSchema.of(alone.dataset, "the first"))
         assert torch.equal(host.shards[seat].dataset.x, shard.dataset.x)
     assert set(scaling_figures(setup)["standardised"]) == {"age", "income", "smoker"}  # type: ignore[call-overload]
     assert any("data.standardise = false leaves them as they are" in note for note in data_notes(setup))
@@ -98,7 +98,7 @@ def test_a_choice_of_the_user_holds(tmp_path: Path, chosen: bool) -> None:
 def test_a_host_without_data_has_the_same_model(tmp_path: Path) -> None:
     write(tmp_path, 1, 2)
     setup = prepare(course(tmp_path))
-    blank = prepare(course(tmp_path), 0, Likeness.of(setup.dataset, "seat 1"), blank=True)
+    blank = prepare(course(tmp_path), 0, ExpectedSchema.of(setup.dataset, "seat 1"), blank=True)
     assert torch.equal(blank.model.initial, setup.model.initial) and blank.model.layout == setup.model.layout
     assert not blank.shards and not data_notes(blank)[1:]
 

@@ -23,7 +23,7 @@ from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
 from p2pfl.app.host.resume import OpenRun, begin
 from p2pfl.app.runs.run_folder import unfinished
 from p2pfl.app.terminal.console import Display
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError
 from p2pfl.journal.journal import Commit
 from p2pfl.link.memory import MemoryNetwork
@@ -343,7 +343,7 @@ def test_hosts_with_another_model_are_told_so(tmp_path: Path) -> None:
     def course_of(name: str, lines: str) -> tuple[Setup, CourseText]:
         (tmp_path / name).write_text(lines)
         setup = prepare(replace(CONFIG, data=replace(CONFIG.data, source=str(tmp_path / name))))
-        return setup, text_of(setup, "hub", "run", DataKind())
+        return setup, text_of(setup, "hub", "run", DataSchema())
 
     rows = "".join(f"{age},{age % 7},{'ill' if age % 2 else 'well'}\n" for age in range(20, 60))
     setup, course = course_of("a.csv", f"age,iron,label\n{rows}")

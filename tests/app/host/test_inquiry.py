@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.host.inquiry import DescribeData, FetchDraft, Inquiry
+from p2pfl.app.host.inquiry import DescribeData, DraftServer, FetchDraft
 from p2pfl.app.host.registrar import CourseText
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError
 
 DRAFT = CourseText("{}", "hash", "hub", "run", draft=True)
@@ -20,15 +20,15 @@ def peer(name: str) -> Any:
     return SimpleNamespace(id=name, node=SimpleNamespace(notify_change=lambda: None))
 
 
-async def adopted(kind: DataKind, pools: bool) -> CourseText:
+async def adopted(kind: DataSchema, pools: bool) -> CourseText:
     await asyncio.sleep(1)
     if kind.shape == (13,):
         raise ConfigError("no model takes this")
     return CourseText("{}", "hash", "hub", "run", classes=list(kind.classes), data=kind)
 
 
-def inquiry() -> Inquiry:
-    return Inquiry(DRAFT, (1, 2), {"a": 1, "b": 2}.get, adopted)
+def inquiry() -> DraftServer:
+    return DraftServer(DRAFT, (1, 2), {"a": 1, "b": 2}.get, adopted)
 
 
 async def test_a_description_counts_for_all_that_come_later() -> None:
@@ -36,7 +36,7 @@ async def test_a_description_counts_for_all_that_come_later() -> None:
     assert await desk.fetch(FetchDraft(), peer("c")) is DRAFT
     async with asyncio.TaskGroup() as group:
         answers = [
-            group.create_task(desk.describe(DescribeData(DataKind(classes=(name,), shape=(2,))), peer("a")))
+            group.create_task(desk.describe(DescribeData(DataSchema(classes=(name,), shape=(2,))), peer("a")))
             for name in "ab"
         ]
     assert [answer.result().classes for answer in answers] == [["a"], ["a"]]
@@ -56,5 +56,5 @@ async def test_a_description_that_is_refused_leaves_the_course_open(
 ) -> None:
     desk = inquiry()
     with pytest.raises(CourseError, match=words):
-        await desk.describe(DescribeData(DataKind(shape=shape)), peer(name))
-    assert (await desk.describe(DescribeData(DataKind(shape=(2,))), peer("a"))).data == DataKind(shape=(2,))
+        await desk.describe(DescribeData(DataSchema(shape=shape)), peer(name))
+    assert (await desk.describe(DescribeData(DataSchema(shape=(2,))), peer("a"))).data == DataSchema(shape=(2,))

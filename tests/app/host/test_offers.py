@@ -16,7 +16,7 @@ from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner, verify_signed
 from p2pfl.data.scaling import Scaling
-from p2pfl.data.schema import DataKind
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import RunReplaced
 from p2pfl.learn.state_entries import StateEntry
 from p2pfl.node.peer import Peer
@@ -29,7 +29,7 @@ class Listener:
     """Takes descriptions of data, and answers with a course of its own."""
 
     def __init__(self, answer: CourseText) -> None:
-        self.heard: list[DataKind] = []
+        self.heard: list[DataSchema] = []
         self._answer = answer
 
     @DescribeData.handler
@@ -40,13 +40,13 @@ class Listener:
 
 def test_the_signature_covers_every_field() -> None:
     hub, other = (IdentitySigner(Identity.generate()) for _ in range(2))
-    text = CourseText("{}", "hash", hub.peer_id, "run", data=DataKind(shape=(1,))).signed(hub)
+    text = CourseText("{}", "hash", hub.peer_id, "run", data=DataSchema(shape=(1,))).signed(hub)
     changes = {
         "trial": AnnouncedTrial(1, 2, ()),
         "state": (StateEntry("tied", "w"),), "first": "x", "public": "x",
         "text": "[]", "hash": "x", "registrar": other.peer_id, "run": "x", "layout": (("w", (1,), (1,)),),
         "frozen": "x", "shape": "x", "columns": ["x"], "classes": ["x"], "draft": True, "signature": "x",
-        "data": DataKind(shape=(1,), scaling=Scaling((0.0,), (1.0,))),
+        "data": DataSchema(shape=(1,), scaling=Scaling((0.0,), (1.0,))),
     }  # fmt: skip
     assert changes.keys() == {each.name for each in fields(CourseText)}
     assert text.is_genuine(verify_signed)
@@ -103,7 +103,7 @@ async def test_a_draft_is_completed_only_to_the_same_course(tmp_path: Path) -> N
         draft = await a.peer(hub.id).ask(FetchDraft())
         [inquiry] = [role for role in hub._roles if hasattr(role, "adopt")]
 
-        async def other(kind: DataKind, pools: bool) -> CourseText:
+        async def other(kind: DataSchema, pools: bool) -> CourseText:
             plain = draft_of(course("absent.csv"), hub.id, draft.run)
             return replace(plain, draft=False, data=kind).signed(hub.transport.signer)
 

@@ -13,7 +13,7 @@ from p2pfl.app.host.joining import fetch_course, offer_data, take_seat
 from p2pfl.app.host.options import LocalData
 from p2pfl.app.host.registrar import FetchCourse, Join
 from p2pfl.app.inference.trained_model import inputs_of
-from p2pfl.data.likeness import kind_of
+from p2pfl.data.expected_schema import kind_of
 from p2pfl.errors import AggregationAborted, ConfigError, PolicyError, RemoteError, RunReplaced
 from p2pfl.rounds.sums.adder import SumAdder
 from p2pfl.wire.reveals import Reveals

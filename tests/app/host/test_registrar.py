@@ -32,52 +32,56 @@ async def seat(of: Registrar, who: str, name: str = "", wanted: int | None = Non
 
 
 async def test_free_seats_are_given_in_order_and_kept() -> None:
-    office = registrar()
-    assert [await seat(office, who) for who in ("a", "b", "a", "c", "b")] == [1, 2, 1, 3, 2]
+    seat_allocator = registrar()
+    assert [await seat(seat_allocator, who) for who in ("a", "b", "a", "c", "b")] == [1, 2, 1, 3, 2]
 
 
 async def test_seats_that_another_registrar_gave_come_last() -> None:
     """As where the first node is lost, and another goes on with its run."""
-    office = registrar(others=[Member("a", "", (), 1), Member("c", "", (), 3)])
-    assert [await seat(office, who) for who in ("b", "new", "newer")] == [2, 1, 3]
+    seat_allocator = registrar(others=[Member("a", "", (), 1), Member("c", "", (), 3)])
+    assert [await seat(seat_allocator, who) for who in ("b", "new", "newer")] == [2, 1, 3]
 
 
 async def test_all_seats_taken() -> None:
-    office = registrar(2)
-    await seat(office, "a")
-    assert "all 2 seats are taken; raise topology.n, or set topology.open" in str(await seat(office, "b"))
+    seat_allocator = registrar(2)
+    await seat(seat_allocator, "a")
+    assert "all 2 seats are taken; raise topology.n, or set topology.open" in str(await seat(seat_allocator, "b"))
 
 
 async def test_a_wanted_seat() -> None:
-    office = registrar()
-    assert await seat(office, "a", wanted=3) == 3
-    assert "seat 3 is taken" in str(await seat(office, "b", wanted=3))
-    assert "seat 0 is taken" in str(await seat(office, "b", wanted=0))
-    assert "seats 0 to 3" in str(await seat(office, "b", wanted=4))
+    seat_allocator = registrar()
+    assert await seat(seat_allocator, "a", wanted=3) == 3
+    assert "seat 3 is taken" in str(await seat(seat_allocator, "b", wanted=3))
+    assert "seat 0 is taken" in str(await seat(seat_allocator, "b", wanted=0))
+    assert "seats 0 to 3" in str(await seat(seat_allocator, "b", wanted=4))
 
 
 async def test_names_keep_their_seats_from_others() -> None:
-    office = registrar(north=1, south=3)
-    assert await seat(office, "a") == 2
-    assert await seat(office, "b", name="south") == 3
-    assert await seat(office, "c", name="north") == 1
+    seat_allocator = registrar(north=1, south=3)
+    assert await seat(seat_allocator, "a") == 2
+    assert await seat(seat_allocator, "b", name="south") == 3
+    assert await seat(seat_allocator, "c", name="north") == 1
 
 
 async def test_the_first_node_that_takes_a_name_keeps_it() -> None:
-    office = registrar(north=1, south=3)
-    assert await seat(office, "a", name="north") == 1
-    assert str(await seat(office, "b", name="north")).startswith("the name 'north' belongs to the node a, which used")
-    assert "--gone a" in str(await seat(office, "b", name="north"))
-    assert "seat 3 is reserved for 'south'" in str(await seat(office, "b", wanted=3))
-    assert await seat(office, "b", name="south", wanted=3) == 3
+    seat_allocator = registrar(north=1, south=3)
+    assert await seat(seat_allocator, "a", name="north") == 1
+    assert str(await seat(seat_allocator, "b", name="north")).startswith(
+        "the name 'north' belongs to the node a, which used"
+    )
+    assert "--gone a" in str(await seat(seat_allocator, "b", name="north"))
+    assert "seat 3 is reserved for 'south'" in str(await seat(seat_allocator, "b", wanted=3))
+    assert await seat(seat_allocator, "b", name="south", wanted=3) == 3
 
 
 async def test_a_name_can_belong_to_an_id() -> None:
-    office = registrar(north=1, south=3)
-    office.ids = {1: "a"}
-    assert "gives the name 'north' to the node a; use the --identity" in str(await seat(office, "b", name="north"))
-    assert await seat(office, "a") == 1
-    assert await seat(office, "b") == 2
+    seat_allocator = registrar(north=1, south=3)
+    seat_allocator.ids = {1: "a"}
+    assert "gives the name 'north' to the node a; use the --identity" in str(
+        await seat(seat_allocator, "b", name="north")
+    )
+    assert await seat(seat_allocator, "a") == 1
+    assert await seat(seat_allocator, "b") == 2
 
 
 async def test_a_seat_is_granted_anew_with_a_higher_number(tmp_path: Path) -> None:
@@ -89,8 +93,8 @@ async def test_a_seat_is_granted_anew_with_a_higher_number(tmp_path: Path) -> No
         return Registrar("right", 2, 0, {}, members, journal, gone, run_name="run", signer=signer)
 
     grants = []
-    for office, who in ((restarted(), "a"), (restarted(), "a"), (restarted("a"), "b")):
-        grant = (await office.join(Join("right", "", None), peer(who))).grant
+    for seat_allocator, who in ((restarted(), "a"), (restarted(), "a"), (restarted("a"), "b")):
+        grant = (await seat_allocator.join(Join("right", "", None), peer(who))).grant
         assert grant is not None
         assert grant.gives("run", 1, who, signer.verifies)
         assert not grant.gives("run", 0, who, signer.verifies)
@@ -110,9 +114,9 @@ async def test_a_courier_passes_the_course_on() -> None:
 
 
 async def test_the_seat_of_a_removed_node_is_not_waited_for_and_goes_to_another() -> None:
-    office = registrar(3)
-    assert [await seat(office, who) for who in "ab"] == [1, 2]
-    office.removed = lambda peer_id: peer_id == "a"
-    assert [office.given_up(place) for place in range(3)] == [False, True, False]
-    assert await seat(office, "c") == 1
-    assert not office.given_up(1)
+    seat_allocator = registrar(3)
+    assert [await seat(seat_allocator, who) for who in "ab"] == [1, 2]
+    seat_allocator.removed = lambda peer_id: peer_id == "a"
+    assert [seat_allocator.given_up(place) for place in range(3)] == [False, True, False]
+    assert await seat(seat_allocator, "c") == 1
+    assert not seat_allocator.given_up(1)

@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader, StackDataset, TensorDataset
 
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.likeness import Likeness, kind_of, with_labels
-from p2pfl.data.schema import DataKind, FieldKind
+from p2pfl.data.expected_schema import ExpectedSchema, kind_of, with_labels
+from p2pfl.data.schema import DataSchema, FieldKind
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
@@ -122,7 +122,7 @@ def test_row_numbers_are_never_features() -> None:
 
 def test_hosts_compare_fields_but_not_their_order_or_lengths() -> None:
     kind = kind_of(load({"tokens": TEXTS, "numbers": NUMBERS, "y": Y}))
-    like = Likeness(msgspec.json.decode(msgspec.json.encode(kind), type=DataKind), "the hub")
+    like = ExpectedSchema(msgspec.json.decode(msgspec.json.encode(kind), type=DataSchema), "the hub")
     assert kind_of(like.blank()) == kind
     like.check(load({"numbers": NUMBERS, "tokens": IDS[:, None].repeat(1, 9), "y": Y}), "this host")
     for other in ({"tokens": TEXTS, "numbers": NUMBERS[:, :2]}, {"words": TEXTS, "numbers": NUMBERS}, {"x": NUMBERS}):
@@ -133,4 +133,4 @@ def test_hosts_compare_fields_but_not_their_order_or_lengths() -> None:
 @pytest.mark.parametrize("shape", [(-1,), (1 << 20, 1 << 20), (0,) * 8, (1,) * 9])
 def test_fields_that_a_peer_describes_are_bounded(shape: tuple[int, ...]) -> None:
     with pytest.raises(ConfigError):
-        Likeness(DataKind(fields=(FieldKind("a", "numbers", shape),), shape=(1,)), "the hub").blank()
+        ExpectedSchema(DataSchema(fields=(FieldKind("a", "numbers", shape),), shape=(1,)), "the hub").blank()

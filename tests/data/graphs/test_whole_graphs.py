@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from p2pfl.data.arrays.streams import Given
+from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.graphs.molecules import parse_smiles
-from p2pfl.data.likeness import Likeness, kind_of
 from p2pfl.data.partition import deal, partition
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
@@ -159,7 +159,9 @@ def test_smiles_need_a_table():
 
 def test_a_host_without_data_builds_the_same_model(tmp_path):
     dataset = smiles(molecules(tmp_path / "a.csv"))
-    own, other = (build_model(ModelSpec("gin"), each, 0) for each in (dataset, Likeness(kind_of(dataset), "").blank()))
+    own, other = (
+        build_model(ModelSpec("gin"), each, 0) for each in (dataset, ExpectedSchema(kind_of(dataset), "").blank())
+    )
     assert torch.equal(own.initial, other.initial) and own.least == other.least
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Encoding, Words
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.additive import MAX_CLIENTS, Adder, Splitter, sealed_bytes
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionTerms
 from p2pfl.privacy.thresholds import Resilience
@@ -31,7 +31,7 @@ class Table:
     """A server and its clients, without a network."""
 
     n: int
-    floors: Floors = field(default_factory=Floors)
+    floors: SiteMinimums = field(default_factory=SiteMinimums)
     size: int = SIZE
 
     def __post_init__(self) -> None:
@@ -143,7 +143,7 @@ def test_shares_open_only_among_those_who_have_seen_one_list() -> None:
 
 def test_clients_that_trained_from_another_model_are_refused() -> None:
     table = Table(3)
-    stranger = Splitter(session(3, "another"), signer(2), Floors())
+    stranger = Splitter(session(3, "another"), signer(2), SiteMinimums())
     with pytest.raises(AggregationAborted, match="has not signed these keys for this session, model and terms"):
         table.server.enlist(signer(2).peer_id, stranger.advert)
 

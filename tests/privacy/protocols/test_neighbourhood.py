@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Encoding, Words
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.neighbourhood import Neighbour, neighbourhood_session
 from p2pfl.privacy.protocols.secagg_masks import add_masks
 from p2pfl.privacy.protocols.unanimous import Collector
@@ -39,7 +39,7 @@ class Hood:
         session, self.signers = self.session(), {signer(seat).peer_id: signer(seat) for seat in self.weights}
         self.peers = dict(zip(self.signers, self.weights.values(), strict=True))
         self.neighbours = {
-            peer: Neighbour(session, each, Floors(), list(self.peers), whole=self.whole)
+            peer: Neighbour(session, each, SiteMinimums(), list(self.peers), whole=self.whole)
             for peer, each in self.signers.items()
         }
         self.receiver = Collector(session, SIZE + 3, signer(99).verifies)
@@ -132,7 +132,7 @@ def test_the_list_is_that_of_the_graph() -> None:
     adverts = table.receiver.close_list()
     with pytest.raises(AggregationAborted, match="the list lacks some neighbours"):
         table.neighbours[adverts[0].peer].join(adverts[:-1])
-    stranger = Neighbour(table.session(), signer(50), Floors(), list(table.peers))
+    stranger = Neighbour(table.session(), signer(50), SiteMinimums(), list(table.peers))
     with pytest.raises(AggregationAborted, match="has nodes that are not neighbours"):
         table.neighbours[adverts[1].peer].join([*adverts, stranger.advert])
 
@@ -165,7 +165,7 @@ def test_masks_are_for_one_receiver_one_round_and_one_row_of_weights() -> None:
         neighbourhood_session("run", 0, RECEIVER, "nonce", row, (Encoding(clip=1.0), "schema")),
     ]
     assert len({session.advertised(b"keys") for session in sessions}) == len(sessions)
-    first = Neighbour(sessions[0], signer(0), Floors(), [signer(seat).peer_id for seat in row])
+    first = Neighbour(sessions[0], signer(0), SiteMinimums(), [signer(seat).peer_id for seat in row])
     for other in sessions[1:]:
         with pytest.raises(AggregationAborted, match="has not signed these keys for this session"):
             Collector(other, SIZE, signer(99).verifies).enlist(first.me, first.advert)

@@ -8,7 +8,7 @@ import pytest
 from p2pfl.crypto.masks import public_of
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.privacy.distributed import Distributed
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.privacy.protocols.secagg_masks import add_masks
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionStage
@@ -139,7 +139,7 @@ def test_our_own_entry_must_be_there_as_we_signed_it() -> None:
     _, client, adverts = advertised()
     earlier = signer(0)
     earlier.draw(1)  # so that it draws other keys
-    other = Client(session.session, earlier, Floors())
+    other = Client(session.session, earlier, SiteMinimums())
     with pytest.raises(AggregationAborted, match="our own entry"):
         client.share([other.advert, *adverts[1:]])
 
@@ -158,7 +158,7 @@ def test_nobody_is_on_the_list_twice_or_under_anothers_key() -> None:
 def test_a_list_of_the_coordinators_own_clients_is_refused() -> None:
     """Only one client on the list is admitted by the others' rules."""
     ours = signer(0).peer_id
-    session = play(5, floors=Floors(admits=lambda peer: peer == ours))
+    session = play(5, floors=SiteMinimums(admits=lambda peer: peer == ours))
     session.advertise()
     with pytest.raises(AggregationAborted, match="is not admitted here") as caught:
         session.clients[ours].share(session.adverts)
@@ -168,7 +168,7 @@ def test_a_list_of_the_coordinators_own_clients_is_refused() -> None:
 def test_adverts_of_another_session_are_none_here() -> None:
     for changed in ({"nonce": "another"}, {"round": 1}, {"run": "another"}):
         session, client, adverts = advertised()
-        foreign = Client(replace(session.session, **changed), signer(2), Floors())
+        foreign = Client(replace(session.session, **changed), signer(2), SiteMinimums())
         adverts[2] = foreign.advert
         with pytest.raises(AggregationAborted, match="has not signed these keys for this session"):
             client.share(adverts)
@@ -182,7 +182,7 @@ def test_adverts_of_another_session_are_none_here() -> None:
 )
 def test_who_was_given_another_model_is_noticed_before_shares_leave(changed: dict[str, object]) -> None:
     session, client, adverts = advertised()
-    victim = Client(replace(session.session, **changed), signer(2), Floors())
+    victim = Client(replace(session.session, **changed), signer(2), SiteMinimums())
     adverts[2] = victim.advert
     with pytest.raises(AggregationAborted, match="for this session, model and terms") as caught:
         client.share(adverts)
@@ -212,11 +212,11 @@ def test_masks_of_who_has_another_model_do_not_cancel() -> None:
 
 
 def test_a_cohort_below_what_a_client_asks_for() -> None:
-    session = play(5, floors=Floors(min_cohort=6))
+    session = play(5, floors=SiteMinimums(min_cohort=6))
     session.advertise()
     with pytest.raises(AggregationAborted, match="5 clients are on the list, but this client asks for 6"):
         session.clients[signer(0).peer_id].share(session.adverts)
-    session = play(7, {"mask": [6]}, floors=Floors(min_cohort=7))
+    session = play(7, {"mask": [6]}, floors=SiteMinimums(min_cohort=7))
     session.run("mask")
     with pytest.raises(AggregationAborted, match="the sum has 6 vectors, but we ask for 7"):
         session.clients[signer(0).peer_id].confirm(session.survivors)
@@ -249,10 +249,10 @@ def test_nobody_can_lower_the_threshold() -> None:
     """The threshold is not part of any message. Clients with other terms cannot decrypt each other's shares."""
     session, client, adverts = advertised()
     weaker = replace(session.session, terms=replace(session.session.terms, resilience=Resilience(0.0, 0.9, False)))
-    adverts[2] = Client(weaker, signer(2), Floors()).advert
+    adverts[2] = Client(weaker, signer(2), SiteMinimums()).advert
     with pytest.raises(AggregationAborted, match="model and terms"):
         client.share(adverts)
-    session = play(9, floors=Floors(min_threshold=0.8))
+    session = play(9, floors=SiteMinimums(min_threshold=0.8))
     session.advertise()
     with pytest.raises(AggregationAborted, match=r"7 of 9 clients could unmask this client, .* more than 0\.8"):
         session.clients[signer(0).peer_id].share(session.adverts)
@@ -316,7 +316,7 @@ def test_stages_come_in_order_and_once() -> None:
         lambda client: client.sign_masked(b""),
     ):
         with pytest.raises(AggregationAborted, match="this request came in stage"):
-            early(Client(session.session, signer(0), Floors()))
+            early(Client(session.session, signer(0), SiteMinimums()))
 
 
 def test_a_vector_out_of_range_is_seen_in_the_sum() -> None:

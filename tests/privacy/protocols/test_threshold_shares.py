@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from p2pfl.crypto.shares import evaluate
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Encoding, Words
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.additive import MAX_CLIENTS
 from p2pfl.privacy.protocols.threshold_shares import FIELD, Interpolator, Sharer, evaluated, uniform
 from p2pfl.privacy.secagg import AggregationSession, SessionTerms
@@ -32,7 +32,7 @@ class Table:
         terms = SessionTerms(Encoding(24), RESILIENCE, n, 100, "schema")
         session = AggregationSession("run", 0, "nonce", "model", terms)
         signers = [signer(seat) for seat in range(n)]
-        self.clients = [Sharer(session, each, Floors()) for each in signers]
+        self.clients = [Sharer(session, each, SiteMinimums()) for each in signers]
         self.server = Interpolator(session, size, signers[0].verifies)
         rng = np.random.default_rng(n)
         self.vectors: list[Words] = [rng.integers(0, 1 << 24, size).astype("<u4") for _ in signers]

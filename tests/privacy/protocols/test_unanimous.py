@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import AggregationAborted
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.unanimous import Collector, Party
 from p2pfl.privacy.secagg import AdvertisedKeys
 from tests.privacy.protocols.test_additive import session
@@ -15,8 +15,8 @@ from tests.privacy.session import signer
 SIZE = 6
 
 
-def table(n: int = 3, floors: Floors | None = None) -> tuple[Collector, list[Party], tuple[AdvertisedKeys, ...]]:
-    parties = [Party(session(n), signer(seat), floors or Floors()) for seat in range(n)]
+def table(n: int = 3, floors: SiteMinimums | None = None) -> tuple[Collector, list[Party], tuple[AdvertisedKeys, ...]]:
+    parties = [Party(session(n), signer(seat), floors or SiteMinimums()) for seat in range(n)]
     collector = Collector(session(n), SIZE, signer(0).verifies)
     for party in parties:
         collector.enlist(party.me, party.advert)
@@ -43,7 +43,7 @@ def test_a_list_that_is_wrong_is_refused(adverts, sentence: str) -> None:
 
 def test_strangers_are_refused() -> None:
     known = {signer(seat).peer_id for seat in (0, 1)}
-    _, parties, good = table(floors=Floors(admits=lambda peer: peer in known))
+    _, parties, good = table(floors=SiteMinimums(admits=lambda peer: peer in known))
     with pytest.raises(AggregationAborted, match=f"{signer(2).peer_id} is on the list of clients, but is not admitted"):
         parties[0].join(good)
 

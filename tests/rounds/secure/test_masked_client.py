@@ -19,14 +19,14 @@ from p2pfl.errors import AggregationAborted, JournalError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import model_hash
 from p2pfl.link.memory import MemoryNetwork
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.messages import Confirm, Enlist, Mask, Reveal, Share
-from p2pfl.rounds.secure.session import AggregationLeft, Secrecy, digest
+from p2pfl.rounds.secure.session import AggregationLeft, SecAggContext, digest
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
@@ -42,10 +42,10 @@ N = 6  # clients
 class Table:
     """A server's hand and its clients, with nothing between."""
 
-    def __init__(self, floors: Floors | None = None, run: str = "run") -> None:
+    def __init__(self, floors: SiteMinimums | None = None, run: str = "run") -> None:
         settings = FedAvgSettings(privacy=CONSISTENT, secagg=SecAggSpec(most_examples=50))
         self.played = Played(FEDAVG, settings, build("star", N + 1))
-        self.floors = floors or Floors()
+        self.floors = floors or SiteMinimums()
         self.run = run
         self.disks = {seat: SimulatedDisk(Random(seat)) for seat in range(1, N + 1)}
         self.told: dict[int, list[Any]] = {seat: [] for seat in self.disks}
@@ -60,7 +60,7 @@ class Table:
         journal = Journal(self.disks[seat], "run")
         learner = self.played.learner(seat)
         place = SeatContext(seat, self.played.topology, learner, self.played.settings, journal=journal)
-        self.secrecy = Secrecy.of(place, averaging(learner))
+        self.secrecy = SecAggContext.of(place, averaging(learner))
         self.trainers[seat] = SecretTrainer(learner, 0, journal, self.secrecy, self.floors)
         peer_id = f"seat{seat:07d}"
         lives = len(self.told[seat])
@@ -268,14 +268,14 @@ async def test_a_second_reveal_for_another_set_is_an_alarm() -> None:
 
 
 async def test_what_a_client_asks_of_sessions_counts() -> None:
-    table = Table(Floors(sessions_per_hour=2))
+    table = Table(SiteMinimums(sessions_per_hour=2))
     for nonce in ("first", "second"):
         await table.ask(1, table.enlist(nonce))
     with pytest.raises(AggregationAborted, match="more than 2 sessions within an hour"):
         await table.ask(1, table.enlist("third"))
     await asyncio.sleep(3601)
     await table.ask(1, table.enlist("fourth"))
-    table = Table(Floors(min_cohort=7))
+    table = Table(SiteMinimums(min_cohort=7))
     with pytest.raises(AggregationAborted, match="6 clients are on the list, but this client asks for 7"):
         await table.begin("first")
 

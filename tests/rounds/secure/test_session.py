@@ -21,7 +21,7 @@ from p2pfl.privacy.plan import shared_plan
 from p2pfl.privacy.secagg import AggregationSession
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.secure.session import Secrecy, SessionInput, digest, distributed, signer_of, unhurried
+from p2pfl.rounds.secure.session import SecAggContext, SessionInput, digest, distributed, signer_of, unhurried
 from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
@@ -39,9 +39,9 @@ def place(course: str = "fedavg", n: int = 6, **settings: object) -> SeatContext
     return SeatContext(0, build("star", n), played.learner(0), chosen)
 
 
-def secrecy(**settings: object) -> Secrecy:
+def secrecy(**settings: object) -> SecAggContext:
     at = place(**settings)
-    return Secrecy.of(at, averaging(at.learner))
+    return SecAggContext.of(at, averaging(at.learner))
 
 
 @pytest.mark.parametrize("name", ["fedbuff", "hierarchical"])
@@ -88,13 +88,13 @@ def test_noise_is_counted_on_from_the_quorum_that_is_there_and_honest() -> None:
     assert found.local_variance == pytest.approx(1.0 / 6)  # of 8, 5.6 are counted on
 
 
-def noisy(seat: int, session_of: str = "nonce") -> tuple[Secrecy, AggregationSession]:
+def noisy(seat: int, session_of: str = "nonce") -> tuple[SecAggContext, AggregationSession]:
     at = place(n=6, weights="equal", secagg=SecAggSpec(bits=24, dropouts=0.2))
     spec = PrivacySpec("ddp", clip=1.0, noise_multiplier=1e-4)
     numel = at.learner.model.layout.numel
     plan = shared_plan(spec, 5, 10, lambda z: distributed(at.settings, spec, 5, numel, z))
     at = replace(at, seat=seat, privacy=spec, account=Account(PrivacyLedger("data"), plan))
-    found = Secrecy.of(at, replace(averaging(at.learner), relative=True))
+    found = SecAggContext.of(at, replace(averaging(at.learner), relative=True))
     return found, AggregationSession("run", 0, session_of, "model", found.terms)
 
 
@@ -120,7 +120,7 @@ def test_noise_does_not_follow_from_what_a_node_draws_its_keys_from() -> None:
     (secrecy, _), signer = noisy(1), SimulatedSigner("seat0000001", "")
     again = SimulatedSigner("seat0000001", "")
     assert secrecy.seed(signer) != secrecy.seed(again)
-    plain = Secrecy.of(place(), averaging(place().learner))
+    plain = SecAggContext.of(place(), averaging(place().learner))
     assert plain.seed(signer) == plain.seed(again)
 
 

@@ -14,7 +14,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, RoundEnded, UpdateMissing
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.rounds.server.round_rules import RoundRules
 from tests.app.host.kit import Sites, course, patients
 from tests.node.kit import until
@@ -141,7 +141,7 @@ async def test_secure_sums_follow_the_cohort_and_wait_for_three(tmp_path, privac
 async def test_a_site_sits_out_until_the_sum_meets_its_floor(tmp_path):
     run = Open(tmp_path, config(least=4, privacy="secagg", rounds=6, exclude_after=0))
     await run.start("hub", "a", "b")
-    await run.start("careful", floors=Floors(min_cohort=4))
+    await run.start("careful", floors=SiteMinimums(min_cohort=4))
     await run.after(2)
     await run.start("d")
     await run.end()

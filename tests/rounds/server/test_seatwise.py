@@ -39,7 +39,9 @@ class Halfway(Seatwise):
 
 
 def declared(strategy):
-    return server_algorithm("fedavg", FedAvgSettings, lambda learner, _: strategy(learner), traits=Traits(single=True))
+    return server_algorithm(
+        "fedavg", FedAvgSettings, lambda learner, _: strategy(learner), traits=Traits(needs_each_update=True)
+    )
 
 
 def whole(central):
@@ -103,8 +105,8 @@ def test_seats_may_exchange_vectors_of_different_lengths():
     ],
 )
 def test_options_that_need_one_sum_or_one_model_are_refused(field, tables):
-    assert frozenset((field, "algorithm.single")) in {each.fields for each in conflicts(HALFWAY, tables)}
-    assert not any(each.is_about("algorithm.single") for each in conflicts(FEDAVG, tables))
+    assert frozenset((field, "algorithm.needs_each_update")) in {each.fields for each in conflicts(HALFWAY, tables)}
+    assert not any(each.is_about("algorithm.needs_each_update") for each in conflicts(FEDAVG, tables))
 
 
 def test_the_trait_needs_a_half_that_answers_each_seat():

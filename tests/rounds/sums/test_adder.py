@@ -16,7 +16,7 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.node import Node
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.exact import Summand
 from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.sums.adder import SumAdder
@@ -224,11 +224,11 @@ async def test_a_history_travels_once_and_again_to_a_site_that_has_forgotten_it(
 @pytest.mark.parametrize(
     ("floors", "rows", "masked", "refusal"),
     [
-        (Floors(needs_masks=True), 50, False, "masked"),
-        (Floors(min_cohort=5), 50, True, "asks for 5"),
-        (Floors(min_cohort=4, counts_server=False), 50, True, "asks for 4"),
-        (Floors(min_rows=10, forbids_single_rows=True), 9, False, "min_rows"),
-        (Floors(sessions_per_hour=1), 50, True, "sessions_per_hour"),
+        (SiteMinimums(needs_masks=True), 50, False, "masked"),
+        (SiteMinimums(min_cohort=5), 50, True, "asks for 5"),
+        (SiteMinimums(min_cohort=4, counts_server=False), 50, True, "asks for 4"),
+        (SiteMinimums(min_rows=10, forbids_single_rows=True), 9, False, "min_rows"),
+        (SiteMinimums(sessions_per_hour=1), 50, True, "sessions_per_hour"),
     ],
 )
 async def test_a_sum_of_any_topic_passes_the_gate_of_the_site(floors, rows, masked, refusal):

@@ -23,7 +23,7 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.settings import NodeSettings
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.exact import Total
 from p2pfl.rounds.sums.engine import TableNode
 from p2pfl.rounds.sums.messages import MaskedSummand, PlainSummand, bytes_of
@@ -204,7 +204,9 @@ def test_a_site_refuses_a_sum_that_differs_from_the_course(changes, words):
 
 def test_the_policy_of_one_site_raises_the_limit_for_all():
     setup = setup_of()
-    world = world_of(setup, lambda seat, compute: setup.roles(seat, compute, floors=Floors(min_rows=21 * (seat == 2))))
+    world = world_of(
+        setup, lambda seat, compute: setup.roles(seat, compute, floors=SiteMinimums(min_rows=21 * (seat == 2)))
+    )
     result = msgspec.json.decode(played(world)[0])
     assert result["min_rows"] == 21
     assert {part["name"] or part["kind"]: part["counts"] for part in result["columns"][0]["parts"]} == {

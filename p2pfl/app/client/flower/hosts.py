@@ -23,7 +23,7 @@ from p2pfl.app.host.resume import OpenRun, begin, begun, resume_run
 from p2pfl.app.host.service.network_access import directions, offer
 from p2pfl.app.host.service.process import NodeProcess, ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
-from p2pfl.app.host.vetting import Vetting
+from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.app.runs.tracker_processes import tracked
 from p2pfl.app.site.rules import refuse
@@ -136,7 +136,7 @@ class AppSite:
         self._process = NodeProcess(options, bar=False)  # the app prints
         self._process.node.announce_pauses()  # and may hold the GIL
         self._display = self._process.display
-        self._vetting = Vetting(self.node, options, self._display, self._process.board.sent)
+        self._vetting = PolicyCheck(self.node, options, self._display, self._process.board.sent)
         self.node.dispatch.barred = _barred()
 
     @property

@@ -70,7 +70,7 @@ class Narrator:
         if self._spent and isinstance(event, events.RoundAsked):
             self._active = time.monotonic()
             return
-        if not (is_bare := only_counts_round(event, of_tables=self._of_tables())) or display.verbose:
+        if not (only_counts := only_counts_round(event, of_tables=self._of_tables())) or display.verbose:
             display.log(line)
         if isinstance(event, (events.Trouble, events.Waiting)) and not self._over:
             self._tell_goodbyes()
@@ -80,7 +80,7 @@ class Narrator:
             display.line(line)
         elif not (self._is_busy(event) or self._is_upkeep(event) or self._is_repeated(event)):
             self._greet()
-            self._tell(event, is_bare=is_bare)
+            self._tell(event, only_counts=only_counts)
 
     def finish(self) -> None:
         """Called by the node after its last event."""
@@ -137,7 +137,7 @@ class Narrator:
         self._unreached.add(event.address)
         return told
 
-    def _tell(self, event: events.Event, *, is_bare: bool) -> None:
+    def _tell(self, event: events.Event, *, only_counts: bool) -> None:
         members = self._node.members
         match event:
             case events.PeerJoined(peer):
@@ -151,7 +151,7 @@ class Narrator:
                 self._goodbyes.append(f"{called(peer, members) or peer[:10]} has left")
             case events.RoundEnded(round, participants, metrics):
                 self._ended = round
-                self._round(round, "", metrics, "" if is_bare else f"round {round} ended with {participants}")
+                self._round(round, "", metrics, "" if only_counts else f"round {round} ended with {participants}")
             case events.RoundAsked(round) if self._ended != round - 1:  # else the end of the round gives its line
                 self._round(round, "training for ", {})
             case QuestionAnswered(round):

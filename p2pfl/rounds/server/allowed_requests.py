@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from p2pfl.errors import CourseError
 from p2pfl.rounds.endless import ENDLESS
 
-__all__ = ["Duties"]
+__all__ = ["AllowedRequests"]
 
 
 @dataclass(frozen=True, slots=True)
-class Duties:
+class AllowedRequests:
     """The requests that a client answers; by default all."""
 
     rounds: int | None = None
@@ -21,7 +21,7 @@ class Duties:
     """Whether no result will come, so that the client keeps the newest model."""
 
     @classmethod
-    def of(cls, algorithm: str, rounds: int, evaluate: str, *, noisy: bool = False) -> Duties:
+    def of(cls, algorithm: str, rounds: int, evaluate: str, *, noisy: bool = False) -> AllowedRequests:
         """The duties for these settings of [course]. Without noise, a user's own algorithm may ask for anything."""
         if ":" in algorithm and not noisy:
             return cls(endless=rounds >= ENDLESS)

@@ -11,14 +11,14 @@ from torch import Tensor
 from p2pfl.data.changes import DataChange, as_other, is_mostly_other
 from p2pfl.data.dataset import Dataset, Store
 from p2pfl.data.names import coded_differently, columns_of, lacking, listed, matches, places_of
-from p2pfl.data.schema import DataKind, FieldKind, is_withheld
+from p2pfl.data.schema import DataSchema, FieldKind, is_withheld
 from p2pfl.data.stores.fields import Fields
 from p2pfl.data.stores.linked import LinkedStore, level_of
 from p2pfl.data.stores.small_graphs import SmallGraphs
 from p2pfl.data.withheld import matched
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["Likeness", "kind_of", "with_labels"]
+__all__ = ["ExpectedSchema", "kind_of", "with_labels"]
 
 _SHOWN = 8  # classes in a setting
 _OFTEN = 10  # rows
@@ -26,24 +26,24 @@ _LENGTH = 8  # of an uneven field in a blank
 
 
 @dataclass(frozen=True, slots=True)
-class Likeness:
+class ExpectedSchema:
     """The kind of data that all nodes of a course must share."""
 
-    kind: DataKind
+    kind: DataSchema
     whose: str
     """The node whose data define it, for error messages."""
     outline: bool = False
     """Whether the sites have yet to prepare their data together. Then only the columns are known, if anything."""
 
     @classmethod
-    def of(cls, dataset: Dataset, whose: str) -> Likeness:
+    def of(cls, dataset: Dataset, whose: str) -> ExpectedSchema:
         """The likeness that other data must have."""
         return cls(kind_of(dataset), whose)
 
     @classmethod
-    def unknown(cls) -> Likeness:
+    def unknown(cls) -> ExpectedSchema:
         """The likeness for the host whose own data give the outline."""
-        return cls(DataKind(), "this host", outline=True)
+        return cls(DataSchema(), "this host", outline=True)
 
     def check(self, dataset: Dataset, whose: str) -> None:
         """Raise ConfigError with a line for each difference that keeps these data out."""
@@ -181,7 +181,7 @@ def _columns(dataset: Dataset) -> dict[str, tuple[str, ...] | None]:
     return {column.name: None if column.kind == "number" else column.values for column in used}
 
 
-def _shifted_flag(dataset: Dataset, own: str, kind: DataKind, name: str) -> str:
+def _shifted_flag(dataset: Dataset, own: str, kind: DataSchema, name: str) -> str:
     """The codes of a flag, "0 and 1" or "1 and 2", if the pooled figures are those of a mix with the other coding."""
     place, pooled = dataset.features.index(own), kind.features.index(name)
     mean = kind.fills[pooled] if kind.fills else 0
@@ -193,7 +193,7 @@ def _shifted_flag(dataset: Dataset, own: str, kind: DataKind, name: str) -> str:
     return f"{low} and {low + 1}" if sum(counts) == len(cells) and min(counts) >= _OFTEN else ""
 
 
-def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
+def _with_features(dataset: Dataset, kind: DataSchema) -> Dataset:
     """The examples with the features of `kind`, and with its values in missing cells."""
     own, theirs = _columns(dataset), columns_of(kind.features, _columns(dataset))
     sources, targets = ({name: place for place, name in enumerate(each.features)} for each in (dataset, kind))
@@ -229,11 +229,11 @@ def _with_features(dataset: Dataset, kind: DataKind) -> Dataset:
     return dataset
 
 
-def kind_of(dataset: Dataset) -> DataKind:
+def kind_of(dataset: Dataset) -> DataSchema:
     """The description of a data set, for hosts that have other data or none."""
     level = dataset.y[dataset.train_indices].mean().item() if dataset.sizes else 0.0
     uneven = getattr(dataset.store, "uneven_targets", False)
-    return DataKind(
+    return DataSchema(
         dataset.features,
         dataset.classes,
         dataset.input_shape,

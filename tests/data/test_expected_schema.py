@@ -10,7 +10,7 @@ import torch
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
-from p2pfl.data.likeness import Likeness
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
@@ -31,27 +31,27 @@ def first(tmp_path: Path):
 def test_columns_are_matched_by_name(tmp_path: Path, first) -> None:
     other = read(tmp_path, "iron,age,label", [f"{iron},{age},{label}" for age, iron, label in ROWS])
     assert not torch.equal(other.x, first.x)
-    assert torch.equal(Likeness.of(first, "seat 1").fit(other, "seat 2").x, first.x)
+    assert torch.equal(ExpectedSchema.of(first, "seat 1").fit(other, "seat 2").x, first.x)
 
 
 def test_a_column_that_is_missing_is_named(tmp_path: Path, first) -> None:
     other = read(tmp_path, "age,zinc,label", [f"{age},{iron},{label}" for age, iron, label in ROWS])
     with pytest.raises(ConfigError, match=r"seat 2 lacks the column 'iron'.*--column iron=zinc"):
-        Likeness.of(first, "seat 1").fit(other, "seat 2")
+        ExpectedSchema.of(first, "seat 1").fit(other, "seat 2")
 
 
 def test_a_host_without_one_class_numbers_the_others_as_all_do(tmp_path: Path, first) -> None:
     ill = [f"{age},{iron},{label}" for age, iron, label in ROWS if label == "ill"]
     other = read(tmp_path, "age,iron,label", ill)
     assert other.classes == ("ill",) and not other.y.any()
-    fitted = Likeness.of(first, "seat 1").fit(other, "seat 2")
+    fitted = ExpectedSchema.of(first, "seat 1").fit(other, "seat 2")
     assert fitted.classes == ("healthy", "ill") and fitted.y.all()
 
 
 def test_other_classes_are_refused_with_both_lists_and_the_setting(tmp_path: Path, first) -> None:
     other = read(tmp_path, "age,iron,label", [f"{age},{iron},{label}?" for age, iron, label in ROWS])
     with pytest.raises(ConfigError, match=r"'ill\?', but seat 1 has only 'healthy', 'ill'; .*data.labels") as found:
-        Likeness.of(first, "seat 1").fit(other, "seat 2")
+        ExpectedSchema.of(first, "seat 1").fit(other, "seat 2")
     assert '["healthy", "ill", "healthy?", "ill?"]' in str(found.value)
 
 

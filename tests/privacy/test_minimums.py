@@ -1,7 +1,7 @@
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.privacy.floors import Floors
+from p2pfl.privacy.minimums import SiteMinimums
 
 
 @pytest.mark.parametrize(
@@ -14,4 +14,4 @@ from p2pfl.privacy.floors import Floors
 )
 def test_mistakes_name_the_floor(floor: str, value: float, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
-        Floors(**{floor: value})
+        SiteMinimums(**{floor: value})

@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from p2pfl.privacy.sum_record import SumRecord
     from p2pfl.privacy.thresholds import ThresholdPlan
 
-__all__ = ["Floors"]
+__all__ = ["SiteMinimums"]
 
 
 @dataclass(frozen=True, slots=True)
-class Floors:
+class SiteMinimums:
     """A site's minimum requirements for a sum, whatever the course says. Raises ConfigError.
 
     `admits` decides whether the node with an id may take part. A node that is not admitted could be the server itself.

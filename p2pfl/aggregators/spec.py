@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from p2pfl.aggregators.own_rule import OwnRule, attempt
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
 
 __all__ = ["BY_DISTANCE", "COORDINATED_RULES", "GOSSIP_RULES", "RobustSpec"]
@@ -46,16 +47,16 @@ class RobustSpec:
     each update. Gossip has neither of the last two, but `self-centered-clipping`, `nearest` and `balance`, which use
     the distance to the node's own model. Nodes that stream have `norm-bound`, `median` and `trimmed-mean`.
     Or a function of your own: `./mine.py:rule`."""
-    byzantine: int = 1
+    byzantine: int = bounded(1, least=0)
     """The number of a round's updates that may be malicious; in gossip, of a node's neighbours. If nodes stream,
     of all nodes."""
     before: tuple[str, ...] = ()
     """Preparations before the rule, in this order: `nearest-neighbor-mixing`, `bucketing`, `adaptive-clipping`. With
     the first, rules withstand much more if clients have unlike data."""
-    radius: float = 0.0
+    radius: float = bounded(0.0, least=0)
     """For rules that clip: the largest norm or distance of an update that is not clipped. 0: derived from the round's
     updates."""
-    groups: int = 0
+    groups: int = bounded(0, least=0)
     """With `course.privacy`, which hides single updates: the number of groups of clients, each of which is summed up
     separately. The rule combines the groups' means, and one malicious client can spoil only one of them."""
 
@@ -63,9 +64,7 @@ class RobustSpec:
         known = list(dict.fromkeys([*COORDINATED_RULES, *GOSSIP_RULES]))
         sentence = f"course.robust.rule is {self.rule!r}; it must be one of {', '.join(known)}, or ./FILE.py:FUNCTION"
         require(self.rule in known or ":" in self.rule, sentence)
-        require(self.byzantine >= 0, f"course.robust.byzantine is {self.byzantine}; it must not be negative")
-        require(self.radius >= 0, f"course.robust.radius is {self.radius}; it must not be negative")
-        require(self.groups >= 0, f"course.robust.groups is {self.groups}; it must not be negative")
+        check_bounds(self, "course.robust")
         for name in self.before:
             require(name in _BEFORE, f"course.robust.before has {name!r}; it must be one of {', '.join(_BEFORE)}")
         idle = bool(self.before) and self.rule == "mean"

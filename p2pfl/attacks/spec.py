@@ -9,6 +9,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 
+from p2pfl.bounds import bounded, check_bounds, one_of
 from p2pfl.errors import require
 
 __all__ = ["AttackSpec"]
@@ -49,7 +50,7 @@ _OMNISCIENT = ("fang-krum", "mimic")  # need the updates of honest seats
 class AttackSpec:
     """The table [attack]: the attackers and their method. They follow the protocol, except for their `lies`."""
 
-    name: str = ""
+    name: str = one_of(*_STRENGTHS, default="")
     """The update that attackers send; empty for no attack. The default strength is in brackets, as a factor:
     `sign-flip`: the opposite of their update (10)
     `scale`: their update, multiplied (10)
@@ -73,7 +74,7 @@ class AttackSpec:
     target: int = 0
     """With `backdoor`: the number of the class that examples with the trigger should be taken for. The
     metric `attack_success` is the share of such examples, wherever the test part is evaluated."""
-    share: float = 0.5
+    share: float = bounded(0.5, above=0, most=1)
     """With `backdoor`: the share of an attacker's examples that get the trigger and the target's label."""
     lies: tuple[str, ...] = ()
     """In gossip, the attackers' false statements. `rounds`: the course is in its last round. `endings`: all nodes have
@@ -88,7 +89,7 @@ class AttackSpec:
     Attackers train on every second one, and the others measure the success."""
     radius: float = field(default=0.0, repr=False)
     """With `backdoor`, in a simulation: the largest L2 norm of the update, kept after each step; 0: no limit."""
-    every: int = field(default=1, repr=False)
+    every: int = bounded(1, least=1, repr=False)
     """In a simulation: attack only in the rounds whose number is a multiple of this, and train honestly in between."""
     only_round: int = field(default=0, repr=False)
     """In a simulation: attack only in this round, counted from 1; 0: in all."""
@@ -98,8 +99,7 @@ class AttackSpec:
             given = [each.name for each in fields(self) if getattr(self, each.name) != each.default]
             require(not given, f"attack.{', attack.'.join(given)} is set, but attack.name is not; name an attack")
             return
-        known = f"attack.name is {self.name!r}; it must be one of {', '.join(_STRENGTHS)}"
-        require(self.name in _STRENGTHS, known)
+        check_bounds(self, "attack")
         require(bool(self.seats), f"attack.name is {self.name!r}, but attack.seats is empty; list the attackers")
         require(len({*self.seats}) == len(self.seats), f"attack.seats is {self.seats}; list each seat once")
         self._check_strength()
@@ -107,7 +107,6 @@ class AttackSpec:
         for lie in self.lies:
             require(lie in _LIES, f"attack.lies has {lie!r}; it must be one of {', '.join(_LIES)}")
         require(self.target >= 0, f"attack.target is {self.target}; it must be the number of a class, from 0")
-        require(0 < self.share <= 1, f"attack.share is {self.share}; it must lie in (0, 1]")
         aimless = "" if self.name == "backdoor" else self._given(_OF_BACKDOORS)
         require(not aimless, f"{aimless} is for backdoor, not for {self.name}; leave it out")
         shape = f"attack.trigger is {self.trigger!r}; it must be one of {', '.join(_TRIGGERS)}, or ./file.py:function"
@@ -115,7 +114,6 @@ class AttackSpec:
         both = bool(self.examples) and self.trigger != "square"
         require(not both, "attack.examples replaces attack.trigger; leave one of them out")
         require(0 <= self.radius < math.inf, f"attack.radius is {self.radius}; it must be above 0, or 0 for no limit")
-        require(self.every >= 1, f"attack.every is {self.every}; it must be at least 1")
         require(self.only_round >= 0, f"attack.only_round is {self.only_round}; it must be a round, or 0 for all")
         both = self.every > 1 and self.only_round > 0
         require(not both, "attack.every and attack.only_round are both set; leave one of them out")

@@ -10,7 +10,8 @@ import math
 import re
 from dataclasses import dataclass, field, replace
 
-from p2pfl.data.specs import Option, choose
+from p2pfl.bounds import bounded, check_bounds, choose, one_of
+from p2pfl.data.specs import Option
 from p2pfl.errors import ConfigError, require, unknown
 
 __all__ = [
@@ -59,13 +60,13 @@ class ModelSpec:
     start: str = ""
     """Start from these weights: the folder of a finished run, or a file made by safetensors.torch.save_model. On hosts,
     only the first one needs them, unless the others must begin with the same weights."""
-    wire: str = "float32"
+    wire: str = one_of("float32", "bfloat16")
     """The number format in which models are sent: `float32`, or `bfloat16`, which takes half the bytes. Nodes still
     train and average in float32."""
 
     def __post_init__(self) -> None:
         require(bool(self.name), "model.name is empty; name a model or package.module:Class")
-        choose("model.wire", self.wire, ("float32", "bfloat16"))
+        check_bounds(self, "model")
         low = any(width < 1 for width in self.hidden)
         require(not low, f"model.hidden is {self.hidden}; every width must be at least 1")
 
@@ -74,43 +75,43 @@ class ModelSpec:
 class TrainSpec:
     """The table [train] of a course file: the local training of one client in one round."""
 
-    epochs: int = 1
+    epochs: int = bounded(1, least=1)
     """Passes over the client's examples."""
-    steps: int = 0
+    steps: int = bounded(0, least=0)
     """Number of batches to train on; above 0, it replaces `epochs`."""
-    batch_size: int = 32
+    batch_size: int = bounded(32, least=1)
     """Examples in a batch; the last batch of a pass may have fewer."""
     drop_last: bool = False
     """Leave out a last batch that is not full, unless it is the only one: batch normalisation cannot train on a batch
     of one."""
-    lr: float = 0.1
+    lr: float = bounded(0.1, least=0)
     """Learning rate of the first round."""
-    schedule: str = "constant"
+    schedule: str = one_of("constant", "step", "cosine")
     """The learning rate's schedule over the rounds: `constant`, `step`, `cosine`."""
-    schedule_rounds: int = 10
+    schedule_rounds: int = bounded(10, least=1)
     """step: rounds between two drops; cosine: rounds until the end of the half wave."""
-    schedule_factor: float = 0.1
+    schedule_factor: float = bounded(0.1, least=0)
     """step: factor of each drop; cosine: factor of the rate that is left at the end."""
-    momentum: float = 0.0
+    momentum: float = bounded(0.0, least=0, below=1)
     """Momentum of plain SGD. It starts at zero in every round."""
-    weight_decay: float = 0.0
+    weight_decay: float = bounded(0.0, least=0)
     """Weight decay: this factor of the weights is added to the gradient."""
-    proximal: float = 0.0
+    proximal: float = bounded(0.0, least=0)
     """Pull towards the weights at the start of the round: mu of FedProx (Li et al., MLSys 2020)."""
-    repeat: int = 1
+    repeat: int = bounded(1, least=1)
     """Consecutive steps on each batch."""
-    follow: float = 0.0
+    follow: float = bounded(0.0, least=0, most=1)
     """After each batch, moves the point that train.proximal pulls towards by this fraction of the way to the weights,
     from 0 to 1: the Moreau envelopes of `pfedme`."""
-    clip: float = 0.0
+    clip: float = bounded(0.0, least=0)
     """Largest L2 norm of a batch's gradient, if above 0. Clipping comes before weight decay and train.proximal."""
-    label_smoothing: float = 0.0
+    label_smoothing: float = bounded(0.0, least=0, below=1)
     """Share of each target that is spread evenly over all classes, for cross_entropy. Evaluation does not use it
     (Szegedy et al., CVPR 2016, https://arxiv.org/abs/1512.00567)."""
-    accumulate: int = 1
+    accumulate: int = bounded(1, least=1)
     """Number of batches in a pass whose gradients make one step. The result is that of one batch this many times as
     large, in less memory."""
-    sam_rho: float = 0.0
+    sam_rho: float = bounded(0.0, least=0)
     """Radius of sharpness-aware minimisation, if above 0. Each step uses the gradient at the point within this radius
     where the loss is worst, which costs a second backward pass (Foret et al., ICLR 2021)."""
     sam_adaptive: bool = False
@@ -120,50 +121,38 @@ class TrainSpec:
     """Your own training function, `package.module:function` or `./file.py:function`, instead of the built-in training.
     It gets those of `params`, `model`, `shard`, `spec`, `seed`, `round` and `drift` that it has parameters for; see
     docs/training-loop.md."""
-    limit_seconds: float = 0.0
+    limit_seconds: float = bounded(0.0, least=0)
     """Training that takes longer than this fails for the round, if above 0. It protects against a model that hangs. A
     training that hangs keeps its thread or process until it ends."""
-    checkpoint_seconds: float = field(default=300.0, repr=False, kw_only=True)  # the repr identifies a checkpoint
+    checkpoint_seconds: float = bounded(300.0, least=0, repr=False, kw_only=True)  # the repr identifies a checkpoint
     """Hosts save a long training every so many seconds, and continue it after a crash; 0: never. The result stays the
     same, so hosts may have different values. `--checkpoint-seconds` replaces it on one host."""
-    within_seconds: float = 0.0
+    within_seconds: float = bounded(0.0, least=0)
     """Train on as many batches as the device can process in this many seconds, if above 0: at least one, and at most
     those of `epochs` or `steps`. A simulation takes the speed from [devices]; a host measures its own."""
     optimizer: str = "sgd"
     """`sgd`, or the name of a class in torch.optim, such as `Adam`. Its state lasts for one round."""
     optimizer_parameters: dict[str, bool | int | float | str | tuple[int | float, ...]] = field(default_factory=dict)
     """Keyword parameters for a class of torch.optim, besides `lr` and `weight_decay`: {betas = [0.9, 0.99]}."""
-    precision: str = "float32"
+    precision: str = one_of("float32", "bfloat16")
     """`float32`, or `bfloat16`: mixed precision by torch.autocast, for processors with instructions for it. Weights and
     gradients stay float32; the last bits depend on the processor."""
-    tier: str = "auto"
+    tier: str = one_of("auto", "cohort", "functional", "fused", "plain")
     """The training backend; all give the same results, up to rounding. `cohort`: many clients in one batched
     computation, for linear layers, activations and small convolutions; `fused`: one client at a time, with large
     linear layers updated during the backward pass; `plain`: one client at a time, with an ordinary training loop;
     `functional`: many small models of any kind at once, by torch.func, with last bits that may depend on which clients
     train together; `auto`: the fastest of the first three that is possible."""
-    warmup_rounds: int = field(default=0, repr=False)  # not in the repr, so that stored checkpoints still fit
+    warmup_rounds: int = bounded(0, least=0, repr=False)  # not in the repr, so that stored checkpoints still fit
     """The learning rate rises evenly during so many rounds. The schedule starts after them."""
     neighbours: tuple[int, ...] = field(default=(), repr=False)
     """Graphs: for each layer, the number of neighbours that are drawn for each node, as in [10, 5]. Empty: each step
     uses the client's whole graph, and all its training nodes, whatever the batch size."""
 
     def __post_init__(self) -> None:
-        choose("train.schedule", self.schedule, ("constant", "step", "cosine"))
-        choose("train.precision", self.precision, ("float32", "bfloat16"))
-        choose("train.tier", self.tier, ("auto", "cohort", "functional", "fused", "plain"))
-        for name in ("epochs", "batch_size", "schedule_rounds", "accumulate", "repeat"):
-            value = getattr(self, name)
-            require(value >= 1, f"train.{name} is {value}; it must be at least 1")
-        for name in _NOT_NEGATIVE:
-            value = getattr(self, name)
-            require(value >= 0, f"train.{name} is {value}; it must not be negative")
-        for name in ("momentum", "label_smoothing"):
-            value = getattr(self, name)
-            require(0 <= value < 1, f"train.{name} is {value}; it must lie in [0, 1)")
+        check_bounds(self, "train")
         few = min(self.neighbours, default=1) < 1
         require(not few, f"train.neighbours is {list(self.neighbours)}; every number must be at least 1")
-        require(0 <= self.follow <= 1, f"train.follow is {self.follow}; it must lie in [0, 1]")
         free = self.follow > 0 and self.proximal == 0
         require(not free, f"train.follow is {self.follow}, but train.proximal is 0; set both or neither")
         mindful = self.follow > 0 and (self.optimizer != "sgd" or self.momentum > 0)
@@ -201,21 +190,6 @@ class TrainSpec:
         0.25
         """
         return replace(self, lr=self.rate(round), schedule="constant", warmup_rounds=0)
-
-
-_NOT_NEGATIVE = (
-    "steps",
-    "warmup_rounds",
-    "lr",
-    "schedule_factor",
-    "weight_decay",
-    "proximal",
-    "clip",
-    "sam_rho",
-    "within_seconds",
-    "limit_seconds",
-    "checkpoint_seconds",
-)
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,8 @@ from random import Random
 
 from torch import Tensor
 
-from p2pfl.errors import ConfigError, LinkError, RemoteError, RemoteProtocolError
+from p2pfl.bounds import bounded
+from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
@@ -49,15 +50,10 @@ class AdpsgdSettings(DefendedSettings):
     """The settings of adpsgd, in the table [course] of a course file."""
 
     name: str = "adpsgd"
-    patience_seconds: float = 60.0
+    patience_seconds: float = bounded(60.0, above=0)
     """The time after which an unanswered request is given up. If the neighbour had already moved, the mean of all
     models changes a little.
     """
-
-    def __post_init__(self) -> None:
-        DefendedSettings.__post_init__(self)
-        if self.patience_seconds <= 0:
-            raise ConfigError(f"course.patience_seconds is {self.patience_seconds}; it must be above 0")
 
 
 class Swapped(Message, reveals=Reveals.OWN_MODEL):

@@ -28,6 +28,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.compression.entropy import ByteCount, codec
 from p2pfl.learn.compression.settings import UpSpec
@@ -56,17 +57,12 @@ class ChocoSettings(MixingSettings):
         'compress.up.values = "uniform" sends a quarter'
     )
 
-    gamma: float = 0.0
+    gamma: float = bounded(0.0, least=0, most=1)
     """The step of a node towards the mean of its neighbourhood. 1 is D-PSGD, if little is left out. 0: chosen to fit
     the compression.
     """
-    restart_every: int = 0
+    restart_every: int = bounded(0, least=0)
     """After so many rounds, nodes forget what they know of each other, for links that lose messages; 0: never."""
-
-    def __post_init__(self) -> None:
-        MixingSettings.__post_init__(self)
-        require(0 <= self.gamma <= 1, f"course.gamma is {self.gamma}; it must lie in [0, 1]")
-        require(self.restart_every >= 0, f"course.restart_every is {self.restart_every}; it must not be negative")
 
 
 class Replicated(Adapt):

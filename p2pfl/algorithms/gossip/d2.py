@@ -26,6 +26,7 @@ from functools import lru_cache
 
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
@@ -52,14 +53,10 @@ class D2Settings(MixingSettings):
     """Whether a node keeps half of its own model. This converges on every graph. Without it, nodes agree sooner on some
     graphs.
     """
-    restart_every: int = 0
+    restart_every: int = bounded(0, least=0)
     """After so many rounds, the corrections start again at zero, for links that lose messages at one end only; 0:
     never.
     """
-
-    def __post_init__(self) -> None:
-        MixingSettings.__post_init__(self)
-        require(self.restart_every >= 0, f"course.restart_every is {self.restart_every}; it must not be negative")
 
 
 class Corrected(Adapt):

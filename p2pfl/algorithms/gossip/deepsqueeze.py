@@ -25,7 +25,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.compression.entropy import ByteCount, codec
 from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.learn.training.train import FitResult
@@ -52,14 +52,10 @@ class DeepSqueezeSettings(MixingSettings):
         'compress.up.values = "uniform" sends a quarter'
     )
 
-    gamma: float = 0.0
+    gamma: float = bounded(0.0, least=0, most=1)
     """The step of a node towards the mean of its neighbourhood. The stronger the compression, the smaller it must be.
     0: chosen to fit the compression.
     """
-
-    def __post_init__(self) -> None:
-        MixingSettings.__post_init__(self)
-        require(0 <= self.gamma <= 1, f"course.gamma is {self.gamma}; it must lie in [0, 1]")
 
 
 class Squeezing(Adapt):

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import SeatContext, Traits
@@ -33,12 +34,8 @@ class DfedavgmSettings(MixingSettings):
     """The settings of dfedavgm, in the table [course] of a course file."""
 
     name: str = "dfedavgm"
-    momentum: float = 0.9
+    momentum: float = bounded(0.9, least=0, below=1)
     """The momentum of the local steps: theta in the paper."""
-
-    def __post_init__(self) -> None:
-        MixingSettings.__post_init__(self)
-        require(0 <= self.momentum < 1, f"course.momentum is {self.momentum}; it must lie in [0, 1)")
 
 
 class Rolling(Adapt):

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import is_finite
 from p2pfl.node.events import UpdateMissing
@@ -45,18 +45,12 @@ class EpidemicSettings(DefendedSettings):
     """The settings of epidemic, in the table [course] of a course file."""
 
     name: str = "epidemic"
-    fanout: int = 4
+    fanout: int = bounded(4, least=1)
     """The number of nodes that receive a node's model in a round. Fewer, if fewer are linked."""
-    wait_seconds: float = 5.0
+    wait_seconds: float = bounded(5.0, above=0)
     """The time after training in which a round waits for models."""
-    enough: int = 0
+    enough: int = bounded(0, least=0)
     """A round ends early when so many models have arrived; 0: it always waits for the full time."""
-
-    def __post_init__(self) -> None:
-        DefendedSettings.__post_init__(self)
-        require(self.fanout >= 1, f"course.fanout is {self.fanout}; it must be at least 1")
-        require(self.wait_seconds > 0, f"course.wait_seconds is {self.wait_seconds:g}; it must be above 0")
-        require(self.enough >= 0, f"course.enough is {self.enough}; it must not be negative")
 
 
 class EpidemicNode(AsyncGossip):

@@ -31,6 +31,7 @@ from torch import Tensor
 
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.algorithms.server.fedopt import ServerDescent, momentum_sgd
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.training.optimizers import is_mindful
@@ -56,19 +57,19 @@ class GossipDilocoSettings(MixingSettings):
     """The settings of gossip-diloco, in the table [course] of a course file."""
 
     name: str = "gossip-diloco"
-    outer_lr: float = 0.7
+    outer_lr: float = bounded(0.7, above=0)
     """The learning rate of the outer optimizer."""
-    outer_momentum: float = 0.9
+    outer_momentum: float = bounded(0.9, least=0, below=1)
     """The Nesterov momentum of the outer optimizer. With 0 and an outer_lr of 1, this is dpsgd."""
     carry: bool = True
     """Whether each node's inner optimizer keeps its state between rounds."""
-    fragments: int = 1
+    fragments: int = bounded(1, least=1, most=256)
     """The number of parts of the model, of which each round sends one. Above 1, or with [compress.up], nodes stream
     their changes while they train, and have no outer optimizer."""
-    retain: float = 0.5
+    retain: float = bounded(0.5, least=0, most=1)
     """When nodes stream: the share of the compression error that stays in a node's weights until it is sent. The node
     learns the rest again, which works like momentum."""
-    gain: float = 1.0
+    gain: float = bounded(1.0, above=0, most=8)
     """When nodes stream: the factor of each round's mean change. Up to the number of nodes, and at most 8, helps if
     a round sends a few percent of the weights or less. Keep it below 2 if it sends more."""
     history: int = 32
@@ -78,12 +79,6 @@ class GossipDilocoSettings(MixingSettings):
 
     def __post_init__(self) -> None:
         MixingSettings.__post_init__(self)
-        require(self.outer_lr > 0, f"course.outer_lr is {self.outer_lr}; it must be above 0")
-        momentum = self.outer_momentum
-        require(0 <= momentum < 1, f"course.outer_momentum is {momentum}; it must lie in [0, 1)")
-        require(0 < self.gain <= 8, f"course.gain is {self.gain}; it must lie in (0, 8]")
-        require(0 <= self.retain <= 1, f"course.retain is {self.retain}; it must lie in [0, 1]")
-        require(1 <= self.fragments <= 256, f"course.fragments is {self.fragments}; it must lie in 1 to 256")
         least = f"{4 * self.fragments}, which is four times course.fragments,"
         long = 4 * self.fragments <= self.history <= 1024
         require(long, f"course.history is {self.history}; it must lie between {least} and 1024")

@@ -36,6 +36,7 @@ from random import Random
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded, one_of
 from p2pfl.errors import ImpossibleValue, require
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
@@ -53,7 +54,6 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = ["GOSSIP_LEARNING", "AgedModel", "Forwarder", "GossipLearningSettings", "merged"]
 
-_ACCOUNTS = ("proactive", "simple", "generalized", "randomized")
 _MAX_STEPS = 1 << 53  # keeps an age in the range that every node can read, whatever a neighbour claims
 
 
@@ -62,28 +62,23 @@ class GossipLearningSettings(DefendedSettings):
     """The table [course] of a course file. A round is one period, in which a node may send one model on average."""
 
     name: str = "gossip-learning"
-    period_seconds: float = 5.0
+    period_seconds: float = bounded(5.0, above=0)
     """The length of a round."""
-    account: str = "proactive"
+    account: str = one_of("proactive", "simple", "generalized", "randomized")
     """When models are sent. `proactive`: one at the end of each period. `simple`, `generalized` and `randomized`: also
     after receiving one, as long as there are saved tokens.
     """
-    capacity: int = 4
+    capacity: int = bounded(4, least=1)
     """The number of tokens that a node can save."""
     reactivity: int = 2
     """With `generalized` and `randomized`: how slowly tokens are spent; 1: all at once."""
-    merge_limit: int = -1
+    merge_limit: int = bounded(-1, least=-1)
     """If the ages of two models differ by more steps than this, the older one replaces both; -1: always merge."""
 
     def __post_init__(self) -> None:
         DefendedSettings.__post_init__(self)
-        require(self.period_seconds > 0, f"course.period_seconds is {self.period_seconds:g}; it must be above 0")
-        kinds = ", ".join(_ACCOUNTS)
-        require(self.account in _ACCOUNTS, f"course.account is {self.account!r}; it must be one of {kinds}")
-        require(self.capacity >= 1, f"course.capacity is {self.capacity}; it must be at least 1")
         fits = 1 <= self.reactivity <= self.capacity
         require(fits, f"course.reactivity is {self.reactivity}; it must lie in 1 to course.capacity, {self.capacity}")
-        require(self.merge_limit >= -1, f"course.merge_limit is {self.merge_limit}; it must be at least -1")
 
     @property
     def strategy(self) -> TokenStrategy:

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.gossip.assemble import gossip_algorithm, symmetric
@@ -40,12 +40,8 @@ class GradtrackSettings(MixingSettings):
     """The settings of gradtrack, in the table [course] of a course file."""
 
     name: str = "gradtrack"
-    restart_every: int = 0
+    restart_every: int = bounded(0, least=0)
     """After so many rounds, the tracking starts again, for links that lose messages at one end only; 0: never."""
-
-    def __post_init__(self) -> None:
-        MixingSettings.__post_init__(self)
-        require(self.restart_every >= 0, f"course.restart_every is {self.restart_every}; it must not be negative")
 
 
 class Tracked(Adapt):

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.compression.sparsify import Places
 from p2pfl.learn.compression.wavelet import haar, padded, unhaar
@@ -51,7 +52,7 @@ class JwinsSettings(MixingSettings):
     name: str = "jwins"
     fractions: tuple[float, ...] = (0.1, 0.2, 0.3, 0.4, 1.0)
     """In every round, each node draws one of these shares, and sends so many of its coefficients."""
-    levels: int = 4
+    levels: int = bounded(4, least=0, most=_MAX_LEVELS)
     """The number of levels of the wavelet transform; 0: send the parameters themselves."""
 
     def __post_init__(self) -> None:
@@ -61,8 +62,6 @@ class JwinsSettings(MixingSettings):
             bool(self.fractions) and fit,
             f"course.fractions is {list(self.fractions)}; give one share or more, each in (0, 1]",
         )
-        fit = 0 <= self.levels <= _MAX_LEVELS
-        require(fit, f"course.levels is {self.levels}; it must lie between 0 and {_MAX_LEVELS}")
 
 
 class _Chosen(Payload):

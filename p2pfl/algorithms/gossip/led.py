@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pfl.algorithms.gossip.d2 import Corrected
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.training.train import FitResult, learning_rate
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits
@@ -42,14 +43,10 @@ class LedSettings(MixingSettings):
     """The settings of led, in the table [course] of a course file."""
 
     name: str = "led"
-    restart_every: int = 0
+    restart_every: int = bounded(0, least=0)
     """After so many rounds, the corrections start again at zero, for links that lose messages at one end only; 0:
     never.
     """
-
-    def __post_init__(self) -> None:
-        MixingSettings.__post_init__(self)
-        require(self.restart_every >= 0, f"course.restart_every is {self.restart_every}; it must not be negative")
 
 
 class Steered(Corrected):

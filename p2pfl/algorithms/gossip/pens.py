@@ -29,6 +29,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
@@ -50,26 +51,21 @@ class PensSettings(GossipSettings):
     name: str = "pens"
     rounds: int = 60
     """The number of rounds. Each node trains and averages once per round."""
-    selection_rounds: int = 30
+    selection_rounds: int = bounded(30, least=1)
     """The number of rounds at the beginning in which nodes look for neighbours."""
-    candidates: int = 4
+    candidates: int = bounded(4, least=2)
     """The number of models in each comparison; fewer, if the topology gives a node fewer neighbours."""
     best: int = 2
     """The number of models that are taken from each comparison."""
-    fanout: int = 1
+    fanout: int = bounded(1, least=1)
     """The number of nodes that receive a node's model in a round."""
-    wait_seconds: float = 5.0
+    wait_seconds: float = bounded(5.0, above=0)
     """The time after training in which a round waits for models."""
 
     def __post_init__(self) -> None:
         GossipSettings.__post_init__(self)
-        rounds = self.selection_rounds
-        require(rounds >= 1, f"course.selection_rounds is {rounds}; it must be at least 1")
-        require(self.candidates >= 2, f"course.candidates is {self.candidates}; it must be at least 2")
         fewer = 1 <= self.best < self.candidates
         require(fewer, f"course.best is {self.best}; it must lie in 1 to below course.candidates, {self.candidates}")
-        require(self.fanout >= 1, f"course.fanout is {self.fanout}; it must be at least 1")
-        require(self.wait_seconds > 0, f"course.wait_seconds is {self.wait_seconds:g}; it must be above 0")
 
     @property
     def is_personal(self) -> bool:

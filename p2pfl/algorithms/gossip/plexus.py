@@ -21,7 +21,7 @@ from itertools import islice
 
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.gossip.activity_view import SharedView
@@ -38,13 +38,8 @@ class PlexusSettings(SamplingSettings):
     """The settings of plexus, in the table [course] of a course file."""
 
     name: str = "plexus"
-    success_fraction: float = 1.0
+    success_fraction: float = bounded(1.0, above=0, most=1)
     """The share of a sample whose models are enough to continue."""
-
-    def __post_init__(self) -> None:
-        SamplingSettings.__post_init__(self)
-        share = self.success_fraction
-        require(0 < share <= 1, f"course.success_fraction is {share}; it must lie in (0, 1]")
 
 
 class Accepted(Answer, reveals=Reveals.NOTHING):

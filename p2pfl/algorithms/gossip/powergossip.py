@@ -31,6 +31,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.compression.sparsify import Matrix, matrices, outside
 from p2pfl.learn.model import Model
@@ -56,12 +57,8 @@ class PowerGossipSettings(MixingSettings):
     """The settings of powergossip, in the table [course] of a course file."""
 
     name: str = "powergossip"
-    rank: int = 1
+    rank: int = bounded(1, least=1)
     """The rank of the difference that is sent for each matrix in a round."""
-
-    def __post_init__(self) -> None:
-        MixingSettings.__post_init__(self)
-        require(self.rank >= 1, f"course.rank is {self.rank}; it must be at least 1")
 
 
 class _Sides(Payload):

@@ -27,7 +27,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 
-from p2pfl.errors import ConfigError, CourseError, ImpossibleValue, LinkError, RemoteError, RemoteProtocolError
+from p2pfl.bounds import bounded, one_of
+from p2pfl.errors import CourseError, ImpossibleValue, LinkError, RemoteError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
@@ -62,17 +63,10 @@ class PushsumSettings(GossipSettings):
     """The settings of pushsum, in the table [course] of a course file."""
 
     name: str = "pushsum"
-    pace: str = "rounds"
+    pace: str = one_of("rounds", "free")
     """`rounds`: a round waits for the shares of all senders. `free`: nodes do not wait for each other."""
-    deadline_seconds: float = 0.0
+    deadline_seconds: float = bounded(0.0, least=0)
     """With `rounds`: the longest time to wait after training; 0: wait for all linked senders."""
-
-    def __post_init__(self) -> None:
-        GossipSettings.__post_init__(self)
-        if self.pace not in ("rounds", "free"):
-            raise ConfigError(f"course.pace is {self.pace!r}; it must be one of rounds, free")
-        if self.deadline_seconds < 0:
-            raise ConfigError(f"course.deadline_seconds is {self.deadline_seconds}; it must not be negative")
 
 
 class OfferResult(StrEnum):

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.training.train import FitResult, learning_rate
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.gossip.assemble import gossip_algorithm
@@ -36,12 +36,8 @@ class QgmSettings(MixingSettings):
     """The settings of qgm, in the table [course] of a course file."""
 
     name: str = "qgm"
-    momentum: float = 0.9
+    momentum: float = bounded(0.9, least=0, below=1)
     """The share of m that is kept in a round, and that is added to gradients: mu and beta in the paper."""
-
-    def __post_init__(self) -> None:
-        MixingSettings.__post_init__(self)
-        require(0 <= self.momentum < 1, f"course.momentum is {self.momentum}; it must lie in [0, 1)")
 
 
 class Heavy(Adapt):

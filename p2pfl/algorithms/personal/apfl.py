@@ -24,7 +24,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import mean_loss
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
@@ -43,14 +43,10 @@ class ApflSettings(FedAvgSettings):
 
     name: str = "apfl"
     evaluate: str = "both"
-    alpha: float = 0.5
+    alpha: float = bounded(0.5, least=0, most=1)
     """The weight of a client's own model in the mixture; 0: the client uses the global model."""
     adapt: bool | Literal["round"] = "round"
     """When each client learns its own alpha: in the first step of a `round`; `true`: in every step; `false`: never."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(0 <= self.alpha <= 1, f"course.alpha is {self.alpha}; it must lie in [0, 1]")
 
 
 class ApflClient(Training):

@@ -24,6 +24,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pfl.algorithms.personal.fedper import last_layers
+from p2pfl.bounds import bounded
 from p2pfl.data.dataset import Batch
 from p2pfl.errors import ComputeError, require
 from p2pfl.learn.import_path import failure_of
@@ -50,20 +51,17 @@ class AtcSettings(PartialSettings):
     """The settings of atc, in the table [course] of a course file."""
 
     name: str = "atc"
-    assign_rounds: int = 0
+    assign_rounds: int = bounded(0, least=0)
     """The first so many rounds train without labels, by restoring hidden words. The paper has 200 of 300."""
-    clusters: int = 5
+    clusters: int = bounded(5, least=1)
     """The number of clusters in these rounds."""
-    nearest: int = 8
+    nearest: int = bounded(8, least=1)
     """In the later rounds, a seat gets the mean update of so many seats, itself included."""
-    contrast: float = 0.0
+    contrast: float = bounded(0.0, least=0)
     """The weight of the loss on summaries of up to 32 texts of data.public, in the later rounds; 1 is usual."""
 
     def __post_init__(self) -> None:
         PartialSettings.__post_init__(self)
-        for name, least in (("assign_rounds", 0), ("clusters", 1), ("nearest", 1), ("contrast", 0)):
-            value = getattr(self, name)
-            require(value >= least, f"course.{name} is {value}; it must be at least {least}")
         alone = "course.contrast is set, but course.nearest is 1, so no seat is near another; raise it"
         require(not self.contrast or self.nearest > 1, alone)
 

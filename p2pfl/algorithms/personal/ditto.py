@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -26,15 +26,10 @@ class DittoSettings(FedAvgSettings):
 
     name: str = "ditto"
     evaluate: str = "both"
-    pull: float = 0.1
+    pull: float = bounded(0.1, least=0)
     """lambda: how strongly a client's own model is pulled towards the global one; 0: not at all."""
-    personal_epochs: int = 0
+    personal_epochs: int = bounded(0, least=0)
     """The number of epochs for the own model in each round; 0: the same as for the global model."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        for name in ("pull", "personal_epochs"):
-            require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
 
 
 class Ditto(PersonalModelTraining):

@@ -33,8 +33,8 @@ from torch import Tensor
 
 from p2pfl.algorithms.personal.fedrep import fit_frozen
 from p2pfl.algorithms.personal.ifca import beginnings
+from p2pfl.bounds import bounded
 from p2pfl.data.dataset import Shard
-from p2pfl.errors import require
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.mixture import WEIGHTS, Mixture, mixture
 from p2pfl.learn.specs import TrainSpec
@@ -59,12 +59,8 @@ class FedEmSettings(FedAvgSettings):
 
     name: str = "fedem"
     evaluate: str = "clients"
-    components: int = 3
+    components: int = bounded(3, least=1)
     """The number of models in the mixture. The first starts as the initial model, the others are drawn by seed."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.components >= 1, f"course.components is {self.components}; it must be at least 1")
 
 
 class Components(Averaging):

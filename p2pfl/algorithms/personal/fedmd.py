@@ -18,7 +18,8 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from p2pfl.errors import ComputeError, require
+from p2pfl.bounds import bounded
+from p2pfl.errors import ComputeError
 from p2pfl.learn.distillation import DistilledTask, classes_of, distilling
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
@@ -39,15 +40,10 @@ NEEDS_PUBLIC = Requirement({}, {"data.public": SET}, "it compares predictions fo
 class DistillingSettings(FedAvgSettings):
     """The settings of algorithms that distil on the examples of `data.public`."""
 
-    distil_epochs: int = 1
+    distil_epochs: int = bounded(1, least=1)
     """Passes over the public examples in a round."""
-    distil_lr: float = 0.0
+    distil_lr: float = bounded(0.0, least=0)
     """The learning rate of these passes; 0: train.lr. The other settings are those of [train]."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.distil_epochs >= 1, f"course.distil_epochs is {self.distil_epochs}; it must be at least 1")
-        require(self.distil_lr >= 0, f"course.distil_lr is {self.distil_lr}; it must not be negative")
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,14 +23,13 @@ from typing import Any
 
 from torch import nn
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.rounds.server.wrappers.partial import PartialSettings, shared
 
@@ -54,12 +53,8 @@ class FedPerSettings(PartialSettings):
     """The settings of fedper, in the table [course] of a course file."""
 
     name: str = "fedper"
-    layers: int = 1
+    layers: int = bounded(1, least=1)
     """The number of last layers that stay at the clients."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.layers >= 1, f"course.layers is {self.layers}; it must be at least 1")
 
 
 @dataclass(frozen=True, slots=True)

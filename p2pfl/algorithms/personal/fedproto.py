@@ -22,7 +22,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from p2pfl.data.specs import choose
+from p2pfl.bounds import bounded, one_of
 from p2pfl.errors import require
 from p2pfl.learn.prototypes import LinearHead, PulledTask, class_sums
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
@@ -42,16 +42,11 @@ class FedProtoSettings(FedAvgSettings):
 
     name: str = "fedproto"
     evaluate: str = "clients"
-    pull: float = 1.0
+    pull: float = bounded(1.0, least=0)
     """lambda: how strongly examples are pulled towards the prototype of their class."""
-    predict: str = "outputs"
+    predict: str = one_of("outputs", "prototype")
     """`outputs`: by the model's last layer. `prototype`: by the nearest prototype, as in the paper. The last layer of
     a client's final model then computes that."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        choose("course.predict", self.predict, ("outputs", "prototype"))
-        require(self.pull >= 0, f"course.pull is {self.pull}; it must not be negative")
 
 
 class Meeting(ModellessServer):

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from p2pfl.algorithms.personal.fedper import FedPerSettings, head_of
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import Frozen, frozen
 from p2pfl.learn.training.train import FitResult
@@ -35,12 +35,8 @@ class FedRepSettings(FedPerSettings):
     name: str = "fedrep"
     layers: int = 1
     """The number of layers in the head, counted from the last."""
-    head_epochs: int = 5
+    head_epochs: int = bounded(5, least=1)
     """The number of epochs in which a round trains the head, before the body."""
-
-    def __post_init__(self) -> None:
-        FedPerSettings.__post_init__(self)
-        require(self.head_epochs >= 1, f"course.head_epochs is {self.head_epochs}; it must be at least 1")
 
 
 class HeadThenBody(Training):

@@ -28,7 +28,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
@@ -52,12 +52,8 @@ class FtsSettings(ArmSettings):
 
     name: str = "fts"
     evaluate: str = "clients"
-    alone: int = 3
+    alone: int = bounded(3, least=1)
     """The number of trials after which a client shares its draw. One round is one trial."""
-
-    def __post_init__(self) -> None:
-        ArmSettings.__post_init__(self)
-        require(self.alone >= 1, f"course.alone is {self.alone}; it must be at least 1")
 
     @property
     def exposed(self) -> str:

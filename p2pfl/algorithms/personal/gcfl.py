@@ -21,7 +21,7 @@ from itertools import combinations
 import torch
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
@@ -40,20 +40,14 @@ class GcflSettings(FedAvgSettings):
 
     name: str = "gcfl"
     evaluate: str = "clients"
-    split_after: int = 20
+    split_after: int = bounded(20, least=0)
     """No cluster splits in the first so many rounds."""
-    settled: float = 0.05
+    settled: float = bounded(0.05, least=0)
     """A cluster splits only if the norm of its mean update is below this. Compare the metric `mean_update`."""
-    apart: float = 0.1
+    apart: float = bounded(0.1, least=0)
     """A cluster splits only if the norm of a single update is above this. Compare the metric `largest_update`."""
-    window: int = 5
+    window: int = bounded(5, least=1)
     """The number of each client's last gradient norms that are compared."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.window >= 1, f"course.window is {self.window}; it must be at least 1")
-        for name in ("split_after", "settled", "apart"):
-            require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
 
     @property
     def exposed(self) -> str:

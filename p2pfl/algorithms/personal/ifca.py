@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.model import Model
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
@@ -35,12 +36,8 @@ class IfcaSettings(FedAvgSettings):
 
     name: str = "ifca"
     evaluate: str = "clients"
-    clusters: int = 2
+    clusters: int = bounded(2, least=1)
     """The number of models. The first is the initial model, the others are drawn by seed."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.clusters >= 1, f"course.clusters is {self.clusters}; it must be at least 1")
 
 
 class Chosen(Payload):

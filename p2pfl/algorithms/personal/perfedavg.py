@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import learning_rate, mean_loss
 from p2pfl.rounds.algorithm import Traits
@@ -40,17 +40,12 @@ class PerFedAvgSettings(FedAvgSettings):
 
     name: str = "perfedavg"
     evaluate: str = "both"
-    inner_lr: float = 0.1
+    inner_lr: float = bounded(0.1, above=0)
     """alpha: the learning rate of the step that adapts the model to a client."""
-    delta: float = 0.0
+    delta: float = bounded(0.0, least=0)
     """The step size of the Hessian-free variant, as a factor of the gradient, such as 0.01; 0: the first-order variant,
     which costs half as much.
     """
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.inner_lr > 0, f"course.inner_lr is {self.inner_lr}; it must be above 0")
-        require(self.delta >= 0, f"course.delta is {self.delta}; it must not be negative")
 
 
 class Meta(Training):

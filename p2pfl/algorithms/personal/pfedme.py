@@ -24,6 +24,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
@@ -44,22 +45,19 @@ class PFedMeSettings(FedAvgSettings):
     name: str = "pfedme"
     evaluate: str = "both"
     weights: str = "equal"
-    pull: float = 1.0
+    pull: float = bounded(1.0, above=0)
     """lambda: how strongly the personal model is pulled towards the local one. The paper uses 15, with a small
     train.lr.
     """
-    inner_steps: int = 5
+    inner_steps: int = bounded(5, least=1)
     """K: the number of steps of the personal model on each batch."""
-    outer_lr: float = 0.5
+    outer_lr: float = bounded(0.5, above=0)
     """eta: after each batch, the local model moves by `outer_lr * pull` of its distance to the personal one."""
-    server_lr: float = 1.0
+    server_lr: float = bounded(1.0, above=0)
     """beta: how far the server moves towards the mean of the clients' models; 1: all the way."""
 
     def __post_init__(self) -> None:
         FedAvgSettings.__post_init__(self)
-        require(self.inner_steps >= 1, f"course.inner_steps is {self.inner_steps}; it must be at least 1")
-        for name in ("pull", "outer_lr", "server_lr"):
-            require(getattr(self, name) > 0, f"course.{name} is {getattr(self, name)}; it must be above 0")
         way = self.outer_lr * self.pull
         require(way <= 1, f"course.outer_lr times course.pull is {way:g}, and must be at most 1; lower course.outer_lr")
 

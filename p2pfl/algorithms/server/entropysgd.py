@@ -22,7 +22,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import learning_rate, mean_loss
 from p2pfl.rounds.algorithm import Traits
@@ -40,21 +40,14 @@ class EntropySgdSettings(FedAvgSettings):
     """The settings of entropysgd, in the table [course] of a course file."""
 
     name: str = "entropysgd"
-    pull: float = 0.03
+    pull: float = bounded(0.03, least=0)
     """gamma: how strongly the search is pulled towards the received model. A weaker pull searches a wider region."""
-    growth: float = 1.0
+    growth: float = bounded(1.0, above=0)
     """The factor by which the pull changes in each round: 1.01 narrows the search."""
-    noise: float = 1e-4
+    noise: float = bounded(1e-4, least=0)
     """epsilon: the strength of the noise in the Langevin dynamics."""
-    alpha: float = 0.75
+    alpha: float = bounded(0.75, above=0, most=1)
     """The weight of the newest point in the running average."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        for name in ("pull", "noise"):
-            require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
-        require(self.growth > 0, f"course.growth is {self.growth}; it must be above 0")
-        require(0 < self.alpha <= 1, f"course.alpha is {self.alpha}; it must lie in (0, 1]")
 
 
 class Wandering(Training):

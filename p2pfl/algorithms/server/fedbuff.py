@@ -33,7 +33,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded, one_of
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -53,26 +53,16 @@ class FedBuffSettings(AsyncSettings):
     """The maximum number of aggregations. With 8 clients, 80 rounds of 4 updates take about as much work as 30 rounds
     of fedavg.
     """
-    goal: int = 4
+    goal: int = bounded(4, least=1)
     """The number of updates that ends a round."""
-    time_seconds: float = 0.0
+    time_seconds: float = bounded(0.0, least=0)
     """A round also ends after this time, if it has an update by then; 0: no limit."""
-    broadcast: str = "after_receiving"
+    broadcast: str = one_of("after_receiving", "after_aggregating")
     """When the server asks further clients to train: `after_receiving` an update, or `after_aggregating` the updates of
     a round.
     """
-    server_lr: float = 1.0
+    server_lr: float = bounded(1.0, above=0, below=math.inf)
     """The step size: how far the model moves along the mean of the updates."""
-
-    def __post_init__(self) -> None:
-        AsyncSettings.__post_init__(self)
-        require(self.goal >= 1, f"course.goal is {self.goal}; it must be at least 1")
-        require(self.time_seconds >= 0, f"course.time_seconds is {self.time_seconds}; it must not be negative")
-        require(0 < self.server_lr < math.inf, f"course.server_lr is {self.server_lr}; it must be above 0")
-        known = ("after_receiving", "after_aggregating")
-        require(
-            self.broadcast in known, f"course.broadcast is {self.broadcast!r}; it must be one of {', '.join(known)}"
-        )
 
     @property
     def pace(self) -> AsyncRoundEnd:
@@ -86,14 +76,10 @@ class FedAsyncSettings(AsyncSettings):
     name: str = "fedasync"
     rounds: int = 240
     """The maximum number of updates. With 8 clients, 240 updates take as much work as 30 rounds of fedavg."""
-    mixing: float = 0.6
+    mixing: float = bounded(0.6, above=0, most=1)
     """The share of a client's model in the next model, if it is not stale and the client has an average number of
     examples.
     """
-
-    def __post_init__(self) -> None:
-        AsyncSettings.__post_init__(self)
-        require(0 < self.mixing <= 1, f"course.mixing is {self.mixing}; it must lie in (0, 1]")
 
 
 class Buffering(AsyncServer):

@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pfl.algorithms.server.fedprox import proximal
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
@@ -44,12 +44,8 @@ class FedDynSettings(FedAvgSettings):
     """`equal`, as in the paper: all updates count the same. `examples`: an update counts by its client's number of
     examples.
     """
-    alpha: float = 0.01
+    alpha: float = bounded(0.01, above=0)
     """The strength of the regularisation."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.alpha > 0, f"course.alpha is {self.alpha}; it must be above 0")
 
 
 class Balancing(Averaging):

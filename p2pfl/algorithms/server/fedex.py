@@ -38,6 +38,7 @@ from random import Random
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import AVERAGING, RoleState, Traits, as_tensor
@@ -59,18 +60,16 @@ class FedExSettings(ArmSettings):
     """The settings of fedex, in the table [course] of a course file."""
 
     name: str = "fedex"
-    around: float = field(default=0.0, kw_only=True)
+    around: float = bounded(0.0, least=0, most=1, kw_only=True)
     """Above 0: clients try the values of [train] and random ones near them. Each setting of `over` moves by at most
     this share of the range of its values, and stays in that range. For use with `p2pfl tune`."""
-    arms: int = field(default=9, kw_only=True)
+    arms: int = bounded(9, least=1, kw_only=True)
     """The number of configurations with `around`."""
     personal: bool = field(default=False, kw_only=True)
     """Each client learns its own distribution over the configurations."""
 
     def __post_init__(self) -> None:
         ArmSettings.__post_init__(self)
-        require(0 <= self.around <= 1, f"course.around is {self.around}; it must lie in [0, 1]")
-        require(self.arms >= 1, f"course.arms is {self.arms}; it must be at least 1")
         unlimited = self.around and 0 in self.over.get("steps", ())
         require(not unlimited, "course.over.steps has 0, which means no limit and is no end of a range; leave it out")
 

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from p2pfl.bounds import bounded
 from p2pfl.data.dataset import Batch
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.tasks.contrastive import PROJECTED, ContrastiveTask, partner_loss
@@ -42,17 +43,14 @@ class FedGcSettings(FedAvgSettings):
     name: str = "fedgc"
     contrast: float = 5.0
     """The weight of the loss in which the projections of other clients are negatives."""
-    projections: int = 32
+    projections: int = bounded(32, least=1, most=_MAX_PROJECTIONS)
     """The number of examples whose projections a client sends in each round."""
-    negatives: int = 256
+    negatives: int = bounded(256, least=1)
     """The largest number of projections that a client gets. If there are more, it gets equally many of each client."""
 
     def __post_init__(self) -> None:
         FedAvgSettings.__post_init__(self)
         require(self.contrast > 0, f"course.contrast is {self.contrast}; it must be above 0, or use fedavg")
-        sentence = f"course.projections is {self.projections}; it must be between 1 and {_MAX_PROJECTIONS}"
-        require(1 <= self.projections <= _MAX_PROJECTIONS, sentence)
-        require(self.negatives >= 1, f"course.negatives is {self.negatives}; it must be at least 1")
 
     @property
     def exposed(self) -> str:

@@ -23,6 +23,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded, one_of
 from p2pfl.errors import require
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.specs import TrainSpec
@@ -56,13 +57,13 @@ class FedAvgMSettings(FedAvgSettings):
     """The table [course] of a course file: the settings of FedAvg, and those of the server's optimizer."""
 
     name: str = "fedavgm"
-    server_lr: float = 1.0
+    server_lr: float = bounded(1.0, above=0)
     """The server's learning rate in the first round."""
-    server_schedule: str = "constant"
+    server_schedule: str = one_of("constant", "step", "cosine")
     """The schedule of the learning rate over the rounds: `constant`, `step` or `cosine`."""
-    server_schedule_rounds: int = 10
+    server_schedule_rounds: int = bounded(10, least=1)
     """`step`: the number of rounds between two drops. `cosine`: the number of rounds until the lowest rate."""
-    server_schedule_factor: float = 0.1
+    server_schedule_factor: float = bounded(0.1, least=0)
     """`step`: the factor of each drop. `cosine`: the lowest rate, as a factor of the first one."""
     server_momentum: float = 0.9
     """The share of the last direction that is kept in the next one: beta of FedAvgM, beta_1 of the adaptive
@@ -75,15 +76,6 @@ class FedAvgMSettings(FedAvgSettings):
 
     def __post_init__(self) -> None:
         FedAvgSettings.__post_init__(self)
-        require(self.server_lr > 0, f"course.server_lr is {self.server_lr}; it must be above 0")
-        schedules = ("constant", "step", "cosine")
-        require(
-            self.server_schedule in schedules,
-            f"course.server_schedule is {self.server_schedule!r}; it must be one of {', '.join(schedules)}",
-        )
-        rounds, factor = self.server_schedule_rounds, self.server_schedule_factor
-        require(rounds >= 1, f"course.server_schedule_rounds is {rounds}; it must be at least 1")
-        require(factor >= 0, f"course.server_schedule_factor is {factor}; it must not be negative")
         momentum = self.momentum
         require(0 <= momentum < 1, f"course.server_momentum is {momentum}; it must lie in [0, 1)")
 
@@ -109,7 +101,7 @@ class FedOptSettings(FedAvgMSettings):
 
     name: str = "fedopt"
     server_lr: float = 0.1
-    server_optimizer: str = "adam"
+    server_optimizer: str = one_of("sgd", "adagrad", "adam", "yogi", default="adam")
     """The server's optimizer: `sgd`, `adagrad`, `adam` or `yogi`."""
     server_momentum: float = _AS_PUBLISHED
     """The share of the last direction that is kept in the next one. -1: as in the paper, 0 for adagrad and 0.9 for the
@@ -117,20 +109,12 @@ class FedOptSettings(FedAvgMSettings):
     """
     server_nesterov: bool = False
     """Whether to use Nesterov momentum; only for sgd."""
-    server_beta2: float = 0.99
+    server_beta2: float = bounded(0.99, least=0, below=1)
     """For adam and yogi: how slowly the mean of the squared gradients changes."""
-    tau: float = 1e-3
+    tau: float = bounded(1e-3, above=0)
     """Added to the root in the denominator; not used by sgd. Smaller values make the steps of the parameters more
     different.
     """
-
-    def __post_init__(self) -> None:
-        FedAvgMSettings.__post_init__(self)
-        name = self.server_optimizer
-        require(name in _OPTIMIZERS, f"course.server_optimizer is {name!r}; it must be one of {', '.join(_OPTIMIZERS)}")
-        beta2 = self.server_beta2
-        require(0 <= beta2 < 1, f"course.server_beta2 is {beta2}; it must lie in [0, 1)")
-        require(self.tau > 0, f"course.tau is {self.tau}; it must be above 0")
 
     @property
     def momentum(self) -> float:

@@ -18,7 +18,7 @@ from random import Random
 
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
@@ -35,17 +35,12 @@ class FedProxSettings(FedAvgSettings):
     """The settings of fedprox, in the table [course] of a course file."""
 
     name: str = "fedprox"
-    mu: float = 0.01
+    mu: float = bounded(0.01, least=0)
     """mu: the strength of the proximal term, which pulls towards the received model."""
-    stragglers: float = 0.0
+    stragglers: float = bounded(0.0, least=0, most=1)
     """The share of clients that do less work in a round. Their work is drawn: 1 to train.epochs epochs, or 1 to
     train.steps steps.
     """
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.mu >= 0, f"course.mu is {self.mu}; it must not be negative")
-        require(0 <= self.stragglers <= 1, f"course.stragglers is {self.stragglers}; it must lie in [0, 1]")
 
 
 def proximal(spec: TrainSpec, factor: float) -> TrainSpec:

@@ -24,6 +24,7 @@ from typing import ClassVar, Generic, TypeVar
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.data.dataset import Shard
 from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import RemoteProtocolError, require
@@ -51,26 +52,22 @@ class FedSageSettings(FedAvgSettings):
     name: str = "fedsage"
     rounds: int = 140
     """The maximum number of rounds, including two for each of `generator_rounds`."""
-    generator_rounds: int = 20
+    generator_rounds: int = bounded(20, least=1)
     """How often the clients exchange their generators, before the model is trained."""
-    generator_steps: int = 4
+    generator_steps: int = bounded(4, least=1)
     """The steps of a generator's training between two exchanges. Each uses the client's whole graph."""
-    generator_lr: float = 0.003
+    generator_lr: float = bounded(0.003, above=0)
     """The learning rate of Adam in these steps."""
     hidden: tuple[int, ...] = (256, 2048)
     """The widths of the generator. With these, it has 41 kB for each feature, and each client gets all others' ones."""
-    hide: float = 0.5
+    hide: float = bounded(0.5, above=0, most=1)
     """The share of the nodes without a training label that a client hides, to learn what lost neighbours are like."""
-    neighbours: int = 5
+    neighbours: int = bounded(5, least=1)
     """The most neighbours that are generated for a node."""
 
     def __post_init__(self) -> None:
         FedAvgSettings.__post_init__(self)
-        for name in ("generator_rounds", "generator_steps", "neighbours"):
-            require(getattr(self, name) >= 1, f"course.{name} is {getattr(self, name)}; it must be at least 1")
         require(min(self.hidden, default=1) >= 1, f"course.hidden is {list(self.hidden)}; each must be at least 1")
-        require(0 < self.hide <= 1, f"course.hide is {self.hide}; it must lie in (0, 1]")
-        require(self.generator_lr > 0, f"course.generator_lr is {self.generator_lr}; it must be above 0")
 
     @property
     def exposed(self) -> str:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -36,15 +36,10 @@ class FedSwaSettings(FedAvgSettings):
     """The settings of fedswa, in the table [course] of a course file."""
 
     name: str = "fedswa"
-    swa_start: float = 0.75
+    swa_start: float = bounded(0.75, least=0, below=1)
     """The share of the rounds after which averaging begins."""
-    swa_every: int = 1
+    swa_every: int = bounded(1, least=1)
     """After every so many rounds, the model is added to the average."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(0 <= self.swa_start < 1, f"course.swa_start is {self.swa_start}; it must lie in [0, 1)")
-        require(self.swa_every >= 1, f"course.swa_every is {self.swa_every}; it must be at least 1")
 
     def is_averaged(self, round: int) -> bool:
         """Whether the model of a round, from 0, is part of the average.

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from p2pfl.bounds import bounded
 from p2pfl.data.dataset import Batch, Shard
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.model import Model
@@ -49,18 +50,13 @@ class FlitSettings(FedAvgSettings):
     """The settings of flit, in the table [course] of a course file."""
 
     name: str = "flit"
-    focus: float = 0.5
+    focus: float = bounded(0.5, least=0)
     """gamma: how much more the examples with a large loss count; 0: all count the same."""
-    vat: float = 0.0
+    vat: float = bounded(0.0, least=0)
     """Above 0, train against the worst small change of the features too, with this weight in the focus. FLIT+ has 0.5;
     with `focus = 0` it is FedVAT."""
     against_received: bool = True
     """Whether examples count more if the received model fits them better. Without this, it is FedFocal."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        for name in ("focus", "vat"):
-            require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
 
 
 class _Predicting(nn.Module):

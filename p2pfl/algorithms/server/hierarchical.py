@@ -15,7 +15,8 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from p2pfl.errors import ConfigError, CourseError
+from p2pfl.bounds import bounded
+from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
@@ -49,13 +50,8 @@ class HierarchicalSettings(FedAvgSettings):
     """
 
     name: str = "hierarchical"
-    edge_rounds: int = 1
+    edge_rounds: int = bounded(1, least=1)
     """The number of rounds that an edge runs with its clients in each round of the root."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        if self.edge_rounds < 1:
-            raise ConfigError(f"course.edge_rounds is {self.edge_rounds}; it must be at least 1")
 
 
 class Edge:

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import ComputeError, require
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.training.train import learning_rate
@@ -43,12 +44,8 @@ class QFedAvgSettings(FedAvgSettings):
     """The settings of qfedavg, in the table [course] of a course file."""
 
     name: str = "qfedavg"
-    q: float = 0.1
+    q: float = bounded(0.1, least=0)
     """The extra weight of a large loss; 0: none. Larger values make the steps smaller."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.q >= 0, f"course.q is {self.q}; it must not be negative")
 
 
 class Reweighing(Training):

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import AVERAGING, RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
@@ -46,12 +46,8 @@ class ScaffoldSettings(FedAvgSettings):
     """`examples`: an update counts by its client's number of examples. `equal`, as in the paper: all updates count the
     same.
     """
-    server_lr: float = 1.0
+    server_lr: float = bounded(1.0, above=0)
     """The server's step towards the mean of the clients' models; 1: all the way."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        require(self.server_lr > 0, f"course.server_lr is {self.server_lr}; it must be above 0")
 
 
 class Controlling(Averaging):

@@ -35,7 +35,7 @@ from dataclasses import KW_ONLY, dataclass
 import numpy as np
 import torch
 
-from p2pfl.data.specs import choose
+from p2pfl.bounds import bounded, one_of
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.block_logistic import Floats, sigmoid
 from p2pfl.learn.columns.boosted_trees import Integers
@@ -55,26 +55,22 @@ class BoostSettings(VerticalTreeSettings):
     """The table [course] of a course file. A round grows one tree, or one for each of more than two classes."""
 
     name: str = "vertical-boost"
-    lr: float = 0.3
+    lr: float = bounded(0.3, above=0, most=1)
     """The learning rate: the share of each tree that is added."""
-    l2: float = 1.0
+    l2: float = bounded(1.0, least=0)
     """The strength with which the values of leaves are pulled towards zero: lambda of XGBoost."""
-    min_child_weight: float = 1.0
+    min_child_weight: float = bounded(1.0, least=0)
     """The smallest sum of second derivatives on each side of a split, as in XGBoost. At first, 1 means four rows of two
     classes, and one row in a regression."""
     _: KW_ONLY
-    loss: str = "squared"
+    loss: str = one_of("squared", "absolute")
     """The error that a regression minimises: `squared` or `absolute`."""
-    patience: int = 0
+    patience: int = bounded(0, least=0)
     """Stop when the loss on the test rows has not fallen for so many rounds, and keep the trees up to the best round.
     0: grow and keep all trees."""
 
     def __post_init__(self) -> None:
         VerticalTreeSettings.__post_init__(self)
-        require(0 < self.lr <= 1, f"course.lr is {self.lr}; it must lie in (0, 1]")
-        for name in ("l2", "min_child_weight", "patience"):
-            require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
-        choose("course.loss", self.loss, ("squared", "absolute"))
         chosen = "course.patience chooses the trees by true labels, which course.label_epsilon would not cover"
         require(not (self.patience and self.label_epsilon), f"{chosen}; leave one of them out")
 

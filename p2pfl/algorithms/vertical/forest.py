@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Integers, linked
 from p2pfl.learn.columns.tree_growing import SplitRules, drawn_columns, forest_share
@@ -38,15 +38,10 @@ class VerticalForestSettings(VerticalTreeSettings):
     name: str = "vertical-forest"
     depth: int = 6
     _: KW_ONLY
-    row_share: float = 0.63
+    row_share: float = bounded(0.63, above=0, most=1)
     """The share of the training rows that is drawn for each round, but at most `rows`."""
-    column_share: float = 0.0
+    column_share: float = bounded(0.0, least=0, most=1)
     """The share of all columns that is drawn for each node. 0: 0.3 for classes, and all for a label of numbers."""
-
-    def __post_init__(self) -> None:
-        VerticalTreeSettings.__post_init__(self)
-        require(0 < self.row_share <= 1, f"course.row_share is {self.row_share}; it must lie in (0, 1]")
-        require(0 <= self.column_share <= 1, f"course.column_share is {self.column_share}; it must lie in [0, 1]")
 
 
 class ForestActiveParty(TreeActiveParty):

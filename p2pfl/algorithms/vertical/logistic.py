@@ -47,9 +47,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from p2pfl.bounds import bounded
 from p2pfl.crypto.ciphertexts import from_bytes, pack, room, to_bytes, unpack, weighted_products, weighted_sum
 from p2pfl.crypto.paillier import Draw, PublicKey
-from p2pfl.errors import CourseError, RemoteProtocolError, require
+from p2pfl.errors import CourseError, RemoteProtocolError
 from p2pfl.learn.columns.block_logistic import LOGISTIC, SQUARED, Block, Coefficients, Floats, momentum, sigmoid
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.node.node import Node
@@ -87,24 +88,19 @@ class LogisticSettings(VerticalSettings):
     """The settings of vertical-logistic, in the table [course] of a course file."""
 
     name: str = "vertical-logistic"
-    l2: float = 1.0
+    l2: float = bounded(1.0, least=0)
     """The strength with which all coefficients except the intercept are pulled towards zero. In scikit-learn, this is
     1 / C for classes, and alpha of `Ridge` for numbers."""
-    rows_per_column: int = 30
+    rows_per_column: int = bounded(30, least=0)
     """The number of training rows that are required for each column of a passive party. With fewer rows, the passive
     party could compute labels from its sums. 0: no limit. If passive parties share their sums with each other, their
     columns count together: then use a multiple. At most ten rows count for each one of the rarer class.
     """
-    columns_per_score: int = 4
+    columns_per_score: int = bounded(4, least=0)
     """A passive party reveals one combination of its columns to seat 0 for every so many columns. If it has fewer, or
     columns with few values, it adds noise to them. 0: no noise, and a new combination in each round, from which seat 0
     can compute the columns.
     """
-
-    def __post_init__(self) -> None:
-        VerticalSettings.__post_init__(self)
-        for name in ("l2", "rows_per_column", "columns_per_score"):
-            require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
 
     @property
     def exposed(self) -> str:

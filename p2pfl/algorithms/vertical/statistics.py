@@ -13,6 +13,7 @@ from itertools import pairwise
 
 import msgspec
 
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.columns.relevance import BinEvidence, ColumnRelevance, Relevance
 from p2pfl.node.node import Node
@@ -32,7 +33,7 @@ class VerticalStatisticsSettings(VerticalSettings):
 
     name: str = "vertical-statistics"
     rounds: int = 1
-    bins: int = 10
+    bins: int = bounded(10, least=2, most=_MAX_BINS)
     """The number of bins of about equal size into which a column of numbers is sorted."""
     cuts: dict[str, tuple[float, ...]] = field(default_factory=dict)
     """The upper edges of a column's bins, as in {age = [40, 65]}, in place of `bins`."""
@@ -40,7 +41,6 @@ class VerticalStatisticsSettings(VerticalSettings):
     def __post_init__(self) -> None:
         VerticalSettings.__post_init__(self)
         object.__setattr__(self, "rounds", 1)
-        require(2 <= self.bins <= _MAX_BINS, f"course.bins is {self.bins}; it must be 2 to {_MAX_BINS}")
         for name, cuts in self.cuts.items():
             rising = all(map(math.isfinite, cuts)) and all(low < high for low, high in pairwise(cuts))
             sentence = f"course.cuts.{name} is {list(cuts)}; give 1 to {_MAX_BINS - 1} finite numbers in rising order"

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from p2pfl.bounds import bounded, check_bounds, one_of
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.compression.entropy import ENTROPY
 from p2pfl.learn.compression.pipeline import Ef21, ErrorFeedback, Stage, Transform, chain
@@ -24,31 +25,26 @@ class DownSpec:
 
     _table: ClassVar[str] = "compress.down"
 
-    select: str = "all"
+    select: str = one_of(*_SELECT, default="all")
     """The numbers that are sent: `all`, the largest (`top-k`), a random draw (`random-k`), or two factors of each
     matrix (`low-rank`)."""
-    fraction: float = 0.01
+    fraction: float = bounded(0.01, above=0, most=1)
     """The share of the numbers that top-k and random-k send."""
-    rank: int = 2
+    rank: int = bounded(2, least=1)
     """The rank of the factors of low-rank."""
-    values: str = "float32"
+    values: str = one_of(*_VALUES, default="float32")
     """The number format: `float32`, `float16`, `bfloat16`, `uniform` (the nearest point of a grid), `qsgd` (a random
     neighbour on a grid), `codebook` (the nearest of levels that fit the numbers; best after top-k), `sign`, or after
     top-k `ternary`, which is signs with one magnitude."""
     bits: int = 8
     """Bits for each number, in uniform, qsgd and codebook: 2, 3, 4 or 8."""
-    bucket: int = 512
+    bucket: int = bounded(512, least=1)
     """The number of values that share a scale, in uniform, qsgd, codebook and sign."""
-    entropy: str = "none"
+    entropy: str = one_of(*ENTROPY, default="none")
     """The compressor for the encoded bytes: `none`, `zlib`, or `zstandard` (pip install zstandard)."""
 
     def __post_init__(self) -> None:
-        for name, choices in {"select": _SELECT, "values": _VALUES, "entropy": ENTROPY}.items():
-            value = getattr(self, name)
-            require(value in choices, f"{self._table}.{name} is {value!r}; it must be one of {', '.join(choices)}")
-        require(0 < self.fraction <= 1, f"{self._table}.fraction is {self.fraction}; it must lie in (0, 1]")
-        for name in ("rank", "bucket"):
-            require(getattr(self, name) >= 1, f"{self._table}.{name} is {getattr(self, name)}; it must be at least 1")
+        check_bounds(self, self._table)
         require(self.bits in (2, 3, 4, 8), f"{self._table}.bits is {self.bits}; it must be 2, 3, 4 or 8")
         require(
             self.values != "ternary" or self.select == "top-k",
@@ -112,17 +108,13 @@ class UpSpec(DownSpec):
     """Add the error of the earlier updates to each update. Clients then keep a state, and do not sleep. Needed where
     compression withholds the same numbers each time, as top-k and sign do. random-k and qsgd are right in the mean, and
     learn faster without it."""
-    memory: str = "error"
+    memory: str = one_of(*_MEMORIES, default="error")
     """The state that feedback keeps: `error`, the compression error; or `ef21`, the server's estimate of this client's
     update, to which the client then sends the differences. With ef21 the server builds the next model from its
     estimates of all clients, not only of the cohort, and no update may be lost."""
 
     def __post_init__(self) -> None:
         DownSpec.__post_init__(self)
-        require(
-            self.memory in _MEMORIES,
-            f"{self._table}.memory is {self.memory!r}; it must be one of {', '.join(_MEMORIES)}",
-        )
         require(
             self.feedback or self.memory == "error",
             f"{self._table}.memory is {self.memory!r}, which needs {self._table}.feedback; set feedback to true",

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from p2pfl.data.specs import choose
+from p2pfl.bounds import choose
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
 from p2pfl.learn.models.emulator import train_ends
 from p2pfl.learn.models.text_parts import text_body, text_settings

@@ -9,7 +9,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor, nn
 
-from p2pfl.data.specs import choose
+from p2pfl.bounds import choose
 from p2pfl.errors import require
 from p2pfl.learn.models.graph_layers import GatLayer, GcnLayer, GinLayer, GprLayer, NodeDropout, NodeLinear, SageLayer
 from p2pfl.learn.models.graph_matrices import SparseMatrix, adjacency_of, sparse_if_thin

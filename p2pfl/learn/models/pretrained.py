@@ -20,8 +20,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from p2pfl.bounds import choose
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.specs import choose
 from p2pfl.data.tokens import PADDING, has_tokenizer, import_transformers, same_tokens
 from p2pfl.errors import ConfigError, pip_install, require, unknown
 from p2pfl.learn.models.adapters import Adapters, linear_layers, saved_name

@@ -12,7 +12,7 @@ from itertools import pairwise
 
 from torch import Tensor, nn
 
-from p2pfl.data.specs import choose
+from p2pfl.bounds import choose
 from p2pfl.errors import require
 
 __all__ = ["ResNet", "resnet8", "resnet18"]

@@ -28,7 +28,8 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from p2pfl.errors import CourseError, LinkError, RemoteError, RemoteProtocolError, require
+from p2pfl.bounds import bounded
+from p2pfl.errors import CourseError, LinkError, RemoteError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import is_finite
 from p2pfl.node.events import RoundEnded, RoundStarted, UpdateMissing
@@ -65,26 +66,18 @@ Trained = tuple[Tensor, float | None]
 class SamplingSettings(GossipSettings):
     """The settings that all algorithms with samples share."""
 
-    sample: int = 4
+    sample: int = bounded(4, least=1)
     """s: the number of nodes that train in a round."""
-    wait_seconds: float = 60.0
+    wait_seconds: float = bounded(60.0, above=0)
     """A node that averages waits at most this long after the first model."""
-    patience_seconds: float = 60.0
+    patience_seconds: float = bounded(60.0, above=0)
     """The time after which an unanswered request goes to another node, and after which a node without news asks others
     for their round. It should be longer than wait_seconds, and longer than any training.
     """
-    within: int = 0
+    within: int = bounded(0, least=0)
     """A node counts as active if it was active in the last so many rounds. Choose far more than nodes / sample. 0:
     until it leaves.
     """
-
-    def __post_init__(self) -> None:
-        GossipSettings.__post_init__(self)
-        require(self.sample >= 1, f"course.sample is {self.sample}; it must be at least 1")
-        require(self.within >= 0, f"course.within is {self.within}; it must not be negative")
-        for name in ("wait_seconds", "patience_seconds"):
-            value = getattr(self, name)
-            require(value > 0, f"course.{name} is {value:g}; it must be above 0")
 
 
 class Answer(Message, reveals=Reveals.NOTHING):

@@ -9,11 +9,8 @@ from functools import cache
 from torch import Tensor
 
 from p2pfl.aggregators.spec import RobustSpec
-from p2pfl.errors import (
-    ComputeError,
-    ConfigError,
-    require,
-)
+from p2pfl.bounds import bounded, check_bounds, one_of
+from p2pfl.errors import ComputeError
 from p2pfl.learn.specs import CLIENT
 from p2pfl.learn.training.per_seat import check_allowance
 from p2pfl.learn.training.train import FitResult
@@ -34,35 +31,35 @@ def _no_rule() -> RobustSpec:
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    rounds: int = 30
+    rounds: int = bounded(30, least=1)
     """The number of rounds. Each node trains and averages once per round."""
     endless: bool = field(default=False, kw_only=True)
     """Train until the node is stopped, and read new data as they arrive. `rounds` then has no effect."""
-    evaluate_every: int = 1
+    evaluate_every: int = bounded(1, least=1)
     """Evaluate after every so many rounds."""
-    evaluate: str = "test"
+    evaluate: str = one_of("test", "clients", "both", "none")
     """The examples on which each node evaluates its own model. `test`: the test examples. `clients`: its held-out
     examples, or all of its own if it holds none out. `both`. `none`.
     """
     evaluators: int = -1
     """Only the first so many seats evaluate; -1: all."""
-    rejoin_seconds: float = 30.0
+    rejoin_seconds: float = bounded(30.0, least=0)
     """The time to wait for missing neighbours at the beginning. After that, the others start. A node that is cut off
     near the end has the same time to return and learn the result.
     """
-    finish: str = field(default="own", kw_only=True)
+    finish: str = one_of("own", "agree", kw_only=True)
     """`own`: each node ends with its own model, so their hashes differ. `agree`: after the last round, all connected
     nodes take the mean of their models, and end with the same bytes.
     """
-    finish_seconds: float = field(default=600.0, kw_only=True)
+    finish_seconds: float = bounded(600.0, above=0, kw_only=True)
     """With `agree`: the time to wait for a linked neighbour that has not run its rounds. After three times as long
     without an agreement, a node keeps its own model.
     """
-    finetune_epochs: int = field(default=0, kw_only=True)
+    finetune_epochs: int = bounded(0, least=0, kw_only=True)
     """Before each evaluation and at the end, each node trains a copy of its model for so many epochs on its examples,
     and is evaluated with that copy on its own examples. The copy is never sent, and is the node's final model.
     """
-    finetune_lr: float = field(default=0.0, kw_only=True)
+    finetune_lr: float = bounded(0.0, least=0, kw_only=True)
     """The learning rate of this training; 0: train.lr."""
     hosts_may_set: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
     """The settings of [train] that a joining host may choose for itself, as with `--train.batch-size`: any of
@@ -72,16 +69,7 @@ class GossipSettings:
     def __post_init__(self) -> None:
         lift_rounds(self)
         check_allowance(self.hosts_may_set)
-        require(self.rejoin_seconds >= 0, f"course.rejoin_seconds is {self.rejoin_seconds}; it must not be negative")
-        for name in ("rounds", "evaluate_every"):
-            if getattr(self, name) < 1:
-                raise ConfigError(f"course.{name} is {getattr(self, name)}; it must be at least 1")
-        choices = ("test", "clients", "both", "none")
-        sentence = f"course.evaluate is {self.evaluate!r}; it must be one of {', '.join(choices)}"
-        require(self.evaluate in choices, sentence)
-        require(self.finish in ("own", "agree"), f"course.finish is {self.finish!r}; it must be one of own, agree")
-        require(self.finish_seconds > 0, f"course.finish_seconds is {self.finish_seconds:g}; it must be above 0")
-        _refuse_negative(self, "finetune_epochs", "finetune_lr")
+        check_bounds(self, "course")
 
     @property
     def trains_personally(self) -> bool:
@@ -177,7 +165,7 @@ class DefendedSettings(GossipSettings):
 class MixingSettings(GossipSettings):
     """The settings of all algorithms in which nodes train and mix in rounds."""
 
-    deadline_seconds: float = 0.0
+    deadline_seconds: float = bounded(0.0, least=0)
     """The time after training to wait for models. The round then mixes those that have arrived; 0: wait for all linked
     nodes.
     """
@@ -185,11 +173,6 @@ class MixingSettings(GossipSettings):
     """Tensors of the model that never leave a node, as patterns of their names, such as `["head.*"]`. Each node's model
     is then also evaluated on its own examples: on those of partition.holdout, if there are any.
     """
-
-    def __post_init__(self) -> None:
-        GossipSettings.__post_init__(self)
-        if self.deadline_seconds < 0:
-            raise ConfigError(f"course.deadline_seconds is {self.deadline_seconds}; it must not be negative")
 
     @property
     def is_personal(self) -> bool:
@@ -201,9 +184,9 @@ class DpsgdSettings(MixingSettings):
     """The settings of dpsgd, in the table [course] of a course file."""
 
     name: str = "dpsgd"
-    order: str = "adapt"
+    order: str = one_of("adapt", "combine")
     """`adapt`: train first, then mix the trained models. `combine`: mix the models from before the training."""
-    missing: str = "self"
+    missing: str = one_of("self", "renormalise")
     """The replacement for a missing model. `self`: the receiver's own model gets its weight. This keeps the mean of all
     models, provided that both ends of a link miss each other. `renormalise`: all available models share its weight.
     With the topology family moshpit, this is Moshpit SGD: the members of a group that are present average, which keeps
@@ -218,29 +201,18 @@ class DpsgdSettings(MixingSettings):
     """Report, for each evaluation, how similar the mixed models are, as differences to the node's own earlier model:
     dissimilarity, gradient diversity, norm, and distance to their mean.
     """
-    privacy: str = "plain"
+    privacy: str = one_of("plain", HOOD)
     """`plain`: a node sees its neighbours' models. `secagg-hood`: it sees only their sum."""
-    personal: str = field(default="none", kw_only=True)
+    personal: str = one_of("none", "ditto", kw_only=True)
     """`ditto`: each node also trains a model that is never sent, and is pulled towards the node's gossip model. It is
     evaluated on the node's own examples, and is the node's final model.
     """
-    pull: float = field(default=0.1, kw_only=True)
+    pull: float = bounded(0.1, least=0, kw_only=True)
     """With `ditto`: the strength of this pull, lambda; 0: each node trains that model alone."""
-    personal_epochs: int = field(default=0, kw_only=True)
+    personal_epochs: int = bounded(0, least=0, kw_only=True)
     """With `ditto`: the epochs for that model in each round; 0: the same as for the gossip model."""
     secagg: HoodSpec = field(default_factory=HoodSpec)
     robust: RobustSpec = field(default_factory=RobustSpec)
-
-    def __post_init__(self) -> None:
-        MixingSettings.__post_init__(self)
-        if self.order not in ("adapt", "combine"):
-            raise ConfigError(f"course.order is {self.order!r}; it must be one of adapt, combine")
-        if self.missing not in ("self", "renormalise"):
-            raise ConfigError(f"course.missing is {self.missing!r}; it must be one of self, renormalise")
-        require(self.personal in ("none", "ditto"), f"course.personal is {self.personal!r}; it must be none or ditto")
-        _refuse_negative(self, "pull", "personal_epochs")
-        if self.privacy not in ("plain", HOOD):
-            raise ConfigError(f"course.privacy is {self.privacy!r}; it must be one of plain, {HOOD}")
 
     @property
     def is_diagnosed(self) -> bool:
@@ -249,8 +221,3 @@ class DpsgdSettings(MixingSettings):
     @property
     def trains_personally(self) -> bool:
         return self.finetune_epochs > 0 or self.personal != "none"
-
-
-def _refuse_negative(settings: GossipSettings, *names: str) -> None:
-    for name in names:
-        require(getattr(settings, name) >= 0, f"course.{name} is {getattr(settings, name)}; it must not be negative")

@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pfl.errors import P2pflError, require
+from p2pfl.bounds import bounded
+from p2pfl.errors import P2pflError
 from p2pfl.node.events import RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -40,7 +41,7 @@ class AsyncRoundEnd:
 class AsyncSettings(FedAvgSettings):
     """The settings that all asynchronous algorithms with a server share (table [course])."""
 
-    concurrency: int = 0
+    concurrency: int = bounded(0, least=0)
     """The number of clients that train at the same time; 0: all."""
     discount: str = "polynomial"
     """The rule by which an update loses weight, if it began t versions of the model ago. `polynomial`: (1 +
@@ -51,14 +52,12 @@ class AsyncSettings(FedAvgSettings):
     """a in the formulas of `discount`."""
     discount_b: float = 4.0
     """b in the formulas of `discount`."""
-    staleness_tolerance: int = 20
+    staleness_tolerance: int = bounded(20, least=0)
     """An update is dropped if it began more versions of the model ago."""
 
     def __post_init__(self) -> None:
         FedAvgSettings.__post_init__(self)
         Staleness(self.discount, self.discount_a, self.discount_b)  # checks the values
-        for name in ("concurrency", "staleness_tolerance"):
-            require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
 
     @property
     def pace(self) -> AsyncRoundEnd:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from p2pfl.aggregators.spec import RobustSpec
+from p2pfl.bounds import bounded, check_bounds, choose, one_of
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import check_allowance
@@ -22,54 +23,54 @@ class FedAvgSettings:
     """The settings of fedavg, in the table [course] of a course file."""
 
     name: str = "fedavg"
-    rounds: int = 30
+    rounds: int = bounded(30, least=1)
     """The maximum number of rounds."""
     endless: bool = field(default=False, kw_only=True)
     """Train until the node is stopped, and read new data as they arrive. `rounds` then has no effect."""
-    fraction: float = 1.0
+    fraction: float = bounded(1.0, above=0, most=1)
     """The share of the clients that takes part in a round, the cohort."""
     sampler: str = "uniform"
     """The method to draw a cohort. `uniform`: random. `responsiveness`: by speed. `grouped`: clients of similar speed
     together. `power-of-choice`: clients with a high loss. `oort`: by loss and speed. Or a function of your own:
     `./mine.py:choose`.
     """
-    favour: str = "fast"
+    favour: str = one_of("fast", "slow")
     """With `responsiveness`: prefer `fast` clients, or `slow` ones, so that all send updates equally often."""
-    candidates: float = 2.0
+    candidates: float = bounded(2.0, least=1)
     """With `power-of-choice`: draw so many times the cohort as candidates, and take those with the highest loss."""
-    groups: int = 10
+    groups: int = bounded(10, least=1)
     """With `grouped`: the number of groups of clients with similar speed."""
     ask: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
     """The facts that each client tells the sampler before it is first drawn: `examples`, their number, and `speed`, the
     time of a training. Without them, a sampler learns both from a client's first update.
     """
-    over_selection: float = 0.0
+    over_selection: float = bounded(0.0, least=0)
     """The share of additional clients that are asked, relative to the cohort."""
-    quorum: float = 1.0
+    quorum: float = bounded(1.0, above=0, most=1)
     """The share of the cohort whose updates are enough. The other requests of the round are then cancelled."""
-    deadline_seconds: float = 0.0
+    deadline_seconds: float = bounded(0.0, least=0)
     """Each training and each evaluation ends after this time, with what has arrived; 0: no deadline."""
-    deadline: str = field(default="fixed", kw_only=True, repr=False)
+    deadline: str = one_of("fixed", "adaptive", kw_only=True, repr=False)
     """`fixed`, or `adaptive`: begin with `deadline_seconds`, double it and repeat a round that has fewer updates than
     `min_clients` and the quorum, and shorten it after five good rounds.
     """
-    grace_seconds: float = 0.0
+    grace_seconds: float = bounded(0.0, least=0)
     """After the quorum is reached, the other clients of the round have this much time left."""
-    rejoin_seconds: float = 30.0
+    rejoin_seconds: float = bounded(30.0, least=0)
     """A client that is cut off has this much time to reconnect, and is asked again; 0: the round continues
     without it.
     """
-    exclude_after: int = 3
+    exclude_after: int = bounded(3, least=0)
     """A client that fails in so many rounds in a row is excluded from the next one, then from the next two, four, and
     so on; 0: never.
     """
-    most_examples: int = 100_000_000
+    most_examples: int = bounded(100_000_000, least=1)
     """The most examples that an update may claim. The server rejects updates that claim more."""
-    weights: str = "examples"
+    weights: str = one_of("examples", "equal")
     """`examples`: an update counts by its client's number of examples. `equal`: all updates count the same. That is
     the default in a course file with [privacy].
     """
-    coordinator: str = "fixed"
+    coordinator: str = one_of("fixed", "elect")
     """`fixed`: seat 0 is the server, and all wait while it is away. `elect`: when the server is lost, the clients
     elect a new one. A round is then committed once a majority of all seats has its model and has signed it.
     """
@@ -81,39 +82,39 @@ class FedAvgSettings:
     """The settings of [train] that a joining host may choose for itself, as with `--train.batch-size`: any of
     `accumulate`, `batch_size`, `epochs`, `lr`, `steps` and `within_seconds`.
     """
-    min_clients: int = 0
+    min_clients: int = bounded(0, least=0)
     """Every round waits until so many clients are linked, and is repeated if it loses too many. 0: the first round
     waits for all, and later ones need one.
     """
-    evaluate: str = "server"
+    evaluate: str = one_of("server", "clients", "both", "none")
     """`server`: on the test examples. `clients`: each client on its own examples. `both`. `none`."""
-    evaluate_every: int = 1
+    evaluate_every: int = bounded(1, least=1)
     """Evaluate after every so many rounds."""
-    unseen: float = 0.0
+    unseen: float = bounded(0.0, least=0, below=1)
     """The share of the clients that never train. They are drawn by seed and only evaluate. Their metrics are reported
     separately, as `unseen_accuracy` and `unseen_loss`.
     """
-    finetune_epochs: int = 0
+    finetune_epochs: int = bounded(0, least=0)
     """Before each evaluation and at the end, each client trains its own copy of the model for so many epochs on its
     examples. This training is never sent.
     """
-    finetune_lr: float = 0.0
+    finetune_lr: float = bounded(0.0, least=0)
     """The learning rate of this training; 0: train.lr."""
     finetune_reset: tuple[str, ...] = field(default=(), kw_only=True, repr=False)
     """Patterns of tensors, such as `head.*`. This training draws them anew, and changes only them."""
-    patience: int = 0
+    patience: int = bounded(0, least=0)
     """Stop after so many evaluations without improvement; 0: never."""
-    target_accuracy: float = 0.0
+    target_accuracy: float = bounded(0.0, least=0)
     """Stop as soon as this accuracy is reached; 0: never."""
     target: float = 0.0
     """Stop as soon as the metric `best_by` reaches this; 0: never."""
-    keep: str = "last"
+    keep: str = one_of("last", "best")
     """The result of the course: the model of the `last` round, or the `best` model."""
     best_by: str = ""
     """The metric that `keep`, `patience` and `target` use: any metric that a round reports. Empty: accuracy, or loss if
     there is no accuracy.
     """
-    best_is: str = "auto"
+    best_is: str = one_of(*BETTER, default="auto")
     """Whether the `highest` or the `lowest` value is best; `auto`: the lowest for a loss or an error, the highest for
     other built-in metrics. A metric of your own needs this setting, unless it has a usual name such as `error` or `f1`.
     """
@@ -121,7 +122,7 @@ class FedAvgSettings:
     """Report for each round how similar the updates are: dissimilarity, gradient diversity, norm, and distance to their
     mean. This costs one pass over each update.
     """
-    privacy: str = "plain"
+    privacy: str = one_of(*PRIVACY, default="plain")
     """`plain`: the server sees the update of each client. `secagg`: it sees only their sum, if it follows the protocol.
     `secagg+consistency`: it sees only their sum even if it does not. `additive` and `threshold`: it sees only their
     sum, with at most 16 clients; `additive` needs all of them, `threshold` tolerates the loss of a third.
@@ -134,17 +135,9 @@ class FedAvgSettings:
         check_allowance(self.hosts_may_set)
         for name in self.ask:
             require(name in ("examples", "speed"), f"course.ask has {name!r}; it can have examples and speed")
-        for name in ("rounds", "evaluate_every", "most_examples", "candidates", "groups"):
-            require(getattr(self, name) >= 1, f"course.{name} is {getattr(self, name)}; it must be at least 1")
-        for name in ("fraction", "quorum"):
-            require(0 < getattr(self, name) <= 1, f"course.{name} is {getattr(self, name)}; it must lie in (0, 1]")
-        require(0 <= self.unseen < 1, f"course.unseen is {self.unseen}; it must lie in [0, 1)")
-        for name in _NOT_NEGATIVE:
-            require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
-        for name, choices in _CHOICES.items():
-            value = getattr(self, name)
-            own = name == "sampler" and ":" in value
-            require(value in choices or own, f"course.{name} is {value!r}; it must be one of {', '.join(choices)}")
+        check_bounds(self, "course")
+        if ":" not in self.sampler:
+            choose("course.sampler", self.sampler, SAMPLERS)
 
     @property
     def aim(self) -> Goal:
@@ -188,20 +181,3 @@ class FedAvgSettings:
         if not self.finetune_epochs:
             return None
         return replace(train, epochs=self.finetune_epochs, steps=0, lr=self.finetune_lr or train.lr)
-
-
-_NOT_NEGATIVE = (
-    "over_selection", "deadline_seconds", "grace_seconds", "rejoin_seconds", "exclude_after", "min_clients", "patience",
-    "target_accuracy", "finetune_epochs", "finetune_lr",
-)  # fmt: skip
-_CHOICES = {
-    "sampler": SAMPLERS,
-    "favour": ("fast", "slow"),
-    "deadline": ("fixed", "adaptive"),
-    "weights": ("examples", "equal"),
-    "coordinator": ("fixed", "elect"),
-    "evaluate": ("server", "clients", "both", "none"),
-    "keep": ("last", "best"),
-    "best_is": BETTER,
-    "privacy": PRIVACY,
-}

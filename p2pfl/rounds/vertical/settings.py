@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.crypto.paillier import KEY_BITS
 from p2pfl.errors import require
 from p2pfl.rounds.vertical.labels import flip_chance
@@ -20,18 +21,15 @@ _SELECTION_BINS = 10
 class SelectSpec:
     """The table [course.select]: limits that a column must all reach to be used. They are measured before round 1."""
 
-    iv: float = 0.0
+    iv: float = bounded(0.0, least=0, below=math.inf)
     """The smallest information value, over ten bins or the categories. It needs two classes; 0.02 is usual."""
-    correlation: float = 0.0
+    correlation: float = bounded(0.0, least=0, most=1)
     """The smallest size of the correlation with a label of two classes or of numbers."""
-    variance: float = 0.0
+    variance: float = bounded(0.0, least=0, below=math.inf)
     """The smallest variance, after data.transform and before data.standardise. Each party measures it alone."""
 
     def __post_init__(self) -> None:
-        for name in ("iv", "variance"):
-            value = getattr(self, name)
-            require(0 <= value < math.inf, f"course.select.{name} is {value}; it must be finite, and not negative")
-        require(0 <= self.correlation <= 1, f"course.select.correlation is {self.correlation}; it must be 0 to 1")
+        check_bounds(self, "course.select")
 
     def __bool__(self) -> bool:
         return bool(self.iv or self.correlation or self.variance)
@@ -53,23 +51,23 @@ class VerticalSettings:
     """The settings that all vertical algorithms share (table [course])."""
 
     name: str = ""
-    rounds: int = 30
+    rounds: int = bounded(30, least=1)
     """The maximum number of rounds."""
-    rows: int = 0
+    rows: int = bounded(0, least=0)
     """The number of training rows that are drawn for each round, because encryption is slow; 0: all."""
     key_bits: int = KEY_BITS
     """The size of the active party's key, which protects its labels. NIST rates 3072 bits as safe for decades."""
     insecure_keys: bool = False
     """Allow a smaller key, for trials. It is faster, but protects labels less or not at all."""
-    rejoin_seconds: float = 30.0
+    rejoin_seconds: float = bounded(30.0, least=0)
     """A passive party that is cut off has this much time to reconnect, and is asked again. After that, the round uses
     its last values.
     """
     _: KW_ONLY
-    min_rows: int = 10
+    min_rows: int = bounded(10, least=0)
     """In each column, at least so many rows must differ from the most frequent value, and each side of a split has at
     least so many rows. 0 turns this off: then a column can tell the label of a single row."""
-    label_epsilon: float = 0.0
+    label_epsilon: float = bounded(0.0, least=0, below=math.inf)
     """Seat 0 flips each label with a probability of 1 / (1 + e^epsilon) before it uses it. This adds noise to all sums
     that others get, and limits what they learn of each label, also if they break the protocol. 0: no noise."""
     short_noise: bool = False
@@ -80,12 +78,7 @@ class VerticalSettings:
     `variance`."""
 
     def __post_init__(self) -> None:
-        require(self.rounds >= 1, f"course.rounds is {self.rounds}; it must be at least 1")
-        require(self.rows >= 0, f"course.rows is {self.rows}; it must not be negative")
-        require(self.rejoin_seconds >= 0, f"course.rejoin_seconds is {self.rejoin_seconds}; it must not be negative")
-        require(self.min_rows >= 0, f"course.min_rows is {self.min_rows}; it must not be negative")
-        sentence = f"course.label_epsilon is {self.label_epsilon}; it must be finite, and not negative"
-        require(0 <= self.label_epsilon < math.inf, sentence)
+        check_bounds(self, "course")
         safe = self.key_bits >= KEY_BITS or self.insecure_keys
         sentence = f"course.key_bits is {self.key_bits}; give at least {KEY_BITS}, or set course.insecure_keys to true"
         require(safe, f"{sentence} for a trial with data that are no secret")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import KW_ONLY, dataclass
 
-from p2pfl.data.specs import Option, choose
+from p2pfl.bounds import bounded, one_of
+from p2pfl.data.specs import Option
 from p2pfl.errors import require
 from p2pfl.learn.columns.boosted_trees import TREES
 from p2pfl.learn.specs import ModelSpec
@@ -22,25 +23,21 @@ class VerticalTreeSettings(VerticalSettings):
     """The table [course] of vertical trees. A round grows one tree, or one for each of more than two classes."""
 
     rounds: int = 20
-    depth: int = 3
+    depth: int = bounded(3, least=1, most=_MAX_DEPTH)
     """The number of splits from the root of a tree to a leaf."""
-    bins: int = 16
+    bins: int = bounded(16, least=2, most=256)
     """The number of bins into which the values of a column are sorted. Splits lie between two bins."""
     _: KW_ONLY
-    send: str = "sums"
+    send: str = one_of("sums", "bins")
     """What a passive party sends. `sums`: encrypted sums by bin, for each node. `bins`: the bin number of each cell,
     once, without names and cuts. That gives the same trees much faster, and seat 0 knows the order of the bins."""
-    column_epsilon: float = 0.0
+    column_epsilon: float = bounded(0.0, least=0, below=math.inf)
     """With `send = "bins"`, a passive party replaces some bin numbers at random. That limits what seat 0 learns of each
     cell, and costs accuracy. 0: no noise."""
 
     def __post_init__(self) -> None:
         VerticalSettings.__post_init__(self)
-        require(1 <= self.depth <= _MAX_DEPTH, f"course.depth is {self.depth}; it must be 1 to {_MAX_DEPTH}")
-        require(2 <= self.bins <= 256, f"course.bins is {self.bins}; it must be 2 to 256")
-        choose("course.send", self.send, ("sums", "bins"))
         given = f"course.column_epsilon is {self.column_epsilon}"
-        require(0 <= self.column_epsilon < math.inf, f"{given}; it must be finite, and not negative")
         unused = f'{given}, but no bin numbers are sent; set course.send to "bins", or leave it out'
         require(not (self.column_epsilon and self.encrypts), unused)
 

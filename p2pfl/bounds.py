@@ -1,0 +1,75 @@
+"""Declares the values that a setting can have, beside its default, so that all are checked with the same words.
+
+>>> @dataclass
+... class Walk:
+...     steps: int = bounded(4, least=1)
+...     pace: str = one_of("slow", "fast")
+>>> check_bounds(Walk(steps=0), "walk")
+Traceback (most recent call last):
+p2pfl.errors.ConfigError: walk.steps is 0; it must be at least 1
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any, TypeVar
+
+from p2pfl.errors import ConfigError, require
+
+__all__ = ["bounded", "check_bounds", "choose", "one_of"]
+
+NumberT = TypeVar("NumberT", int, float)
+
+
+@dataclass(frozen=True, slots=True)
+class _Interval:
+    least: float | None = None
+    above: float | None = None
+    most: float | None = None
+    below: float | None = None
+
+    def __contains__(self, value: Any) -> bool:
+        low = value >= self.least if self.above is None else value > self.above
+        return bool(low and (self.most is None or value <= self.most) and (self.below is None or value < self.below))
+
+    def __str__(self) -> str:
+        if self.most is not None or self.below not in (None, math.inf):
+            low = f"[{self.least}" if self.above is None else f"({self.above}"
+            return f"lie in {low}, {self.most}]" if self.below is None else f"lie in {low}, {self.below})"
+        low = f"be at least {self.least}" if self.least else "not be negative"
+        return (low if self.above is None else f"be above {self.above}") + ", and be finite" * (self.below == math.inf)
+
+
+def bounded(default: NumberT, *, kw_only: bool = False, repr: bool = True, **limits: float) -> NumberT:  # noqa: A002
+    """A field of a dataclass with the lower limit `least` or `above`, and perhaps the upper limit `most` or `below`."""
+    return field(default=default, kw_only=kw_only, repr=repr, metadata={"bounds": _Interval(**limits)})
+
+
+def one_of(*choices: str, default: str | None = None, **options: Any) -> str:
+    """A field of a dataclass that has one of these values; by default the first. `options`: those of `field`."""
+    found: str = field(default=choices[0] if default is None else default, metadata={"bounds": choices}, **options)
+    return found
+
+
+def check_bounds(settings: object, table: str) -> None:
+    """Raise ConfigError unless all fields keep their bounds. `table`: the name of the settings in a course file."""
+    for name, bounds in _declared(type(settings)).items():  # type: ignore[arg-type]  # a class has a hash
+        if (value := getattr(settings, name)) not in bounds:
+            if isinstance(bounds, tuple):
+                choose(f"{table}.{name}", value, bounds)
+            raise ConfigError(f"{table}.{name} is {value}; it must {bounds}")
+
+
+def choose(name: str, value: str, choices: Collection[str]) -> None:
+    """Raise ConfigError unless the value of the setting with this name is one of `choices`."""
+    require(value in choices, f"{name} is {value!r}; it must be one of {', '.join(choices)}")
+
+
+@cache
+def _declared(kind: type) -> dict[str, _Interval | tuple[str, ...]]:
+    """The bounds of each field. A subclass that only changes a default keeps them."""
+    fields = (each for base in reversed(kind.__mro__) for each in vars(base).get("__dataclass_fields__", {}).values())
+    return {each.name: each.metadata["bounds"] for each in fields if "bounds" in each.metadata}

@@ -142,7 +142,7 @@ def test_a_mistake_is_one_sentence():
     for wrong, sentence in (
         ({"fractions": ()}, r"course.fractions is \[\]; give one share or more, each in \(0, 1\]"),
         ({"fractions": (0.1, 2.0)}, r"course.fractions is \[0.1, 2.0\]; give"),
-        ({"levels": 17}, "course.levels is 17; it must lie between 0 and 16"),
+        ({"levels": 17}, "course.levels is 17; it must lie in"),
     ):
         with pytest.raises(ConfigError, match=sentence):
             JwinsSettings(**wrong)

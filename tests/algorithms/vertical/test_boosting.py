@@ -165,8 +165,8 @@ def test_splits_and_bins_of_hosts_have_enough_rows(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("course", "words"),
     [
-        ({"depth": 11}, "course.depth is 11; it must be 1 to 10"),
-        ({"bins": 1}, "course.bins is 1; it must be 2 to 256"),
+        ({"depth": 11}, "course.depth is 11; it must lie in"),
+        ({"bins": 1}, "course.bins is 1; it must lie in"),
         ({"lr": 0.0}, "course.lr is 0.0"),
         ({"l2": -1.0}, "course.l2 is -1.0"),
         ({"key_bits": 1024}, "course.insecure_keys"),

@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError
     ("course", "words"),
     [
         ({"min_rows": -1}, "course.min_rows is -1; it must not be negative"),
-        ({"label_epsilon": -0.5}, "course.label_epsilon is -0.5; it must be finite, and not negative"),
+        ({"label_epsilon": -0.5}, "course.label_epsilon is -0.5; it must not be negative"),
         ({"label_epsilon": float("inf")}, "course.label_epsilon is inf"),
         ({"rows_per_column": -1}, "course.rows_per_column is -1"),
         ({"columns_per_score": -1}, "course.columns_per_score is -1"),

@@ -20,9 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import load_config
-from p2pfl.app.simulate import simulate
+from p2pfl import load_config, prepare, simulate
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.params import model_hash
 

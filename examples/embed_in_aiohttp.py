@@ -13,9 +13,7 @@ from collections.abc import AsyncIterator
 import torch
 from aiohttp import ClientSession, web
 
-from p2pfl import Node, RoundEnded, mount
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import from_mapping
+from p2pfl import Node, RoundEnded, Setup, from_mapping, mount, prepare
 from p2pfl.compute.job import Compute
 from p2pfl.compute.threads import Threads
 

@@ -12,9 +12,7 @@ from collections import defaultdict
 import torch
 from torch import Tensor
 
-from p2pfl import Event, RoundEnded
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import from_mapping
+from p2pfl import Event, RoundEnded, Setup, from_mapping, prepare
 from p2pfl.compute.inline import Inline
 from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.sim.loop import run_virtual

@@ -12,8 +12,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import from_mapping
+from p2pfl import Setup, from_mapping, prepare
 from p2pfl.attacks.reconstruction import solve, view
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline

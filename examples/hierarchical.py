@@ -12,9 +12,7 @@ from typing import Any
 
 import torch
 
-from p2pfl import Event, RoundEnded
-from p2pfl.app.build import prepare
-from p2pfl.app.config import Config, TopologySpec, load_config
+from p2pfl import Config, Event, RoundEnded, TopologySpec, load_config, prepare
 from p2pfl.compute.inline import Inline
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.loop import run_virtual

@@ -12,11 +12,9 @@ from contextlib import AsyncExitStack
 
 import torch
 
-from p2pfl import Node
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
+from p2pfl import Node, from_mapping, prepare
 from p2pfl.compute.threads import Threads
-from p2pfl.rounds.server.messages import Train
+from p2pfl.rounds.messages import Train
 
 
 async def main() -> None:

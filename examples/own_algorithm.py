@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from p2pfl import prepare, simulate
+from p2pfl import from_mapping, prepare, simulate
 from p2pfl.algorithms import (
     Averaging,
     FedAvgSettings,
@@ -25,7 +25,6 @@ from p2pfl.algorithms import (
     as_tensor,
     server_algorithm,
 )
-from p2pfl.app.config import from_mapping
 
 
 @dataclass(frozen=True)

@@ -9,9 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 
-from p2pfl import LinkError, Message, Node, Peer
-from p2pfl.app.build import prepare
-from p2pfl.app.config import from_mapping
+from p2pfl import LinkError, Message, Node, Peer, from_mapping, prepare
 from p2pfl.compute.threads import Threads
 
 

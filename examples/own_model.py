@@ -14,9 +14,7 @@ from tempfile import TemporaryDirectory
 import torch
 from torch import Tensor, nn
 
-from p2pfl.app.build import prepare
-from p2pfl.app.config import Config, TopologySpec
-from p2pfl.app.simulate import simulate
+from p2pfl import Config, TopologySpec, prepare, simulate
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.rounds.server.settings import FedAvgSettings

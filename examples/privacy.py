@@ -16,10 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl import CourseError, Event
-from p2pfl.app.build import Setup, prepare
-from p2pfl.app.config import from_mapping
-from p2pfl.app.simulate import simulate
+from p2pfl import CourseError, Event, Setup, from_mapping, prepare, simulate
 from p2pfl.attacks.coordinators import DoubleRevealServer, InconsistentServer, SeedsTaken, usurped
 from p2pfl.attacks.gradients import implied_gradients
 from p2pfl.attacks.inversion import Search, invert
@@ -29,8 +26,8 @@ from p2pfl.attacks.scores import auc, psnr
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
+from p2pfl.rounds.messages import Update
 from p2pfl.rounds.secure.session import AggregationLeft
-from p2pfl.rounds.server.messages import Update
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 

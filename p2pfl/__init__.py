@@ -7,13 +7,17 @@ neither torch nor aiohttp.
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
+
+from p2pfl.moved import MovedFinder
 
 if TYPE_CHECKING:
     from p2pfl.app.client.training_loop import join
     from p2pfl.app.client.training_node import TrainingNode
-    from p2pfl.app.course.build import prepare
-    from p2pfl.app.course.config import load_config
+    from p2pfl.app.course.build import Setup, prepare
+    from p2pfl.app.course.catalogue import ALGORITHMS
+    from p2pfl.app.course.config import Config, TopologySpec, from_mapping, load_config
     from p2pfl.app.inference.trained_model import load_run
     from p2pfl.app.simulation.api import simulate
     from p2pfl.crypto.identity import Identity, NetworkKey
@@ -68,21 +72,22 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
-    "ConfigError", "CourseEnded", "CourseError", "Event", "HandlerFailed", "HandshakeFailed", "Identity",
-    "IdentityError", "LinkClosed", "LinkError", "Listening", "MemoryNetwork", "Message", "MessageError",
+    "ALGORITHMS", "Config", "ConfigError", "CourseEnded", "CourseError", "Event", "HandlerFailed", "HandshakeFailed",
+    "Identity", "IdentityError", "LinkClosed", "LinkError", "Listening", "MemoryNetwork", "Message", "MessageError",
     "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings", "P2pflError", "Peer",
     "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached", "PolicyError",
-    "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Stream",
-    "TensorSpec", "Tensors", "Topology", "TrainingNode", "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing",
-    "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "join", "load_config", "load_run", "mount", "prepare",
-    "simulate",
+    "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Setup",
+    "Stream", "TensorSpec", "Tensors", "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest",
+    "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "from_mapping",
+    "join", "load_config", "load_run", "mount", "prepare", "simulate",
 ]  # fmt: skip
 
 _HOMES = {
     "app.client.training_loop": "join",
     "app.client.training_node": "TrainingNode",
-    "app.course.build": "prepare",
-    "app.course.config": "load_config",
+    "app.course.build": "Setup prepare",
+    "app.course.catalogue": "ALGORITHMS",
+    "app.course.config": "Config TopologySpec from_mapping load_config",
     "app.inference.trained_model": "load_run",
     "app.simulation.api": "simulate",
     "crypto.identity": "Identity NetworkKey",
@@ -107,6 +112,8 @@ _HOMES = {
     "wire.reveals": "Reveals",
     "wire.tensor": "TensorSpec Tensors",
 }
+
+sys.meta_path.insert(0, MovedFinder)  # first, because it also sees modules that still exist
 
 
 if not TYPE_CHECKING:  # a type checker would conclude that every name exists

@@ -13,13 +13,17 @@ from p2pfl.topology import build
 HEAVY = ("torch", "aiohttp", "networkx", "numpy", "nacl")
 
 
-@pytest.mark.parametrize("name", p2pfl.__all__)
+@pytest.mark.parametrize("name", sorted({*p2pfl.__all__} - {"ALGORITHMS"}))
 def test_exports_resolve_and_are_documented(name) -> None:
     value = getattr(p2pfl, name)
     assert value.__name__ == name
     written = value.__doc__ or ""
     assert written.strip(), f"{name} has no docstring"
     assert not written.startswith(f"{name}("), f"the docstring of {name} is one that dataclasses make up"
+
+
+def test_the_algorithms_are_exported() -> None:
+    assert p2pfl.ALGORITHMS["fedavg"].name == "fedavg"
 
 
 def test_every_export_is_known_to_type_checkers_and_at_run_time() -> None:

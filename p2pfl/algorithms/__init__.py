@@ -21,16 +21,12 @@ from p2pfl.rounds.sums.method import TableSettings
 __all__ = [
     "SET", "UNSET", "Adapt", "Algorithm", "Averaging", "FedAvgSettings", "FinalResult", "Learner", "MixingSettings",
     "Requirement", "RoleState", "SeatContext", "Seatwise", "SiteTable", "Strategy", "TableSettings", "Trained",
-    "Training", "Traits", "as_tensor", "gossip_algorithm", "mixing", "only", "server_algorithm", "starred",
-    "sum_algorithm",
+    "Training", "Traits", "as_tensor", "gossip_algorithm", "only", "server_algorithm", "starred", "sum_algorithm",
 ]  # fmt: skip
-
-mixing = gossip_algorithm
-"""The released name of `gossip_algorithm`."""
 
 
 def starred(
     name: str, settings: type[FedAvgSettings], rule: Callable[[Learner, Any], Strategy], **options: Any
 ) -> Algorithm:
-    """The released name of `server_algorithm`."""
+    """`server_algorithm` with the name and the parameters that it had in 0.2.0."""
     return server_algorithm(name, settings, rule, **options)

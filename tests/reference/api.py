@@ -16,7 +16,7 @@ from typing import Any
 from p2pfl.rounds.server.strategy import ClientSide, ServerSide
 from tests.reference.fields import BLOCK, ROOT, cell
 
-WHOLE = ("p2pfl", "p2pfl.algorithms", "p2pfl.app.catalogue")
+WHOLE = ("p2pfl", "p2pfl.algorithms")
 """Modules whose whole `__all__` is public. Of the others, only what pages and examples import is."""
 TABLES = ("DataSpec", "FedAvgSettings", "MixingSettings", "ModelSpec", "PartitionSpec", "TrainSpec")
 """Classes whose parameters are in docs/course-files.md."""
@@ -39,7 +39,6 @@ PROTOCOLS = {"Averaging": ServerSide, "Training": ClientSide}
 def public() -> dict[str, list[str]]:
     """The public names, by module."""
     found: dict[str, set[str]] = {module: set(import_module(module).__all__) for module in WHOLE}
-    found["p2pfl.app.catalogue"].discard("MODULES")  # it has internal paths
     for program in _programs():
         for node in ast.walk(ast.parse(program)):
             if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == "p2pfl":
@@ -125,7 +124,8 @@ def _statements(module: str) -> list[ast.stmt]:
 
 def _constant(module: str, name: str) -> str:
     """The text below the assignment of a name, in the module that defines it."""
-    for statement, following in pairwise(_statements(module)):
+    body = [each for top in _statements(module) for each in (top.body if isinstance(top, ast.If) else [top])]
+    for statement, following in pairwise(body):
         match statement, following:
             case ast.ImportFrom(module=str(home), names=names), _ if name in [each.name for each in names]:
                 return _constant(home, name)

@@ -17,7 +17,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from p2pfl.app.catalogue import MODULES
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import Config
 from p2pfl.app.site.disclosures import DISCLOSURES
@@ -61,10 +60,11 @@ def described(kind: str) -> str:
 def deviations() -> str:
     """Where algorithms differ from their papers, as the docstrings of their modules say."""
     lines = ["| algorithm | deviations |", "|---|---|"]
-    for module in dict.fromkeys(MODULES.values()):
+    homes = {name: f"{entry.kind}.{entry.module}" for name, entry in CATALOGUE.items()}
+    for module in dict.fromkeys(homes.values()):
         text = import_module(f"p2pfl.algorithms.{module}").__doc__ or ""
         if found := re.search(r"\bDeviations?:\s(.*?)(\n\n|\Z)", text, re.DOTALL):
-            names = ", ".join(f"`{name}`" for name, home in MODULES.items() if home == module)
+            names = ", ".join(f"`{name}`" for name, home in homes.items() if home == module)
             told = re.sub(r"^(a|[a-z]{2,})(?= )", lambda word: word[0].capitalize(), cell(found[1]))
             lines.append(f"| {names} | {told} |")
     return "\n".join(lines)

@@ -22,6 +22,7 @@ SECOND = SAMPLES / "266ab05"  # 0.2.0, whose formats have the version 2
 THIRD = SAMPLES / "d435a6b9"  # 0.3.0, whose formats have the version 3
 RELEASES = (FIRST, SECOND, THIRD)
 
+old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 since_second = pytest.mark.parametrize(
     "release", [pytest.param(SECOND, id=SECOND.name, marks=pytest.mark.full), pytest.param(THIRD, id=THIRD.name)]

@@ -473,6 +473,7 @@ LISTS = {
     "defaults": DEFAULTS,
     "hashes": HASHES,
     "imports": f"import runpy; runpy.run_path({str(HERE.resolve() / 'public_names.py')!r})['print_all']()",
+    "homes": f"import runpy; runpy.run_path({str(HERE.resolve() / 'homes.py')!r})['print_all']('{{samples}}')",
 }
 
 
@@ -491,7 +492,8 @@ def main(commit: str, *wanted: str) -> None:
                 release.home = Path(home)
                 signal.alarm(PATIENCE_SECONDS)
                 if name in LISTS:
-                    (samples / f"{name}.json").write_bytes(release.printed(LISTS[name]))
+                    program = LISTS[name].replace("{samples}", str(samples.resolve()))
+                    (samples / f"{name}.json").write_bytes(release.printed(program))
                     continue
                 archives[name](release)
                 with tarfile.open(samples / f"{name}.tar.gz", "w:gz") as archive:

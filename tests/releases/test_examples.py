@@ -16,7 +16,9 @@ from typing import Any
 
 import pytest
 
-from tests.releases.kit import FIRST, SAMPLES, SECOND, THIRD, in_folder, p2pfl, run_script, unpacked
+from tests.releases.kit import FIRST, SAMPLES, SECOND, THIRD, in_folder, old_names, p2pfl, run_script, unpacked
+
+pytestmark = old_names
 
 WITH_EXAMPLES = (FIRST, SAMPLES / "40a9dca", SECOND, THIRD)
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}

@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl.algorithms import Traits
 from p2pfl.app.course.catalogue import ALGORITHMS
-from tests.releases.kit import FIRST, RELEASES
+from tests.releases.kit import FIRST, RELEASES, old_names
 from tests.releases.public_names import described, parameters, public_names
 
 Parameters = dict[str, list[str]]
@@ -64,6 +64,7 @@ def broken_calls(then: Parameters | None, now: Parameters | None) -> list[str]:
     return found + [f"{name} is required" for name in now["required"] if name not in then["required"]]
 
 
+@old_names
 @pytest.mark.parametrize(("release", "name"), names())
 def test_a_public_name_is_imported_and_called_as_before(release: Path, name: str) -> None:
     now = described(name)

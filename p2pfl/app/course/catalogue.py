@@ -14,7 +14,7 @@ from p2pfl.learn.import_path import load_instance
 if TYPE_CHECKING:
     from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["ALGORITHMS", "CATALOGUE", "COURSES", "FLOWER", "AlgorithmEntry", "entry_of", "has_label", "kind_of"]
+__all__ = ["ALGORITHMS", "CATALOGUE", "FLOWER", "AlgorithmEntry", "entry_of", "has_label", "kind_of"]
 
 
 class AlgorithmEntry(NamedTuple):
@@ -163,5 +163,3 @@ class _Catalogue(Mapping[str, "Algorithm"]):
 
 ALGORITHMS: Mapping[str, Algorithm] = _Catalogue()
 """All algorithms by name."""
-COURSES = ALGORITHMS
-"""The released name of `ALGORITHMS`."""

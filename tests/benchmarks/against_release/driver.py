@@ -39,9 +39,9 @@ def command(words: list[str]) -> None:
 def simulation(rounds: int, nodes: int, images: int, tables: dict[str, dict[str, object]]) -> dict[str, float]:
     """Simulate so many rounds, after one that warms up."""
     import numpy as np
+    from p2pfl.app.config import from_mapping
 
     from p2pfl import prepare, simulate
-    from p2pfl.app.config import from_mapping
 
     tables["course"]["rounds"], tables["topology"]["n"] = rounds + 1, nodes
     if images:

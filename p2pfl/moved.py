@@ -1,0 +1,267 @@
+"""Keeps the import paths and spellings of earlier releases working. Each use gives a DeprecationWarning.
+
+When you move or rename a module or a public name, add a line to `MOVED`, and leave nothing at the old place.
+`python -m tests.releases.test_moved` prints the lines that are missing.
+"""
+
+from __future__ import annotations
+
+import importlib
+import warnings
+from collections.abc import Sequence
+from functools import cache, partial
+from importlib.machinery import ModuleSpec, PathFinder
+from types import CodeType, ModuleType
+from typing import Any, cast
+
+__all__ = ["MOVED", "MovedFinder", "moves", "new_place"]
+
+MOVED = {
+    # Modules
+    "app.cli": "app.commands.main",
+    "app.computes": "app.course.compute_options",
+    "app.divergence": "app.runs.divergence",
+    "app.exits": "app.terminal.exit_codes",
+    "app.host.added_settings": "app.course.identity",
+    "app.host.agreement": "app.runs.agreement",
+    "app.host.inviting": "app.host.service.network_access",
+    "app.host.twins": "app.host.service.duplicate_identity",
+    "app.host.{array_client,client_thread,forked_children,keyword_options,training_loop}": "app.client.*",
+    "app.host.{contact,folder_identities,interruption,invitation}": "app.host.service.*",
+    "app.host.{isolation_timeout,link_options,logs,supervisor,version_info}": "app.host.service.*",
+    "app.host.{monitor,progress,prometheus}": "app.status.*",
+    "app.identity_options": "app.host.service.link_options",
+    "app.lines": "journal.json_lines",
+    "app.live.members": "app.status.peers",
+    "app.live.readers": "app.site.readers",
+    "app.live.words": "app.terminal.words",
+    "app.live.{budget,curve,disks,facts,of_setup,page,routes}": "app.status.*",
+    "app.live.{sent,sentences,simulated,status,stored,stored_runs,token_file,troubles}": "app.status.*",
+    "app.metrics": "app.status.prometheus",
+    "app.node_options": "app.host.options",
+    "app.registrar": "app.host.registrar",
+    "app.results": "app.runs.summaries",
+    "app.results.compare": "app.runs.summaries",
+    "app.results.json_lines": "journal.json_lines",
+    "app.results.model_inputs": "app.course.model_inputs",
+    "app.results.savings": "app.simulation.savings",
+    "app.results.trackers": "app.runs.tracker_export",
+    "app.results.tracking": "app.runs.tracker_processes",
+    "app.results.{comparison,html_page,svg_charts}": "app.status.*",
+    "app.results.{kept_models,run_folder}": "app.runs.*",
+    "app.simulate": "app.simulation.run",
+    "app.simulate_command": "app.commands.simulate",
+    "app.trial": "app.simulation.fault_trial",
+    "app.tune_space": "app.tuning.options",
+    "app.{build,catalogue,config}": "app.course.*",
+    "app.{checkpoint,notebook,profile,savings}": "app.simulation.*",
+    "app.{compute_options,new_rows,options,own_data,permission,privacy_budgets,references,seat_data}": "app.course.*",
+    "app.{console,exit_codes}": "app.terminal.*",
+    "app.{contact,logs}": "app.host.service.*",
+    "app.{fuzz,keys,preview,tune,tune_options}": "app.commands.*",
+    "app.{joint_model,new_examples,predictions,trained_model,user_models}": "app.inference.*",
+    "app.{modules,sends}": "app.message_flow.*",
+    "app.{monitor,progress}": "app.status.*",
+    "council.{consensus,council,election,voting}": "rounds.election.*",
+    "courses.additive": "rounds.secure.shares_server",
+    "courses.additive_trainer": "rounds.secure.shares_client",
+    "courses.coded": "rounds.server.wrappers.compressed",
+    "courses.course": "rounds.algorithm",
+    "courses.decor": "rounds.gossip.noisy",
+    "courses.diagnosis": "rounds.update_similarity",
+    "courses.dpsgd": "rounds.gossip.synchronous",
+    "courses.elected": "rounds.election.candidate",
+    "courses.equivocation": "rounds.gossip.equivocation",
+    "courses.fedavg": "rounds.server.server",
+    "courses.finetune": "rounds.server.wrappers.finetuned",
+    "courses.goal": "rounds.stopping",
+    "courses.gossiplearning": "algorithms.gossip.gossip_learning",
+    "courses.messages": "rounds.messages",
+    "courses.noised": "rounds.server.wrappers.noisy",
+    "courses.outbox": "rounds.server.client",
+    "courses.robust_gossip": "rounds.gossip.robust",
+    "courses.secagg": "rounds.secure.session",
+    "courses.secagg_clients": "rounds.secure.masked_server",
+    "courses.secagg_spec": "rounds.secure_settings",
+    "courses.secagg_trainer": "rounds.secure.masked_client",
+    "courses.summing": "rounds.assembly.summing",
+    "courses.trainer": "rounds.server.client",
+    "courses.{adpsgd,choco,d2,deepsqueeze,dfedavgm,epidemic,gossip_diloco,gradtrack}": "algorithms.gossip.*",
+    "courses.{apfl,baselines,ditto,fedbabu,fedem,fedproto,fedrep,ifca,perfedavg,pfedme}": "algorithms.personal.*",
+    "courses.{batchwise,durable,learner,seeds,staleness}": "rounds.*",
+    "courses.{diloco,entropysgd,fedbuff,feddyn,fedex,fednova}": "algorithms.server.*",
+    "courses.{fedopt,fedprox,fedswa,hierarchical,qfedavg,scaffold}": "algorithms.server.*",
+    "courses.{jwins,pens,plexus,powergossip,pushsum,qgm,relaysgd,swift,teleportation}": "algorithms.gossip.*",
+    "courses.{round_rules,settings}": "rounds.server.*",
+    "data.columns": "data.tables.vertical",
+    "data.doubts": "data.tables.warnings",
+    "data.from_tables": "data.tables.frames",
+    "data.grids": "data.tables.cells",
+    "data.kind": "data.schema",
+    "data.likeness": "data.expected_schema",
+    "data.texts": "data.text.speeches",
+    "data.{bookings,sample_table}": "data.generated.*",
+    "data.{cifar,leaf,pickled,planetoid}": "data.published.*",
+    "data.{conversations,instructions,plain_text,records}": "data.text.*",
+    "data.{edges,linked}": "data.graphs.*",
+    "data.{from_arrays,images,saved,streams}": "data.arrays.*",
+    "data.{numerals,ratings}": "data.tables.*",
+    "data.{own_partition,skew}": "data.splitting.*",
+    "doctor.{advice,doctor,examination,finding,reach}": "app.host.doctor.*",
+    "learn.activations": "learn.training.batched_activations",
+    "learn.blocks": "learn.columns.block_logistic",
+    "learn.lookup": "learn.import_path",
+    "learn.models.{mixture,start}": "learn.*",
+    "learn.nodes": "learn.training.per_seat",
+    "learn.objective": "learn.training.batched_loss",
+    "learn.own": "learn.training.user_function",
+    "learn.pieces": "learn.subset",
+    "learn.pretrained": "learn.models.pretrained",
+    "learn.sharpness": "learn.training.sam",
+    "learn.spread": "learn.evaluation.fairness",
+    "learn.tiers": "learn.training.backends",
+    "learn.training.{gradients,seeded,uncompiled_mode}": "learn.*",
+    "learn.transform": "learn.compression.pipeline",
+    "learn.trees": "learn.columns.boosted_trees",
+    "learn.{batched,batches,flops,functional,fused,optimizers,train}": "learn.training.*",
+    "learn.{entropy,quantize,sparsify,wavelet}": "learn.compression.*",
+    "learn.{evaluate,ranking}": "learn.evaluation.*",
+    "link.agenda": "link.memory",
+    "link.handshaking": "link.encrypted.handshake",
+    "link.hearsay": "link.tcp.peer_addresses",
+    "link.visitors": "link.web.request_checks",
+    "link.{admission,endpoints,interfaces}": "link.tcp.*",
+    "link.{asgi,binary,pages,proxy,punching,shutdown,tls,upgrade,websocket}": "link.web.*",
+    "link.{channel,transfers}": "link.encrypted.*",
+    "node.carriage": "node.forwarding",
+    "node.probing": "node.diagnostics.probe",
+    "node.waits": "node.waiting",
+    "node.{handling,home,quota,statistics,streams,turns}": "node.flow.*",
+    "privacy.floors": "privacy.minimums",
+    "privacy.{additive,exposure,neighbourhood,secagg_client}": "privacy.protocols.*",
+    "privacy.{secagg_masks,secagg_server,threshold_shares,unanimous}": "privacy.protocols.*",
+    "rounds.secure.settings": "rounds.secure_settings",
+    "rounds.server.duties": "rounds.server.allowed_requests",
+    "rounds.server.messages": "rounds.messages",
+    "rounds.server.{assemble,summing}": "rounds.assembly.*",
+    "sim.{checkers,history,invariants,nemesis,tracer}": "sim.faults.*",
+    "tuning.{halving,space,tpe}": "app.tuning.*",
+    # Names
+    "algorithms:mixing": "algorithms:gossip_algorithm",
+    "app.build:{Setup,prepare}": ":*",
+    "app.catalogue:ALGORITHMS": ":ALGORITHMS",
+    "app.config:{Config,TopologySpec,from_mapping,load_config}": ":*",
+    "app.course.catalogue:COURSES": ":ALGORITHMS",
+    "app.host.inquiry:Inquiry": "app.host.inquiry:DraftServer",
+    "app.host.vetting:Vetting": "app.host.vetting:PolicyCheck",
+    "app.simulation:simulate": ":simulate",
+    "courses.course:Course": "algorithms:Algorithm",
+    "courses.course:Place": "algorithms:SeatContext",
+    "courses.dpsgd:DPSGD": "algorithms.gossip.dpsgd:DPSGD",
+    "courses.dpsgd:{DpsgdSettings,MixingSettings}": "rounds.gossip.settings:*",
+    "courses.dpsgd:{connected,mixing,symmetric}": "rounds.gossip.assemble:*",
+    "courses.fedavg:FEDAVG": "algorithms.server.fedavg:FEDAVG",
+    "courses.fedavg:Trainer": "rounds.server.client:Trainer",
+    "courses.fedavg:check_robust": "rounds.assembly.assemble:check_robust",
+    "courses.fedavg:{FedAvgSettings,starred}": "algorithms:*",
+    "courses.secagg:Given": "rounds.secure.session:SessionInput",
+    "courses.secagg:{Confirm,Confirmation,Enlist,Keys,Mask}": "rounds.secure.messages:*",
+    "courses.secagg:{Masked,Reveal,Seeds,Share,Shares}": "rounds.secure.messages:*",
+    "data.likeness:Likeness": "data.expected_schema:ExpectedSchema",
+    "data.schema:DataKind": "data.schema:DataSchema",
+    "data.tables:{Column,Table,column_names,read_columns,read_csv,read_texts,repeated}": "data.tables.features:*",
+    "privacy.floors:Floors": "privacy.minimums:SiteMinimums",
+    "rounds.gossip.assemble:mixing": "algorithms:gossip_algorithm",
+    "rounds.secure.masked_server:Play": "rounds.secure.masked_server:SessionState",
+    "rounds.secure.session:Secrecy": "rounds.secure.session:SecAggContext",
+    "rounds.server.assemble:starred": "algorithms:starred",
+    "rounds.server.duties:Duties": "rounds.server.allowed_requests:AllowedRequests",
+    "rounds.sums.contributor:SumDesk": "rounds.sums.contributor:SumRouter",
+    "rounds.sums.method:Told": "rounds.sums.method:UnmaskedAnswer",
+}
+"""The new path of each old one, as `module` or `module:name`. Paths begin below p2pfl, so `:Setup` is `p2pfl.Setup`.
+
+`*` stands for each of the words in braces. A new path may have moved again, and so have a line of its own.
+"""
+
+
+@cache
+def moves() -> dict[str, str]:
+    """`MOVED` with whole paths, and one entry for each word in braces."""
+    found = {}
+    for old, new in MOVED.items():
+        start, _, words = old.removesuffix("}").partition("{")
+        for word in words.split(","):
+            found[f"p2pfl.{start}{word}"] = f"p2pfl.{new}".replace("*", word).replace(".:", ":")
+    return found
+
+
+def new_place(module: str, name: str = "") -> tuple[str, str]:
+    """Today's module and name for those of an earlier release. It imports nothing."""
+    while new := moves().get(f"{module}:{name}") or moves().get(module):
+        module, _, renamed = new.partition(":")
+        name = renamed or name
+    return module, name
+
+
+@cache
+def _old_modules() -> set[str]:
+    return {old.partition(":")[0] for old in moves()}
+
+
+@cache
+def _old_packages() -> set[str]:
+    return {module[:end] for module in _old_modules() for end, letter in enumerate(module) if letter == "."}
+
+
+def _moved_attribute(module: str, name: str) -> Any:
+    """The `__getattr__` of a module that has moved, or that names have left."""
+    new_module, new_name = new_place(module, name)
+    if name == "__all__" and new_module != module:  # for `from module import *`
+        return importlib.import_module(new_module).__all__
+    if name.startswith("_") or (new_module, new_name) == (module, name):
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    value = getattr(importlib.import_module(new_module), new_name)
+    warnings.warn(f"{module}.{name} has moved to {new_module}.{new_name}", DeprecationWarning, stacklevel=2)
+    return value
+
+
+class _Loader:
+    """Creates a module that looks up missing names in `MOVED`. `source` loads its code; None: it has none."""
+
+    def __init__(self, source: Any) -> None:
+        self._source = source
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        spec.loader = self._source or self  # tools that read a module's files ask its loader
+        module = ModuleType(spec.name)
+        vars(module)["__getattr__"] = partial(_moved_attribute, spec.name)
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        if self._source:
+            self._source.exec_module(module)
+
+    def get_code(self, module: str) -> CodeType:
+        """What `python -m` runs."""
+        if self._source:
+            return cast("CodeType", self._source.get_code(module))
+        new, _ = new_place(module)
+        warning = f"import warnings; warnings.warn('{module} has moved to {new}', DeprecationWarning)"
+        return compile(f"{warning}; import runpy; runpy.run_module('{new}', None, '__main__', True)", module, "exec")
+
+
+class MovedFinder:
+    """The entry of `sys.meta_path` for the old modules in `MOVED`. It leaves all other imports alone."""
+
+    @staticmethod
+    def find_spec(module: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if not module.startswith("p2pfl.") or (module not in _old_modules() and module not in _old_packages()):
+            return None
+        spec = PathFinder.find_spec(module, path)
+        if spec is None or spec.origin is None:  # it has vanished, though an upgrade may leave an empty folder
+            spec = ModuleSpec(module, None, is_package=module in _old_packages())
+        elif module not in _old_modules():
+            return None
+        spec.loader = cast("Any", _Loader(spec.loader))
+        return spec

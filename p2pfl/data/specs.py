@@ -18,7 +18,7 @@ from p2pfl.errors import ConfigError, require
 
 __all__ = [
     "PARTS", "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec", "calendar_columns",
-    "choose", "is_import_path", "is_leaf_file", "is_table",
+    "choose", "is_import_path", "is_leaf_file", "is_table", "names_function",
 ]  # fmt: skip
 
 TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json", ".dta", ".sav", ".sas7bdat", ".xpt")
@@ -453,3 +453,8 @@ class PartitionSpec:
     def exchanges_sums(self) -> bool:
         """Whether hosts send each other sums of their nodes' features, because each has its own file."""
         return self.scheme == "own" and self.edges != "own"
+
+
+def names_function(source: str) -> bool:
+    """Whether `data.source` names a function, and not a file. A file whose name looks like a module's comes first."""
+    return is_import_path(source) and (".py:" in source or not Path(source).exists())

@@ -8,7 +8,8 @@ import pandas as pd
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import Setup, data_notes, data_record, prepare
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.notes import data_notes, data_record
 from p2pfl.app.course.config import from_mapping, load_config
 from p2pfl.data.changes import DataChange, DataRecord
 from p2pfl.errors import ConfigError

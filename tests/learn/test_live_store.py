@@ -18,7 +18,8 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, WeightedRandomSampler, default_collate
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import Setup, data_notes, prepare
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.processes import Processes

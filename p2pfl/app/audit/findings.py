@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.audit.eavesdropping import Eavesdropper, Glimpse, OutOfTime
-from p2pfl.app.course.build import Setup, with_budgets
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.setup import with_budgets
 from p2pfl.attacks.gradients import implied_gradients
 from p2pfl.attacks.imitation import Imitator
 from p2pfl.attacks.inversion import Search, deep_leakage, invert

@@ -16,17 +16,17 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.build import Setup, data_notes, prepare
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.catalogue import ALGORITHMS, entry_of, has_label
 from p2pfl.app.course.config import Config, from_mapping, to_mapping
 from p2pfl.app.course.options import parse
-from p2pfl.app.course.own_data import names_function
 from p2pfl.app.site.exposure import method_exposure
 from p2pfl.app.site.policy_file import POLICY, TEMPLATE
 from p2pfl.app.site.rules import drowning
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.tuning.tree_sizes import TREE_SIZES, smallest_trees
-from p2pfl.data.specs import DataSpec, is_table
+from p2pfl.data.specs import DataSpec, is_table, names_function
 from p2pfl.data.tables.decision import Decision
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.privacy.policy import MIN_ROWS

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from rich.console import Console
 
-from p2pfl.app.course.build import Setup, attack_notes, data_notes, prepare, privacy_notes
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.notes import attack_notes, data_notes, privacy_notes
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import is_course_file, load_config, to_mapping, with_topology
 from p2pfl.app.course.options import add_code

@@ -15,16 +15,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Generic, Literal, TypeVar
 import tyro
 from torch import Tensor
 
-from p2pfl.app.course.build import (
-    Setup,
-    attack_notes,
-    compression_notes,
-    data_notes,
-    prepare,
-    privacy_notes,
-    topology_notes,
-    training_notes,
-)
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.model_notes import training_notes
+from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes, topology_notes
 from p2pfl.app.course.compute_options import ComputeOptions, device_figures, device_lines, make_compute
 from p2pfl.app.course.config import Config, check_config, check_end, load_config, to_mapping
 from p2pfl.app.course.options import parse_options

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from p2pfl.app.course.build import Setup, data_notes
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.config import Config, config_of
 from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.references import NeedsPermission

@@ -88,7 +88,7 @@ class Enrolment:
         """Exchange FedGCN's sums with the other hosts, if the course has them. Raises UserError, CourseError."""
         if not enrolled.setup.config.partition.exchanges_sums:
             return enrolled
-        from p2pfl.app.course.fedgcn import with_neighbour_sums  # noqa: PLC0415 - only graphs need it
+        from p2pfl.app.course.building.fedgcn import with_neighbour_sums  # noqa: PLC0415 - only graphs need it
 
         node, mark = self.node, enrolled.kept.mark
         if enrolled.courier not in node.roles:  # the sums need all sites, so these must get the course meanwhile

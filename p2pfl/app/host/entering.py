@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.bare import check_own_model
 from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.bare import check_own_model
 from p2pfl.app.course.config import Config, from_mapping, seat_tables, to_mapping, with_host_trains
 from p2pfl.app.course.identity import differences, has_former_split
 from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code

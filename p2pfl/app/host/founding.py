@@ -10,13 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.bare import check_own_model, named_model
-from p2pfl.app.course.build import Setup, build_topology, topology_notes
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.bare import check_own_model, named_model
+from p2pfl.app.course.building.notes import topology_notes
+from p2pfl.app.course.building.seats import build_topology, may_pool
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, seat_tables, to_mapping
 from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
 from p2pfl.app.course.permission import reaches
-from p2pfl.app.course.preparation import may_pool
 from p2pfl.app.course.run_files import store_host_train
 from p2pfl.app.host.course_text import (
     draft_of,

@@ -11,7 +11,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pfl.app.course.build import build_topology
+from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.host.service.process import NodeProcess, ProcessOptions, SiteOptions, run_program

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.own_data import names_function
 from p2pfl.app.host.site_data import SiteData, terms_of
 from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.terminal.words import counted
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.sources import SOURCES
+from p2pfl.data.specs import names_function
 from p2pfl.errors import UserError, require
 
 __all__ = ["NewData"]

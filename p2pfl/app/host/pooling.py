@@ -10,8 +10,9 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.app.course.building.preparation import agreed
+from p2pfl.app.course.building.seats import hides_figures
 from p2pfl.app.course.config import Config
-from p2pfl.app.course.preparation import agreed, hides_figures
 from p2pfl.app.host.inquiry import Offer
 from p2pfl.app.host.registrar import CourseText
 from p2pfl.app.terminal.words import counted

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from p2pfl.app.course.bare import prepare_bare
 from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.bare import prepare_bare
+from p2pfl.app.course.building.seats import told_kind
 from p2pfl.app.course.config import Config, course_hash, to_mapping
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import host_trains, store_host_train
-from p2pfl.app.course.seat_data import told_kind
 from p2pfl.app.host.course_text import (
     first_model,
     text_of,

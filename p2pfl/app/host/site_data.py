@@ -13,13 +13,21 @@ from typing import Any
 
 import torch
 
-from p2pfl.app.course.build import Setup, build_topology, prepare
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.seats import (
+    AlreadyRead,
+    build_topology,
+    hides_figures,
+    pools,
+    settled,
+    told_kind,
+    training_seats,
+    why_without_data,
+)
 from p2pfl.app.course.catalogue import ALGORITHMS, entry_of, has_label
 from p2pfl.app.course.config import Config, config_of, seat_tables, to_mapping
 from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.permission import NEEDS_DATA, NO_FILE
-from p2pfl.app.course.preparation import hides_figures, pools
-from p2pfl.app.course.seat_data import AlreadyRead, settled, told_kind, training_seats, why_without_data
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.site.rules import SiteFacts, columns_of
 from p2pfl.app.site.terms import Terms

@@ -18,8 +18,8 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pfl.app.course.build import (
-    Setup,
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.notes import (
     attack_notes,
     compression_notes,
     data_notes,

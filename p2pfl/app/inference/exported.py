@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
-from p2pfl.app.course.build import keeps_missing
+from p2pfl.app.course.building.vertical import keeps_missing
 from p2pfl.app.inference.by_place import mask_chances
 from p2pfl.app.inference.predictions import chances_of
 from p2pfl.app.inference.raw_table import CYCLE, RawColumn, RawTable

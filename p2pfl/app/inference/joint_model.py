@@ -14,11 +14,12 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from p2pfl.app.course.build import Setup, keeps_missing
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.new_rows import NewRows, read_rows
+from p2pfl.app.course.building.vertical import keeps_missing
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, stored_course
 from p2pfl.app.course.model_inputs import ModelInputs
-from p2pfl.app.course.new_rows import NewRows, read_rows
 from p2pfl.app.course.run_files import MODEL, is_of_hosts
 from p2pfl.app.inference.trained_model import course_of, inputs_in, read_weights, scaled
 from p2pfl.data.arrays.arrays import class_name

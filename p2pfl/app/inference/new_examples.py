@@ -12,8 +12,8 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from p2pfl.app.course.new_rows import NewRows, numbers_of, read_rows
-from p2pfl.app.course.own_data import load_examples, names_function
+from p2pfl.app.course.building.new_rows import NewRows, numbers_of, read_rows
+from p2pfl.app.course.building.own_data import load_examples
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.app.inference.unlabelled import unlabelled_examples
 from p2pfl.data.arrays.arrays import with_usual_names
@@ -29,7 +29,7 @@ from p2pfl.data.graphs.subgraphs import linked
 from p2pfl.data.limits import SizeLimit, within_memory
 from p2pfl.data.names import places_of
 from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import DataSpec, SiteSpec, is_table
+from p2pfl.data.specs import DataSpec, SiteSpec, is_table, names_function
 from p2pfl.data.stores.linked import level_of
 from p2pfl.data.tables.cells import read_grid
 from p2pfl.data.tables.features import Column, read_columns

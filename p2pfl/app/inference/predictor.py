@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.new_rows import numbers_of
 from p2pfl.app.course.config import Config
-from p2pfl.app.course.new_rows import numbers_of
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.run_files import is_of_hosts
 from p2pfl.app.inference.by_place import has_pixels, pixel_predictions, token_predictions

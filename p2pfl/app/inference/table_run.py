@@ -30,7 +30,7 @@ from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.evaluation.metrics import measure
 
 if TYPE_CHECKING:
-    from p2pfl.app.course.new_rows import NewTable
+    from p2pfl.app.course.building.new_rows import NewTable
     from p2pfl.app.inference.raw_table import RawTable
 
 __all__ = ["TableModule", "TableRun", "has_table_result", "open_table_run"]
@@ -78,7 +78,7 @@ class TableRun:
 
     def read(self, source: str, *, labelled: bool = False, frame: Any = None) -> NewTable:
         """Read new rows from a file, or from a data frame with this name. Raises ConfigError."""
-        from p2pfl.app.course.new_rows import read_features  # noqa: PLC0415 - loads polars
+        from p2pfl.app.course.building.new_rows import read_features  # noqa: PLC0415 - loads polars
 
         path, design = Path(source).expanduser(), self.model.design
         if frame is None:

@@ -15,15 +15,15 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from p2pfl.app.course.build import Setup, build_topology, prepare
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.seats import build_topology, hides_figures
+from p2pfl.app.course.building.variants import suitable_metrics
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, config_of, seat_tables, stored_course
 from p2pfl.app.course.model_inputs import INPUTS, WHOLE, ModelInputs, read_inputs
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
-from p2pfl.app.course.preparation import hides_figures
 from p2pfl.app.course.references import advice_for_programs
 from p2pfl.app.course.run_files import MODEL, SEATS
-from p2pfl.app.course.variants import suitable_metrics
 from p2pfl.app.inference.table_run import TableModule, has_table_result, open_table_run
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import RunMark, read_mark
@@ -302,7 +302,7 @@ def _encode_first(spec: DataSpec, inputs: ModelInputs, module: nn.Module, given:
     """Replaces a data frame of pandas or polars by its features."""
     if not given or not hasattr(given[0], "columns"):
         return given
-    from p2pfl.app.course.new_rows import frame_features  # noqa: PLC0415 - loads polars
+    from p2pfl.app.course.building.new_rows import frame_features  # noqa: PLC0415 - loads polars
 
     return frame_features(given[0], spec, inputs), *given[1:]
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from p2pfl.app.course.own_data import given_by
+from p2pfl.app.course.building.own_data import given_by
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.arrays.field_rows import FieldRows
 from p2pfl.data.arrays.items import as_array, inputs_of_item

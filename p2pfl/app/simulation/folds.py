@@ -17,10 +17,11 @@ import msgspec
 import numpy as np
 import torch
 
-from p2pfl.app.course.build import Setup, build_topology, with_budgets
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.seats import build_topology, training_seats
+from p2pfl.app.course.building.setup import with_budgets
 from p2pfl.app.course.catalogue import entry_of, has_label
 from p2pfl.app.course.config import Config, check_config
-from p2pfl.app.course.seat_data import training_seats
 from p2pfl.app.runs.method_results import result_of
 from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.simulation.run import Outcome, simulate

@@ -6,7 +6,8 @@ from dataclasses import asdict
 
 import orjson
 
-from p2pfl.app.course.build import Setup, data_record, hash_figures, scaling_figures
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.notes import data_record, hash_figures, scaling_figures
 from p2pfl.app.course.config import course_hash
 from p2pfl.app.runs.method_results import result_figures
 from p2pfl.app.simulation.run import Outcome

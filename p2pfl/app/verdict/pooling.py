@@ -18,8 +18,8 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.seats import training_seats
 from p2pfl.app.course.config import to_mapping
-from p2pfl.app.course.seat_data import training_seats
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.verdict.findings import split_of
 from p2pfl.app.verdict.judge import Judge, Pooled

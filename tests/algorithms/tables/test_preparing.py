@@ -10,8 +10,8 @@ import pandas as pd
 import pytest
 
 from p2pfl.algorithms.tables.preparing import PreparedMethod, TableLearner, Wanted
+from p2pfl.app.course.building.site_tables import site_tables
 from p2pfl.app.course.config import from_mapping
-from p2pfl.app.course.site_tables import site_tables
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.columns.design import Design
 from p2pfl.privacy.protocols.exact import Summand

@@ -16,7 +16,8 @@ import pytest
 import torch
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import Setup, prepare, privacy_notes
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.notes import privacy_notes
 from p2pfl.app.course.config import Config, from_mapping, load_config, to_mapping
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.runs.drawings import drawn, markup

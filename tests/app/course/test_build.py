@@ -12,16 +12,10 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.app.course.build import (
-    attack_notes,
-    build_topology,
-    compression_notes,
-    data_notes,
-    prepare,
-    privacy_notes,
-    topology_notes,
-    training_notes,
-)
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.building.model_notes import training_notes
+from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes, topology_notes
+from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import TopologySpec, from_mapping, with_topology
 from p2pfl.compute.inline import Inline

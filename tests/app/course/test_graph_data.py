@@ -12,7 +12,8 @@ from torch import nn
 from torch.nn import functional
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import data_notes, prepare
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.config import course_text
 from p2pfl.app.inference.predictions import predictions
 from p2pfl.app.simulation.run import simulate

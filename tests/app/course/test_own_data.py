@@ -14,11 +14,11 @@ import torch
 import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.own_data import load_examples
 from p2pfl.app.course.config import Config, course_hash, course_text, from_mapping
-from p2pfl.app.course.own_data import load_examples, names_function
 from p2pfl.app.simulation.run import simulate
 from p2pfl.data.expected_schema import ExpectedSchema
-from p2pfl.data.specs import DataSpec
+from p2pfl.data.specs import DataSpec, names_function
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
 from p2pfl.learn.specs import TrainSpec

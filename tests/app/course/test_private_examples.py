@@ -13,9 +13,10 @@ import torch
 from torch.utils import data as loading
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
-from p2pfl.app.course.build import Setup, data_notes, prepare
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.notes import data_notes
+from p2pfl.app.course.building.seat_data import of_files
 from p2pfl.app.course.config import from_mapping
-from p2pfl.app.course.seat_data import of_files
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import ConfigError

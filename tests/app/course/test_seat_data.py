@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 import torch
 
-from p2pfl.app.course.build import Setup, data_notes, prepare, scaling_figures
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.notes import data_notes, scaling_figures
+from p2pfl.app.course.building.seats import why_without_data
 from p2pfl.app.course.config import Config, from_mapping
-from p2pfl.app.course.seat_data import why_without_data
 from p2pfl.app.simulation.run import simulate
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import ConfigError

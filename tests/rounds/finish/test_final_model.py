@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.course.build import hash_figures, prepare
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.building.notes import hash_figures
 from p2pfl.app.inference.trained_model import open_run
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline

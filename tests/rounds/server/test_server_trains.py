@@ -10,7 +10,8 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.app.course.build import Setup, prepare, privacy_notes
+from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.notes import privacy_notes
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import simulate

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.fedgcn import with_neighbour_sums
+from p2pfl.app.course.building.fedgcn import with_neighbour_sums
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.site.disclosures import barred
 from p2pfl.app.site.rules import SiteFacts, breaches

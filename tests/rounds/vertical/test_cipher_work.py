@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.course.build import prepare, privacy_notes
+from p2pfl.app.course.build import prepare
+from p2pfl.app.course.building.notes import privacy_notes
 from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.job import CipherJob

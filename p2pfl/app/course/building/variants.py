@@ -14,8 +14,8 @@ from typing import Any
 
 import torch
 
+from p2pfl.app.course.building.seat_data import SeatData, dealt, is_divided, of_files
 from p2pfl.app.course.config import Config, config_of, seat_tables
-from p2pfl.app.course.seat_data import SeatData, dealt, is_divided, of_files
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.names import listed

@@ -4,33 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.app.course.building.data_function import OwnDataError, takes_seat
+from p2pfl.app.course.building.graph_data import dealt_graphs, own_graphs, uses_graph
+from p2pfl.app.course.building.own_data import load_examples, load_of_seat, own_places
+from p2pfl.app.course.building.preparation import scaled_alone, simulated, standardised_alone
+from p2pfl.app.course.building.public_data import set_aside
+from p2pfl.app.course.building.seats import (
+    AlreadyRead,
+    has_source,
+    pools,
+    source_of_seat,
+)
 from p2pfl.app.course.config import Config, seat_tables
-from p2pfl.app.course.graph_data import dealt_graphs, own_graphs, uses_graph
-from p2pfl.app.course.own_data import OwnDataError, load_examples, load_of_seat, names_function, own_places, takes_seat
-from p2pfl.app.course.preparation import hides_figures, pools, scaled_alone, simulated, standardised_alone
-from p2pfl.app.course.public_data import set_aside
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.graphs.linked import propagated, settle
 from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import DataSpec, SiteSpec
+from p2pfl.data.specs import DataSpec, SiteSpec, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.rounds.open_seats import OpenSeats
-from p2pfl.topology.graph import Topology
 
-__all__ = [
-    "AlreadyRead", "SeatData", "dealt", "is_divided", "of_files", "settled", "told_kind", "training_seats",
-    "why_without_data",
-]  # fmt: skip
+__all__ = ["SeatData", "dealt", "is_divided", "of_files"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,13 +42,6 @@ class SeatData:
     shards: Mapping[int, Shard] = field(default_factory=dict)
     tests: Mapping[int, Shard] = field(default_factory=dict)
     public: Tensor | None = None  # the rows of `dataset` that a share in data.public has set aside
-
-
-@dataclass(frozen=True, slots=True)
-class AlreadyRead:
-    """The data of a host as they were read for an outline. They stand in for its file."""
-
-    dataset: Dataset
 
 
 class _BySeat(Mapping[int, Shard]):
@@ -73,12 +67,6 @@ class _BySeat(Mapping[int, Shard]):
 
     def __len__(self) -> int:
         return len(self._seats)
-
-
-def training_seats(config: Config[Any], topology: Topology) -> Sequence[int]:
-    """The seats that have examples. Those of an open course include every seat beyond `topology.n`."""
-    seats = ALGORITHMS[config.course.name].holders(topology, config.course)
-    return OpenSeats(range(seats[0], topology.n)) if config.topology.open else seats
 
 
 def dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | None, data: Any = None) -> SeatData:
@@ -223,61 +211,8 @@ def _of_server(read: Callable[[int], Dataset | None], seat: int) -> Dataset | No
         raise ConfigError(f"{error}; {mend}") from error
 
 
-def _source_of(spec: DataSpec, seat: int) -> str:
-    """The data source of one seat, with `{seat}` replaced by its number."""
-    return spec.source.replace("{seat}", str(seat))
-
-
-def why_without_data(config: Config[Any], holders: Sequence[int], seat: int, *, chosen: bool) -> str:
-    """Return why a host starts without data, or an empty text if it has data.
-
-    Either its user has `chosen` so, or its file does not exist. `holders`: the seats that have examples. Raises
-    ConfigError if the course needs examples in this seat.
-    """
-    absent = config.partition.scheme == "own" and not _is_there(config.data, seat)
-    if not chosen and (not absent or seat in holders):  # reading the missing file raises a clear error later
-        return ""
-    why = "--without-data is given" if chosen else f"{_source_of(config.data, seat)} does not exist on this host"
-    trains = f"{why}, but seat {seat} of the course trains; give this node examples with --data.source"
-    require(seat not in holders and ALGORITHMS[config.course.name].party_model is None, trains)
-    evaluate = getattr(config.course, "evaluate", "none")
-    tests = f"{why}, but course.evaluate is {evaluate!r}, which tests the model on this node; set it to 'clients'"
-    require(evaluate in ("clients", "none"), f"{tests}, or give this node examples with --data.source")
-    return why
-
-
-def told_kind(config: Config[Any], dataset: Dataset) -> DataSchema:
-    """The description of the data that other hosts receive.
-
-    It leaves out the mean of ratings where the course hides such statistics. Where one data set is partitioned, every
-    host with data can scale them by itself, so hosts of `data.prepare = "alone"` get no figures.
-    """
-    kind = replace(kind_of(dataset), level=0.0) if hides_figures(config) else kind_of(dataset)
-    told = config.partition.scheme == "own" or config.data.prepare == "together"
-    return kind if told else replace(kind, scaling=None)
-
-
-def settled(config: Config[Any], dataset: Dataset, *, blank: bool) -> Config[Any]:
-    """The course as the hub passes it on, without what its data do not need, so that older nodes can join.
-
-    `data.standardise` stays "auto" only if other hosts have to scale. A host without data (`blank`) cannot decide this
-    where one data set is partitioned.
-    """
-    if seat_tables(config).varied:  # the tables of [nodes] inherit the settings
-        return config
-    data, unknown = config.data, blank and config.partition.scheme != "own"
-    if data.standardise == "auto" and not (dataset.scaling or dataset.label_scale or unknown):
-        data = replace(data, standardise=False)
-    return replace(config, data=data if dataset.pooled_rows or dataset.label_scale else replace(data, prepare="alone"))
-
-
-def _is_there(spec: DataSpec, seat: int) -> bool:
-    source = _source_of(spec, seat)
-    return source in SOURCES or names_function(source) or Path(source).expanduser().exists()
-
-
 def _has_own(spec: DataSpec, seat: int, data: Any) -> bool:
     """Whether a seat that does not train may have other examples than the rest. `data`: see `of_files`."""
     if data is not None:
         return isinstance(data, Mapping) and seat in data
-    return takes_seat(_source_of(spec, seat)) or ("{seat}" in spec.source and _is_there(spec, seat))
+    return takes_seat(source_of_seat(spec, seat)) or ("{seat}" in spec.source and has_source(spec, seat))

@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 
-from p2pfl.app.course.build import Setup, build_topology, with_budgets
+from p2pfl.app.course.building.seats import build_topology, settled, training_seats
+from p2pfl.app.course.building.setup import Setup, with_budgets
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, check_config, to_mapping
 from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
-from p2pfl.app.course.seat_data import settled, training_seats
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
+from p2pfl.app.course.building.data_function import returned_by, takes_seat
 from p2pfl.app.course.config import Config
-from p2pfl.app.course.own_data import names_function, returned_by, takes_seat
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.names import matches
 from p2pfl.data.partition import partition
-from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table
+from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table, names_function
 from p2pfl.errors import require
 from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
 

@@ -88,7 +88,7 @@ def _tokens(path: Path) -> Tensor:
 def _read(path: Path, spec: DataSpec, dataset: Dataset) -> Tensor:
     """The examples of a table, an .npz file or a folder of images, not scaled."""
     if is_table(path) and dataset.features:
-        from p2pfl.app.course.new_rows import read_rows  # noqa: PLC0415 - loads polars, for tables only
+        from p2pfl.app.course.building.new_rows import read_rows  # noqa: PLC0415 - loads polars, for tables only
 
         return read_rows(path, replace(spec, missing="refuse"), ModelInputs(kind_of(dataset))).x
     if path.suffix.lower() == ".npz":

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-from p2pfl.app.course.build import Setup
-from p2pfl.app.course.seat_data import training_seats
+from p2pfl.app.course.building.seats import training_seats
+from p2pfl.app.course.building.setup import Setup
 from p2pfl.data.graphs.neighbour_sums import NeighbourTerms
 from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import require

@@ -7,46 +7,23 @@ from dataclasses import replace
 from fractions import Fraction
 from typing import Any
 
-from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, seat_tables
+from p2pfl.app.course.building.seats import hides_figures
+from p2pfl.app.course.config import Config
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.names import listed, matches
 from p2pfl.data.pooled import Sums, label_figures, label_scale, prepared, summand, united
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.sources import SOURCES, standardised
+from p2pfl.data.sources import standardised
 from p2pfl.data.withheld import unlisted_values, withhold
 from p2pfl.errors import require
 from p2pfl.learn.model import build_model
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.embedded import embedded_features
 from p2pfl.privacy.policy import MIN_ROWS
-from p2pfl.privacy.protocols.exact import MIN_MASKED
 
-__all__ = ["agreed", "hides_figures", "may_pool", "pools", "scaled_alone", "simulated", "standardised_alone"]
-
-
-def hides_figures(config: Config[Any]) -> bool:
-    """Whether a host must keep the means of its own features secret, because the course's privacy hides them."""
-    shared = getattr(config.course, "privacy", "plain") != "plain"
-    return not config.privacy.plain or (shared and config.partition.scheme == "own")
-
-
-def may_pool(config: Config[Any], sites: int) -> bool:
-    """Whether so many sites prepare their data together, if the data need it. A hidden sum needs enough of them."""
-    data, own = config.data, config.partition.scheme == "own" and not ALGORITHMS[config.course.name].of_tables
-    possible = config.privacy.plain and (sites >= MIN_MASKED or not hides_figures(config))
-    own = own and not seat_tables(config).with_data
-    return own and possible and data.prepare == "together" and data.source not in SOURCES and not data.ranges
-
-
-def pools(config: Config[Any], sites: int, dataset: Dataset) -> bool:
-    """Whether so many sites prepare such data together: tables, and numbers that may need a scale."""
-    if not may_pool(config, sites) or not dataset.x.is_floating_point() or dataset.edges is not None:
-        return False
-    needs = config.data.standardise == "auto" and (dataset.x.dim() == 2 or dataset.y.is_floating_point())
-    return bool(dataset.columns) or config.data.standardise is True or needs
+__all__ = ["agreed", "scaled_alone", "simulated", "standardised_alone"]
 
 
 def agreed(

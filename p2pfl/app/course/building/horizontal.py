@@ -1,0 +1,97 @@
+"""Prepares a course whose seats train a model on different examples."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from p2pfl.app.course.building.public_data import public_examples
+from p2pfl.app.course.building.seat_data import SeatData, dealt, of_files
+from p2pfl.app.course.building.seats import training_seats
+from p2pfl.app.course.building.setup import Setup
+from p2pfl.app.course.building.variants import read_variants
+from p2pfl.app.course.config import Config, seat_tables
+from p2pfl.attacks.poison import check_poison
+from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.errors import require
+from p2pfl.learn.evaluation.answers import check_language_metrics
+from p2pfl.learn.evaluation.metrics import check_metrics
+from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.models.pretrained import check_tokenizer
+from p2pfl.learn.training.backends import tier_of
+from p2pfl.learn.training.per_seat import TrainSpecs
+from p2pfl.learn.training.train import fit
+from p2pfl.rounds.algorithm import Algorithm
+from p2pfl.topology.schedule import Schedule
+
+__all__ = ["by_examples"]
+
+
+def by_examples(
+    config: Config[Any],
+    course: Algorithm,
+    topology: Schedule,
+    seat: int | None,
+    like: ExpectedSchema | None,
+    *,
+    blank: bool,
+    data: Any,
+) -> Setup:
+    """Read the examples and build the model; see `prepare`."""
+    seats = training_seats(config, topology.union)
+    if seat_tables(config).varied:
+        variants, found = read_variants(config, course, seats, _model, (seat, like, blank), data)
+        model = (variants.general if seat is None else variants[seat]).model
+    else:
+        variants, found = None, _seat_data(config, seats, seat, like, blank=blank, data=data)
+        check_metrics(config.metrics.own, found.dataset)
+        model = _model(config, found.dataset)
+    public = public_examples(config.data, found.dataset, found.public)
+    setup = Setup(
+        config, course, topology, found.dataset, model, found.shards, found.tests, variants=variants, public=public
+    )
+    if config.attack.name:
+        _check_attack(setup, seats, seat)
+    return setup
+
+
+def _seat_data(
+    config: Config[Any], seats: Sequence[int], seat: int | None, like: ExpectedSchema | None, *, blank: bool, data: Any
+) -> SeatData:
+    if blank:
+        assert like is not None, "a host without data is told what the others have"
+        return SeatData(like.blank())
+    if config.partition.scheme == "own":
+        return of_files(config, seats, seat, like, data)
+    return dealt(config, seats, like, data)
+
+
+def _check_attack(setup: Setup, seats: Sequence[int], seat: int | None) -> None:
+    spec = setup.config.attack
+    spec.check(seats)
+    if seat is not None:
+        spec.check_host()
+    rounds = setup.config.course.rounds
+    name, first = ("only_round", spec.only_round) if spec.only_round else ("every", spec.every)
+    require(first <= rounds, f"attack.{name} is {first}, but course.rounds is {rounds}, so nobody attacks; lower it")
+    check_poison(spec, setup.dataset)
+    unseen = next((other for other in spec.watched(seats) if other not in setup.shards), None)
+    sentence = f"attack.name is {spec.name!r}, and this host does not have the examples of seat {unseen}"
+    alone = f"{sentence}; choose an attack that goes by its own update, such as sign-flip"
+    require(unseen is None or seat not in spec.seats, alone)
+
+
+def _model(config: Config[Any], dataset: Dataset) -> Model:
+    model = build_model(config.model, dataset, config.seed, noised=not config.privacy.plain, data=config.data)
+    sentence = "model.loss does not depend on the model's parameters; leave out detach(), item() and no_grad()"
+    require(model.graph.learns or bool(config.train.function), sentence)
+    check_tokenizer(model.module, config.data.tokenizer)
+    if dataset.vocabulary:
+        check_language_metrics(config.metrics.own, config.data, model)
+    for train in TrainSpecs.of(config.train, config.nodes, config.metrics.groups).different:
+        tier_of(model, train)  # raises if `train.tier` names one that cannot train it
+        if train.optimizer != "sgd":  # one step, or every client would find out by itself that it is misspelt
+            fit(model.initial, model, Shard(dataset, dataset.train_indices[:2]), replace(train, steps=1), seed=0)
+    return model

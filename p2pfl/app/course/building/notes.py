@@ -1,0 +1,93 @@
+"""Notes for the user about a course, and entries for its report."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from p2pfl.aggregators.spec import RobustSpec
+from p2pfl.app.course.building.setup import Setup
+from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.app.course.config import Config
+from p2pfl.data.changes import DataRecord
+from p2pfl.data.described import reading_notes
+from p2pfl.learn.specs import ModelSpec, TrainSpec
+from p2pfl.rounds.secure_settings import MASKED, absence_notes, server_notes
+from p2pfl.topology.file import loads
+
+__all__ = [
+    "attack_notes", "compression_notes", "data_notes", "data_record", "hash_figures", "privacy_notes",
+    "scaling_figures", "topology_notes",
+]  # fmt: skip
+
+
+def topology_notes(config: Config[Any]) -> list[str]:
+    """Notes about the topology that matter before a long run, one line each."""
+    if not config.topology.file:
+        return []
+    return list(loads(config.topology.text).notes(config.course.rounds))
+
+
+def privacy_notes(config: Config[Any]) -> list[str]:
+    """Notes about what others can learn from this node's updates, one line each; none if updates are hidden."""
+    if not config.privacy.plain and ALGORITHMS[config.course.name].of_tables:
+        return config.privacy.notes
+    if not config.privacy.plain or getattr(config.course, "privacy", "plain") not in ("plain", MASKED):
+        absences = absence_notes(config.course, config.privacy.mode, is_open=config.topology.open)
+        return [*config.privacy.notes, *server_notes(config.course), *absences]
+    usual = "privacy is plain: links are encrypted, but anyone who receives an update can infer training data"
+    selection = getattr(config.course, "exposed_selection", ())
+    return [*str(getattr(config.course, "exposed", usual)).splitlines(), *selection]
+
+
+def attack_notes(config: Config[Any]) -> list[str]:
+    """Notes about attackers, and about a robust rule without an effect, one line each."""
+    robust = getattr(config.course, "robust", RobustSpec())
+    open_to_all = "course.robust.rule is mean, which keeps no malicious update out"
+    idle = [open_to_all] if robust.plain and robust != RobustSpec() else []
+    return [str(config.attack), *idle] if config.attack.name else idle
+
+
+def compression_notes(config: Config[Any]) -> list[str]:
+    """A note if an algorithm for compressed messages has no compression."""
+    idle = getattr(config.course, "uncompressed", "")
+    return [idle] if idle and config.compress.up.plain else []
+
+
+def data_notes(setup: Setup) -> list[str]:
+    """Notes about how the examples were read and divided, one line each."""
+    config = setup.config
+    if not setup.algorithm.of_tables:
+        from p2pfl.app.course.building.model_notes import example_notes  # noqa: PLC0415 - loads torch
+
+        return example_notes(setup, data_record(setup))
+    unused = config.train != TrainSpec() or config.model != ModelSpec() or config.data.standardise is True
+    notes = [*dict.fromkeys(note for table in setup.tables.values() for note in table.notes)]
+    idle = [f"[train], [model] and data.standardise have no effect on {config.course.name}"] * unused
+    return [*reading_notes((), notes, standardised=True), *data_record(setup).lines(), *idle]
+
+
+def data_record(setup: Setup) -> DataRecord:
+    """The changes to the tables that this process has read: those of a host, or of all sites in a simulation."""
+    if setup.algorithm.of_tables:
+        return DataRecord.total(table.record for table in setup.tables.values())
+    if setup.parts:  # the parties have the same rows, so those of the first count
+        first, *others = (shard.dataset.record for shard in setup.shards.values())
+        more = (each for other in others for each in other.changes if each.kind != "rows_dropped")
+        return first.plus(each for each in dict.fromkeys(more) if each not in first.changes)
+    has_files = setup.config.partition.scheme == "own" or setup.variants is not None
+    datasets = [shard.dataset for shard in setup.shards.values()] if has_files else []
+    return DataRecord.total(each.record for each in datasets or [setup.dataset])
+
+
+def hash_figures(setup: Setup) -> dict[str, object]:
+    """For the report of a gossip run: a sentence on why the hashes of its nodes differ, if they are meant to."""
+    config, settings = setup.config, setup.config.course
+    common = setup.algorithm.rotates or setup.algorithm.streams(settings, config.compress)
+    why = getattr(settings, "why_models_differ", lambda common: "")(common=common) if setup.topology.n > 1 else ""
+    return {"hashes_differ": why} if why else {}
+
+
+def scaling_figures(setup: Setup) -> dict[str, object]:
+    """The scale of standardised features, for the report of a run. New data for the model need the same scale."""
+    scaling = None if setup.algorithm.of_tables else setup.dataset.scaling
+    return {} if scaling is None else {"standardised": scaling.by_name(setup.dataset.features)}

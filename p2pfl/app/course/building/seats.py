@@ -1,0 +1,137 @@
+"""What a course implies for its seats: the topology, who has examples, and what is shared about them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.app.course.config import Config, TopologySpec, seat_tables
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.expected_schema import kind_of
+from p2pfl.data.schema import DataSchema
+from p2pfl.data.sources import SOURCES
+from p2pfl.data.specs import DataSpec, names_function
+from p2pfl.errors import ConfigError, require
+from p2pfl.privacy.protocols.exact import MIN_MASKED
+from p2pfl.rounds.algorithm import Algorithm
+from p2pfl.rounds.open_seats import OpenSeats
+from p2pfl.topology.families import build
+from p2pfl.topology.file import loads
+from p2pfl.topology.graph import OPEN, Topology
+from p2pfl.topology.schedule import Schedule
+
+__all__ = [
+    "AlreadyRead", "build_topology", "has_source", "hides_figures", "may_pool", "pools", "settled", "source_of_seat",
+    "told_kind", "training_seats", "why_without_data",
+]  # fmt: skip
+
+
+def build_topology(spec: TopologySpec, course: Algorithm) -> Schedule:
+    """The graph of a course. Raises ConfigError if the algorithm cannot run on it."""
+    topology: Schedule
+    if spec.open and course.traits is not None and not course.traits.server:
+        return Topology(((),) * spec.n, family=OPEN)
+    if spec.file:
+        topology = loads(spec.text).schedule
+        sentence = f"topology.n is {spec.n}, and the file {spec.file!r} has {topology.n} seats; leave n out"
+        require(spec.n in (TopologySpec().n, topology.n), sentence)
+    else:
+        topology = build(spec.family or course.family, spec.n, **spec.parameters)
+    problem = course.needs(topology.union)
+    if problem:
+        raise ConfigError(f"topology: {course.name} cannot run on {topology!r}: {problem}")
+    sentence = f"topology.n is {topology.n}, which leaves {course.name} without a node that has examples; raise it"
+    require(len(course.learners(topology.union)) > 0, sentence)
+    return topology
+
+
+@dataclass(frozen=True, slots=True)
+class AlreadyRead:
+    """The data of a host as they were read for an outline. They stand in for its file."""
+
+    dataset: Dataset
+
+
+def training_seats(config: Config[Any], topology: Topology) -> Sequence[int]:
+    """The seats that have examples. Those of an open course include every seat beyond `topology.n`."""
+    seats = ALGORITHMS[config.course.name].holders(topology, config.course)
+    return OpenSeats(range(seats[0], topology.n)) if config.topology.open else seats
+
+
+def source_of_seat(spec: DataSpec, seat: int) -> str:
+    """The data source of one seat, with `{seat}` replaced by its number."""
+    return spec.source.replace("{seat}", str(seat))
+
+
+def why_without_data(config: Config[Any], holders: Sequence[int], seat: int, *, chosen: bool) -> str:
+    """Return why a host starts without data, or an empty text if it has data.
+
+    Either its user has `chosen` so, or its file does not exist. `holders`: the seats that have examples. Raises
+    ConfigError if the course needs examples in this seat.
+    """
+    absent = config.partition.scheme == "own" and not has_source(config.data, seat)
+    if not chosen and (not absent or seat in holders):  # reading the missing file raises a clear error later
+        return ""
+    why = "--without-data is given" if chosen else f"{source_of_seat(config.data, seat)} does not exist on this host"
+    trains = f"{why}, but seat {seat} of the course trains; give this node examples with --data.source"
+    require(seat not in holders and ALGORITHMS[config.course.name].party_model is None, trains)
+    evaluate = getattr(config.course, "evaluate", "none")
+    tests = f"{why}, but course.evaluate is {evaluate!r}, which tests the model on this node; set it to 'clients'"
+    require(evaluate in ("clients", "none"), f"{tests}, or give this node examples with --data.source")
+    return why
+
+
+def told_kind(config: Config[Any], dataset: Dataset) -> DataSchema:
+    """The description of the data that other hosts receive.
+
+    It leaves out the mean of ratings where the course hides such statistics. Where one data set is partitioned, every
+    host with data can scale them by itself, so hosts of `data.prepare = "alone"` get no figures.
+    """
+    kind = replace(kind_of(dataset), level=0.0) if hides_figures(config) else kind_of(dataset)
+    told = config.partition.scheme == "own" or config.data.prepare == "together"
+    return kind if told else replace(kind, scaling=None)
+
+
+def settled(config: Config[Any], dataset: Dataset, *, blank: bool) -> Config[Any]:
+    """The course as the hub passes it on, without what its data do not need, so that older nodes can join.
+
+    `data.standardise` stays "auto" only if other hosts have to scale. A host without data (`blank`) cannot decide this
+    where one data set is partitioned.
+    """
+    if seat_tables(config).varied:  # the tables of [nodes] inherit the settings
+        return config
+    data, unknown = config.data, blank and config.partition.scheme != "own"
+    if data.standardise == "auto" and not (dataset.scaling or dataset.label_scale or unknown):
+        data = replace(data, standardise=False)
+    return replace(config, data=data if dataset.pooled_rows or dataset.label_scale else replace(data, prepare="alone"))
+
+
+def has_source(spec: DataSpec, seat: int) -> bool:
+    """Whether the data source of a seat exists on this host."""
+    source = source_of_seat(spec, seat)
+    return source in SOURCES or names_function(source) or Path(source).expanduser().exists()
+
+
+def hides_figures(config: Config[Any]) -> bool:
+    """Whether a host must keep the means of its own features secret, because the course's privacy hides them."""
+    shared = getattr(config.course, "privacy", "plain") != "plain"
+    return not config.privacy.plain or (shared and config.partition.scheme == "own")
+
+
+def may_pool(config: Config[Any], sites: int) -> bool:
+    """Whether so many sites prepare their data together, if the data need it. A hidden sum needs enough of them."""
+    data, own = config.data, config.partition.scheme == "own" and not ALGORITHMS[config.course.name].of_tables
+    possible = config.privacy.plain and (sites >= MIN_MASKED or not hides_figures(config))
+    own = own and not seat_tables(config).with_data
+    return own and possible and data.prepare == "together" and data.source not in SOURCES and not data.ranges
+
+
+def pools(config: Config[Any], sites: int, dataset: Dataset) -> bool:
+    """Whether so many sites prepare such data together: tables, and numbers that may need a scale."""
+    if not may_pool(config, sites) or not dataset.x.is_floating_point() or dataset.edges is not None:
+        return False
+    needs = config.data.standardise == "auto" and (dataset.x.dim() == 2 or dataset.y.is_floating_point())
+    return bool(dataset.columns) or config.data.standardise is True or needs

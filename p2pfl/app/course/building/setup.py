@@ -1,0 +1,360 @@
+"""A prepared course, which creates the roles of every seat."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.app.course.building.graph_data import whole_batches
+from p2pfl.app.course.building.public_data import PublicExamples
+from p2pfl.app.course.building.seat_data import dealt, of_files
+from p2pfl.app.course.building.seats import training_seats
+from p2pfl.app.course.building.variants import SeatVariants, Variant
+from p2pfl.app.course.config import Config, with_host_trains
+from p2pfl.attacks.adversary import Adversary
+from p2pfl.compute.inline import Inline
+from p2pfl.compute.job import Compute
+from p2pfl.data.arrays.from_arrays import undivided
+from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.errors import ConfigError, P2pflError, require
+from p2pfl.journal.journal import Journal
+from p2pfl.learn.arrays import ArrayLayout, Laid
+from p2pfl.learn.bare_model import BareModel
+from p2pfl.learn.columns.site_table import SiteTable
+from p2pfl.learn.compression.entropy import ByteCount
+from p2pfl.learn.import_path import failure_of
+from p2pfl.learn.model import Model
+from p2pfl.learn.training.backends import Tier, former_tier, tier_of
+from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
+from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.renamed import formerly
+from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
+from p2pfl.rounds.endless import ENDLESS
+from p2pfl.rounds.learner import Learner, SeatExamples
+from p2pfl.topology.graph import OPEN
+from p2pfl.topology.schedule import Schedule
+
+if TYPE_CHECKING:
+    from p2pfl.app.course.privacy_budgets import Budgets
+    from p2pfl.privacy.report import PrivacyReport
+
+__all__ = ["Setup", "TableSetup", "with_budgets"]
+
+_ALL_AWAKE = 1000  # clients up to which a simulation holds all of them at once, as hosts would
+
+
+@formerly(is_bare="has_external_model")
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """A prepared course. `shards` has the training examples by seat, without seats that have none."""
+
+    config: Config[Any]
+    course: Algorithm  # the released name of `algorithm`
+    topology: Schedule
+    dataset: Dataset
+    model: Model
+    shards: Mapping[int, Shard]
+    tests: Mapping[int, Shard] = field(default_factory=dict)
+    """The test examples by seat, if the test part is divided among the clients."""
+    parts: Mapping[int, Model] = field(default_factory=dict)
+    """The parts of the model by seat, in a course whose parties have different columns."""
+    tally: ByteCount = field(default_factory=ByteCount, compare=False)
+    """Counts the bytes that compression has saved."""
+    budgets: Budgets | None = None  # where what is learned of the seats is bounded
+    tables: Mapping[int, SiteTable] = field(default_factory=dict, kw_only=True)
+    """The tables by seat, if the algorithm is `of_tables`. The data set and the model are then empty."""
+    newer: dict[int, SeatExamples] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
+    """The examples that seats have got while the course runs; see `renew`."""
+    variants: SeatVariants | None = field(default=None, kw_only=True, compare=False, repr=False)
+    """The data and models of all seats, if [nodes] gives some their own. `dataset` and `model` are then the general
+    ones in a simulation, and those of its seat on a host."""
+    public: PublicExamples | None = field(default=None, kw_only=True, compare=False, repr=False)
+    """The examples of `data.public`."""
+    host_nodes: Mapping[str, NodeSpec] = field(default_factory=dict, kw_only=True)
+    """The training settings that this host has chosen, in place of [nodes]; see `with_host_train`."""
+    trains: TrainSpecs = field(init=False, compare=False)
+    """The training settings by seat."""
+    adversary: Adversary | None = field(init=False, compare=False)
+    """The attackers, if there are any."""
+
+    def __post_init__(self) -> None:
+        config, adversary = self.config, None
+        if config.attack.name:
+            seats = self.algorithm.holders(self.topology.union, config.course)
+            adversary = Adversary(config.attack, config.seed, seats, self._honest)
+        nodes = self.host_nodes or config.nodes
+        object.__setattr__(self, "trains", TrainSpecs.of(config.train, nodes, config.metrics.groups))
+        object.__setattr__(self, "adversary", adversary)
+
+    @property
+    def algorithm(self) -> Algorithm:
+        """The algorithm that the course names."""
+        return self.course
+
+    def at(self, seat: int | None) -> Setup:
+        """The course with the settings, the data and the model of one seat. None: with the general ones."""
+        if self.variants is None:
+            return self
+        own = self.variants.general if seat is None else self.variants[seat]
+        return replace(self, config=own.config, dataset=own.dataset, model=own.model)
+
+    def with_host_train(self, seat: int, own: HostTrain) -> Setup:
+        """The course in which a seat trains with its host's own settings. `config` stays as all hosts have it.
+
+        Raises ConfigError if they do not suit the course or its model.
+        """
+        if not own:
+            return self
+        require(seat in self.shards, f"{as_options(own)} is given, but seat {seat} does not train; leave it out")
+        setup = replace(self, host_nodes=with_host_trains(self.config, {seat: own}).nodes)
+        if not self.has_external_model:
+            tier_of(self.model, setup.trains[seat])
+        return setup
+
+    @property
+    def has_external_model(self) -> bool:
+        """Whether model and data are stand-ins, because only the sites' own code has them."""
+        return isinstance(self.model, BareModel)
+
+    @property
+    def has_overlay(self) -> bool:
+        """Whether it is an open course among peers. `topology` then has no links."""
+        return self.topology.family == OPEN
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the course goes on until its nodes are stopped."""
+        return bool(self.config.course.rounds == ENDLESS)
+
+    @property
+    def servers(self) -> list[int]:
+        """The seats that aggregate for others. They have no examples, unless `course.server_trains` is set."""
+        return sorted(set(range(self.topology.n)).difference(self.algorithm.learners(self.topology.union)))
+
+    @property
+    def sleepers(self) -> Collection[int]:
+        """Seats whose nodes a simulation creates only while they are needed."""
+        if self.config.compress.up.stateful or not self.config.privacy.plain or self.config.topology.open:
+            return ()
+        asleep = self.algorithm.sleepers(self.topology.union, self.config.course)
+        return asleep if len(asleep) > _ALL_AWAKE else ()
+
+    @property
+    def tier(self) -> Tier:
+        """The training backend of the model, and the reason why it is not a faster one."""
+        if self.parts or self.algorithm.of_tables:
+            return Tier("own", f"{self.algorithm.name} takes its own steps")
+        if self.config.privacy.per_example:
+            return Tier("plain", "privacy.unit is example")
+        return tier_of(self.model, self.config.train)
+
+    @property
+    def former_tier(self) -> Tier:
+        """The same for a run that an earlier release began."""
+        tier = self.tier
+        return (tier.name == "cohort" and former_tier(self.model, self.config.train)) or tier
+
+    @property
+    def layout(self) -> ArrayLayout:
+        """The layout of a simulation's final model in its vector. If the model has parts, they follow each other."""
+        if not self.parts:
+            return ArrayLayout(self.model.layout.schema)
+        entries = ((seat, entry) for seat, part in self.parts.items() for entry in part.layout.schema)
+        return ArrayLayout(tuple((f"{seat}.{name}", shape, stride) for seat, (name, shape, stride) in entries))
+
+    def own_layout(self, numel: int) -> ArrayLayout:
+        """The layout of a host's final model of this size. A party without labels may have a tree for each class."""
+        times = numel // self.model.layout.numel if self.parts else 1
+        if times == 1:
+            return ArrayLayout(self.model.layout.schema)
+        schema = self.model.layout.schema
+        return ArrayLayout(tuple((name, (shape[0] * times, *shape[1:]), stride) for name, shape, stride in schema))
+
+    @property
+    def plain_layout(self) -> Laid:
+        """The layout of the model, if clients only train the model that seat 0 sends; else empty.
+
+        Such a client needs no torch: see p2pfl/rounds/server/numpy_client.py. An attacker does.
+        """
+        if self.adversary is not None or self.variants is not None or self.public is not None:
+            return ()
+        from p2pfl.rounds.server.client import Trainer  # noqa: PLC0415 - loads the node, which `prepare` does not need
+
+        seat = next(iter(self.algorithm.learners(self.topology.union)))
+        match self.roles(seat, Inline()):
+            case (Trainer(only_trains=True, server=0),):
+                return self.model.layout.schema
+        return ()
+
+    def data_of(self, seat: int) -> Shard | SiteTable | None:
+        """The examples or the table of a seat; None if it has neither, or if they are on another host."""
+        return self.tables.get(seat, self.shards.get(seat))
+
+    def report(self) -> PrivacyReport | None:
+        """The privacy budget that the seats have spent, if there is a bound."""
+        return None if self.budgets is None else self.budgets.report()
+
+    @property
+    def noise_warnings(self) -> tuple[str, ...]:
+        """Sentences about noise that will not do what the user expects."""
+        return () if self.budgets is None else self.budgets.warnings
+
+    def learner(self, seat: int, compute: Compute) -> Learner:
+        """The learner of one seat. It may be an attacker."""
+        honest = self._honest(seat, compute)
+        return honest if self.adversary is None else self.adversary.enlist(honest)
+
+    def _honest(self, seat: int, compute: Compute) -> Learner:
+        shard, validation = self.shards.get(seat), None
+        config = self.config
+        holdout, by_class = config.partition.holdout, config.partition.consistent
+        if shard is not None and holdout > 0 and not self.has_external_model:
+            shard, validation = shard.split(holdout, config.seed, by_class=by_class)
+        own: Variant | Setup = self if self.variants is None else self.variants[seat]
+        test, own_test = own.dataset.test, self.tests.get(seat)
+        if own_test is None and shard is not None and config.metrics.pooled and config.partition.scheme == "own":
+            own_test = shard.dataset.test
+        model, newer = self.parts.get(seat, own.model), self.newer if self.is_endless else None
+        examples = SeatExamples(shard, validation, test, own_test)
+        metrics = own.config.metrics
+        variety = own.variety if isinstance(own, Variant) else None
+        public = None if self.public is None else self.public.shard
+        return Learner(
+            seat, config.seed, model, whole_batches(self.trains[seat], shard), compute, *examples, metrics,
+            newer=newer, variety=variety, public=public,
+        )  # fmt: skip
+
+    def renew(self, seat: int, data: Any = None) -> None:
+        """Read the examples of a seat again, in an endless course. Its roles use them from their next round on.
+
+        `data`: examples in memory; see `prepare`. Raises UserError if they do not fit, and then the former ones stay.
+        """
+        require(self.is_endless, "only an endless course takes new data; set course.endless = true")
+        self.adopt(self.reread(self.config, seat, data), seat)
+
+    def reread(self, config: Config[Any], seat: int, data: Any = None) -> Setup:
+        """This course with a seat's present data, prepared like its first ones. `config` says how to read them."""
+        seats, like = training_seats(config, self.topology.union), ExpectedSchema.of(self.dataset, "the course")
+        own = config.partition.scheme == "own"
+        found = of_files(config, seats, seat, like, data) if own else dealt(config, seats, like, data)
+        return replace(self, dataset=found.dataset, shards=found.shards, tests=found.tests, newer={})
+
+    def adopt(self, newer: Setup, seat: int) -> None:
+        """Give the roles of a seat the examples that `reread` has found."""
+        learner = newer.learner(seat, Inline())
+        self.newer[seat] = SeatExamples(learner.shard, learner.validation, learner.test, learner.own_test)
+
+    def roles(
+        self,
+        seat: int,
+        compute: Compute,
+        stop: int | None = None,
+        journal: Journal | None = None,
+        floors: SiteMinimums | None = None,
+    ) -> tuple[object, ...]:
+        """The roles of one seat. `stop`: pause before this round, from 0; `floors`: this host's minimum demands.
+
+        With a journal, the roles save their rounds there, and resume after the last committed one.
+        """
+        context = self.context(seat, compute, stop, journal, floors)
+        roles = self.algorithm.play(context)
+        if self.has_overlay:
+            from p2pfl.rounds.gossip.open_roles import with_overlay  # noqa: PLC0415 - loads the overlay
+
+            roles = with_overlay(roles, context)
+        if getattr(context.settings, "has_finale", False):
+            from p2pfl.rounds.finish.final_model import finishing  # noqa: PLC0415 - loads the engines of gossip
+
+            roles = finishing(roles, context)
+        if journal is not None and (last := journal.last()) is not None:
+            (role,) = (role for role in roles if isinstance(role, Resumes))
+            role.resume(last.state)
+        if self.config.attack.lies and seat in self.config.attack.seats:
+            from p2pfl.attacks.lies import corrupt  # noqa: PLC0415 - loads the engines of gossip
+
+            corrupt(roles, self.config.attack.lies, self.topology.n)
+        return roles
+
+    def check(self) -> None:
+        """Raise ConfigError if the settings do not suit the model, the data or the topology. This creates no role."""
+        name = self.config.course.name
+        try:
+            varied = {} if self.variants is None else {own: seat for seat, own in self.variants.seats.items()}
+            for seat in self.tables or (0, *varied.values()):
+                self.algorithm.check(self.context(seat, Inline()))
+        except P2pflError:
+            raise
+        except Exception as error:
+            if ":" not in name:
+                raise
+            raise ConfigError(f"course.name {name!r} failed: {failure_of(error)}") from error
+        if self.budgets is not None:
+            self.budgets.accounts.clear()
+
+    def context(
+        self,
+        seat: int,
+        compute: Compute,
+        stop: int | None = None,
+        journal: Journal | None = None,
+        floors: SiteMinimums | None = None,
+    ) -> SeatContext:
+        """The arguments for the roles of a seat; see `roles`."""
+        account = None
+        if self.budgets is not None:
+            account = self.budgets.account(seat, self.data_of(seat), "" if journal is None else journal.run)
+        context = SeatContext(
+            seat,
+            self.topology,
+            self.learner(seat, compute),
+            self.config.course if self.variants is None else self.variants[seat].config.course,
+            stop,
+            journal,
+            self.config.compress,
+            self.tally,
+            floors,
+            self.config.privacy,
+            account,
+            self.tables.get(seat),
+            least=self.config.topology.least if self.config.topology.open else 0,
+            data=self.config.data,
+            is_dealt=self.config.partition.scheme != "own",
+        )
+        if not self.has_overlay:
+            return context
+        from p2pfl.rounds.gossip.open_roles import on_overlay  # noqa: PLC0415 - loads the overlay
+
+        return on_overlay(context, self.config.topology.degree, self.config.topology.least)
+
+
+@dataclass(frozen=True, slots=True)
+class TableSetup(Setup):
+    """A prepared course on tables. Its empty data set and model load torch, so they are made when asked for."""
+
+    dataset: Dataset = field(init=False, repr=False, compare=False)
+    model: Model = field(init=False, repr=False, compare=False)
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in ("dataset", "model"):
+            raise AttributeError(name)
+        from p2pfl.learn.model import Model  # noqa: PLC0415 - loads torch
+
+        model = Model.empty()
+        object.__setattr__(self, "model", model)
+        object.__setattr__(self, "dataset", undivided("no examples", model.initial.view(0, 0), model.initial, ()))
+        return getattr(self, name)
+
+
+def with_budgets(setup: Setup) -> Setup:
+    """Add the privacy budgets of a course with noise. Raises ConfigError if no noise is enough."""
+    if setup.config.privacy.plain:
+        return setup
+    from p2pfl.app.course.privacy_budgets import budgets_of, sampling_of  # noqa: PLC0415 - loads what few courses need
+
+    seats = setup.algorithm.holders(setup.topology.union, setup.config.course)
+    learners = [setup.learner(seat, Inline()) for seat in setup.shards if setup.config.privacy.per_example]
+    samplings = {each.seat: sampling_of(each.shard, each.train) for each in learners if each.shard}
+    budgets = budgets_of(setup.config, setup.topology, seats, setup.model.layout.numel, samplings, setup.dataset)
+    return replace(setup, budgets=budgets)

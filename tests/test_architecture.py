@@ -230,7 +230,9 @@ def _refuse_cycles(graph: dict[str, set[str]]) -> None:
 
 
 # They choose among the readers and stores in their subfolders, which use the data set and the specs beside them.
-FRONT_DOORS = {"app.course.build", "data.files", "data.in_memory", "data.expected_schema", "data.sources"}
+FRONT_DOORS = {
+    "app.course.build", "data.expected_schema", "data.files", "data.in_memory", "data.sources",
+}  # fmt: skip
 # Each keeps a public import path for a module that lives elsewhere.
 FORWARDS = {
     "app.build",

@@ -7,7 +7,7 @@ import os
 import secrets
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -49,18 +49,24 @@ def whole_file(path: Path, *, durable: bool = True, shared: bool = False, replac
 
 
 def lock_file(file: HasFileno, kind: Literal["exclusive", "shared", "none"], *, wait: bool = False) -> None:
-    """Lock or unlock an open file. Without `wait`, a lock of another process raises BlockingIOError.
+    """Lock or unlock an open file, by flock as all releases do. A lock of another process raises BlockingIOError.
 
-    A system without locks refuses an exclusive one by a UserError, so nothing stands against a shared one there.
+    `wait`: wait for an exclusive lock instead. A system without flock refuses an exclusive lock by a UserError, so
+    nothing stands against a shared one there.
     """
-    try:
-        import fcntl  # noqa: PLC0415 - Windows has none
-    except ImportError:
-        if kind == "exclusive":
-            require_posix("a run")
+    if kind == "shared":
+        with suppress(ImportError):
+            import fcntl  # noqa: PLC0415 - Windows has none; filelock has no shared flock
+
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         return
-    operation = {"exclusive": fcntl.LOCK_EX, "shared": fcntl.LOCK_SH, "none": fcntl.LOCK_UN}[kind]
-    fcntl.flock(file, operation if wait else operation | fcntl.LOCK_NB)
+    require_posix("a run")
+    import filelock  # noqa: PLC0415 - most commands lock nothing
+
+    if kind == "none":
+        filelock.unlock_descriptor(file.fileno())
+    elif not filelock.lock_descriptor(file.fileno(), blocking=wait, poll_interval=0.002):
+        raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
 
 def sync(path: Path) -> None:

@@ -6,7 +6,7 @@ import errno
 import fcntl
 import os
 import re
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -62,3 +62,20 @@ def test_no_other_module_flushes_or_opens_a_database_by_itself() -> None:
     texts = {path.relative_to(package).as_posix(): path.read_text("utf-8") for path in package.rglob("*.py")}
     assert [name for name, text in texts.items() if re.search(r"\b(f(data)?sync|O_D?SYNC)\b", text)] == ["atomic.py"]
     assert [name for name, text in texts.items() if "sqlite3.connect" in text] == ["journal/ledger.py"]
+
+
+@pytest.mark.parametrize("ours", ["exclusive", "shared"])
+@pytest.mark.parametrize("theirs", [fcntl.LOCK_EX, fcntl.LOCK_SH])
+def test_locks_exclude_those_of_releases_which_call_flock(ours: str, theirs: int, tmp_path: Path) -> None:
+    path = tmp_path / "log"
+    path.write_text("kept")
+    excluded = nullcontext if (ours, theirs) == ("shared", fcntl.LOCK_SH) else lambda: pytest.raises(BlockingIOError)
+    with path.open("rb") as mine, path.open("rb") as other:
+        atomic.lock_file(mine, ours)
+        with excluded():
+            fcntl.flock(other, theirs | fcntl.LOCK_NB)
+        atomic.lock_file(mine, "none")
+        fcntl.flock(other, theirs | fcntl.LOCK_NB)
+        with excluded():
+            atomic.lock_file(mine, ours)
+    assert [(each.name, each.read_text()) for each in tmp_path.iterdir()] == [("log", "kept")]

@@ -8,6 +8,7 @@ import weakref
 from collections import defaultdict
 from contextlib import suppress
 
+import psutil
 import torch
 from torch import Tensor
 
@@ -30,7 +31,7 @@ class SharedMemoryPool:
     def __init__(self) -> None:
         file = os.memfd_create("p2pfl")
         try:
-            size = 2 * os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+            size = 2 * psutil.virtual_memory().total
             os.ftruncate(file, size + _HUGE)
             self._pages = _aligned(file, size)
         finally:

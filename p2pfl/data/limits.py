@@ -7,15 +7,15 @@ size of the content first, and compare it with the file's `SizeLimit`.
 from __future__ import annotations
 
 import gzip
-import math
-import os
 import sys
 import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
+
+import psutil
 
 from p2pfl.errors import ConfigError
 
@@ -88,17 +88,15 @@ def require_features(path: Path, rows: int, features: int) -> None:
 
 def _memory_bytes() -> float:
     """The memory of this host, or what `ulimit -v` leaves to this process if that is less."""
+    memory: int = psutil.virtual_memory().total
     if sys.platform == "win32":
-        return math.inf
+        return memory
     import resource  # noqa: PLC0415 - only POSIX has it
 
-    page = os.sysconf("SC_PAGE_SIZE")
-    memory, (allowed, _) = os.sysconf("SC_PHYS_PAGES") * page, resource.getrlimit(resource.RLIMIT_AS)
+    allowed, _ = resource.getrlimit(resource.RLIMIT_AS)
     if allowed == resource.RLIM_INFINITY:
         return memory
-    with suppress(FileNotFoundError):  # only Linux has it
-        allowed -= int(Path("/proc/self/statm").read_text().split()[0]) * page
-    return min(memory, allowed)
+    return min(memory, allowed - (psutil.Process().memory_info().vms if sys.platform == "linux" else 0))
 
 
 def is_packed(path: Path) -> bool:

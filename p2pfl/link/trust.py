@@ -10,7 +10,7 @@ import logging
 import os
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -19,7 +19,6 @@ import orjson
 
 from p2pfl.atomic import whole_file
 from p2pfl.crypto.identity import Succession, is_peer_id, peer_id_of, short_id
-from p2pfl.crypto.keyfile import POSIX
 from p2pfl.errors import ConfigError, UntrustedPeer
 from p2pfl.link.address import is_loopback
 from p2pfl.link.successors import Successors
@@ -436,20 +435,14 @@ def _read_pins(path: Path) -> dict[str, str]:
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
     """Lock a folder against changes by other processes. Creates it if necessary."""
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not POSIX:  # folders cannot be locked
-        yield
-        return
-    import fcntl  # noqa: PLC0415 - only POSIX has it
+    from filelock import lock_descriptor  # noqa: PLC0415 - only nodes that pin need it
 
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with ExitStack() as opened:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-        except OSError:  # network file systems lock only files that are open for writing
-            os.close(descriptor)
-            descriptor = os.open(folder / ".lock", os.O_RDWR | os.O_CREAT, 0o600)
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            opened.callback(os.close, descriptor := os.open(folder, os.O_RDONLY))
+            lock_descriptor(descriptor, poll_interval=0.002)
+        except OSError:  # Windows opens no folders, and network file systems lock only files that are open for writing
+            opened.callback(os.close, descriptor := os.open(folder / ".lock", os.O_RDWR | os.O_CREAT, 0o600))
+            lock_descriptor(descriptor, poll_interval=0.002)
         yield
-    finally:
-        os.close(descriptor)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -95,6 +95,23 @@ class Dialler:
 
         if member.addresses or isinstance(self._node.transport, Tunnelling):
             self._want(member.id, addresses, member.id, heard=True)
+
+    async def dial_once(self, member: Member) -> None:
+        """Try once to link to a member, at each of its addresses. A failure is reported as an event."""
+        node = self._node
+        for address in self._all_addresses(member):
+            try:
+                node.peer(member.id).check_quarantine()
+                link = await node.relay.dial(address, member.id, heard=True)
+            except (LinkError, ConfigError) as error:  # a peer may have passed on a malformed address
+                node.emit(PeerUnreached(address, str(error), math.inf))
+            else:
+                node.accept(link)
+                return
+
+    def _all_addresses(self, member: Member) -> Iterator[str]:
+        yield from member.addresses
+        yield from self._node.relay.ways(member.id)  # looked up only if none of these works
 
     @property
     def has_addresses(self) -> bool:

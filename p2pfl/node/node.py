@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from contextlib import AbstractContextManager
 from functools import lru_cache
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
-from p2pfl.errors import ConfigError, LinkError, UserError, require
-from p2pfl.link.address import Address
+from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.link.base import (
     Bounded,
     ChecksAddresses,
@@ -23,24 +21,24 @@ from p2pfl.link.base import (
     Punching,
     Transport,
 )
-from p2pfl.link.tcp.endpoints import endpoints_of
 from p2pfl.link.tcp.peer_addresses import check_advertised
-from p2pfl.node.connection import Connection
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import Event, EventStream, Listening, Observer, Observers, PeerJoined, PeerLost, PeerRefused
 from p2pfl.node.flow.home import Home
 from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.introductions import Introductions
-from p2pfl.node.meeting import dial, missing_seats
 from p2pfl.node.membership import MAX_CHARACTERS, Member, Membership
 from p2pfl.node.membership_gossip import Gossip
+from p2pfl.node.own_addresses import OwnAddresses
 from p2pfl.node.peer import Peer, tell_all
 from p2pfl.node.peers import Peers
 from p2pfl.node.relay import Relay, RelayDispatch
 from p2pfl.node.replies import Asking, Caller, Replies
-from p2pfl.node.services import Guard, Services
+from p2pfl.node.role_tasks import RoleTasks
+from p2pfl.node.services import Guard
 from p2pfl.node.settings import NodeSettings
-from p2pfl.node.waiting import Change, Waits
+from p2pfl.node.shutdown import close_gracefully
+from p2pfl.node.waiting import Change, Waits, missing_seats
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request, Statement, statement
 from p2pfl.wire.tensor import Schema, schema_bytes
@@ -48,7 +46,6 @@ from p2pfl.wire.tensor import Schema, schema_bytes
 __all__ = ["Node", "Runs"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
-_MAX_LEARNED = 3  # each address that does not work costs a dialling peer some time
 
 
 @runtime_checkable
@@ -127,7 +124,7 @@ class Node:
         self._observers, self._change = Observers(), Change()
         self._tasks: set[asyncio.Task[None]] = set()  # tasks of the node itself
         self._orphans: set[asyncio.Task[None]] = set()  # handlers whose link has ended
-        self._stage, self._open = RoleTasks(), False
+        self._role_tasks, self._open = RoleTasks(), False
         self._stopping = asyncio.Event()
         self._end: asyncio.Task[None] | None = None
         self.violations = 0  # by peers, of the protocol
@@ -218,11 +215,11 @@ class Node:
         self.home.check_entered("listen")
         for address in addresses:
             self._listeners.append(await self.transport.listen(address, self.accept))
-        listening = tuple(address for door in self._listeners for address in door.addresses)
+        listening = tuple(address for listener in self._listeners for address in listener.addresses)
         if told := self._advertise or listening:
             await self.members.announce(addresses=told)
         self.given_addresses = told
-        wildcards = [bound for door in self._listeners for bound in getattr(door, "wildcards", ())]
+        wildcards = [bound for listener in self._listeners for bound in getattr(listener, "wildcards", ())]
         if wildcards and not self._advertise:
             self._own_addresses = OwnAddresses(self, told, wildcards)
             for peer in self.peers:
@@ -250,8 +247,8 @@ class Node:
             require(self._stopping.is_set(), "run a node within its context: async with node: await node.run()")
             return
         runners = [cast("Runs", role) for role in self._roles if _runs(type(role))]  # type: ignore[arg-type]  # a class
-        parts = {f"run {type(role).__name__} {index}": role.run(self) for index, role in enumerate(runners)}
-        await self._stage.play(parts or {"serve": self._stopping.wait()})
+        works = {f"run {type(role).__name__} {index}": role.run(self) for index, role in enumerate(runners)}
+        await self._role_tasks.run(works or {"serve": self._stopping.wait()})
 
     async def stop(self) -> None:
         """Let running handlers end, say goodbye to all peers, and close everything. Takes at most about 5 s.
@@ -272,9 +269,9 @@ class Node:
 
     async def _shut_down(self) -> None:
         connections = [connection for peer in self._peers for connection in peer.connections]
-        ending = [*self.dialler.cancel(), *self._stage.clear()]
+        ending = [*self.dialler.cancel(), *self._role_tasks.cancel()]
         try:
-            await part(
+            await close_gracefully(
                 [*self._listeners, self.relay, self.dispatch.streams], connections, self._orphans, ending, self.settings
             )
         finally:
@@ -387,7 +384,7 @@ class Node:
         async with asyncio.TaskGroup() as group:
             for seat in wanted:
                 if self.at(seat) is None and (member := self.members.at(seat)) is not None:
-                    group.create_task(dial(self, member))
+                    group.create_task(self.dialler.dial_once(member))
         return [peer for seat in wanted if (peer := self.at(seat)) is not None]
 
     async def dismiss(self, peers: Iterable[Peer]) -> None:
@@ -547,109 +544,3 @@ def _local_websockets() -> Transport:
     from p2pfl.link.web.websocket import WebSocketTransport  # noqa: PLC0415 - loads aiohttp, as above
 
     return WebSocketTransport(Identity.generate(), trust=Open())
-
-
-class RoleTasks:
-    """The running tasks of roles. `clear` ends them without an error."""
-
-    def __init__(self) -> None:
-        self._playing: set[asyncio.Task[Any]] = set()
-
-    async def play(self, parts: Mapping[str, Coroutine[Any, Any, object]]) -> None:
-        """Run these until all have finished, or are cleared. The first error ends the others and is raised as it is."""
-        try:
-            async with asyncio.TaskGroup() as group:
-                for name, part in parts.items():
-                    task = group.create_task(part, name=name)
-                    self._playing.add(task)
-                    task.add_done_callback(self._playing.discard)
-            return
-        except BaseExceptionGroup as errors:
-            first, *others = errors.exceptions
-        for other in others:
-            first.add_note(f"Another role failed after it: {other!r}")
-        raise first  # outside the except clause, to keep its own cause and context
-
-    def clear(self) -> Collection[asyncio.Task[Any]]:
-        """Cancel the running tasks. Gives those that end now."""
-        for task in self._playing:
-            task.cancel()
-        return self._playing
-
-
-async def part(
-    doors: Iterable[Listener],
-    connections: Sequence[Connection],
-    orphans: Collection[asyncio.Task[None]],
-    ending: Collection[asyncio.Task[Any]],
-    settings: NodeSettings,
-) -> None:
-    """Close the listeners and the connections.
-
-    Handlers, also the `orphans` of ended links, may run on for `drain_seconds`. Then they are cancelled. They, and the
-    tasks in `ending`, which are cancelled already, have `close_seconds` to end. Cancelling this call ends the links at
-    once.
-    """
-    try:
-        for door in doors:
-            await door.close()
-        for connection in connections:
-            connection.say_goodbye("the node stops")
-        if connections or orphans:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(settings.drain_seconds):
-                    while handlers := [*_handlers(connections), *orphans]:
-                        await asyncio.wait(handlers)
-            _cancel(connections, orphans)
-        elif ending:
-            await asyncio.sleep(0)  # enough for tasks that end without waiting
-        late = [*_handlers(connections), *orphans, *(task for task in ending if not task.done())]
-        if not connections and not late:
-            return
-        with suppress(TimeoutError):
-            async with asyncio.timeout(settings.close_seconds), asyncio.TaskGroup() as group:
-                for connection in connections:
-                    group.create_task(connection.link.close())
-                if late:
-                    await asyncio.wait(late)
-    finally:
-        _cancel(connections, orphans)
-        for connection in connections:
-            connection.link.abort(LinkError("the node has stopped"))
-
-
-def _cancel(connections: Iterable[Connection], orphans: Iterable[asyncio.Task[None]]) -> None:
-    for connection in connections:
-        connection.cancel_handlers()
-    for task in orphans:
-        task.cancel()
-
-
-def _handlers(connections: Iterable[Connection]) -> list[asyncio.Task[None]]:
-    return [task for connection in connections for task in connection.handlers]
-
-
-class OwnAddresses:
-    """Adds the addresses that links show to the `given` ones. `wildcards`: the ports on all interfaces."""
-
-    def __init__(self, node: Services, given: tuple[str, ...], wildcards: Sequence[Address]) -> None:
-        self._node = node
-        self._given = given
-        self._wildcards = wildcards
-
-    def learn(self, link: Link) -> None:
-        """Update the record if a new link shows another address. Those that no link shows any more are dropped."""
-        node = self._node
-        if set(self._shown(link)) <= set(node.addresses):
-            return
-        votes = Counter(address for peer in node.peers for address in self._shown(peer.connection().link))
-        learned = tuple(address for address, _ in votes.most_common(_MAX_LEARNED))
-        tls = any(bound.tls for bound in self._wildcards)  # certificates usually have the name
-        addresses = self._given + learned if tls else learned + self._given
-        if set(addresses) != set(node.addresses):
-            node.members.move(addresses)
-
-    def _shown(self, link: Link) -> list[str]:
-        ends = endpoints_of(link)
-        found = [] if ends is None else [address for bound in self._wildcards for address in ends.leading_to(bound)]
-        return [address for address in found if address not in self._given]

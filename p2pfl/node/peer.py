@@ -15,8 +15,8 @@ from p2pfl.node.events import MessageIgnored, PeerMisbehaved
 from p2pfl.node.flow.handling import patiently
 from p2pfl.node.flow.quota import LineQuota
 from p2pfl.node.flow.statistics import PeerStatistics, summed
-from p2pfl.node.quarantine import Quarantine
 from p2pfl.node.reading import Reading
+from p2pfl.node.settings import NodeSettings
 from p2pfl.wire.codec import Body, encode
 from p2pfl.wire.message import Message, Request, Statement, Stream, replies_to, statement
 from p2pfl.wire.packet import Packet
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from p2pfl.node.dispatch import Dispatch
     from p2pfl.node.node import Node
 
-__all__ = ["Peer", "require_seat", "tell_all"]
+__all__ = ["Peer", "Quarantine", "require_seat", "tell_all"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 PartT = TypeVar("PartT", bound=Message)
@@ -38,7 +38,7 @@ class Peer:
     """Another node, linked or not. It stays the same object for the lifetime of this node."""
 
     __slots__ = (
-        "_conduct", "_connections", "_gone", "_ignored", "_leaving", "_left", "_loss", "_past", "_quota",
+        "_connections", "_gone", "_ignored", "_leaving", "_left", "_loss", "_past", "_quota", "_strikes",
         "active", "id", "lost_at", "node",
     )  # fmt: skip
 
@@ -59,7 +59,7 @@ class Peer:
         self._loss = ""  # the reason why there is no active connection any more
         self._gone: asyncio.Event | None = None  # made by the first task that waits for the end of a link
         self._past: tuple[LinkStatistics, ...] = ()  # the sum of the counts of ended links, if there are any
-        self._conduct: Quarantine | None = None  # made at the first violation
+        self._strikes: Quarantine | None = None  # made at the first violation
         self._quota: LineQuota | None = None  # limits the log lines about this peer; made on first use
         self._ignored: tuple[str, ...] = ()  # tags of unusable messages that were reported
 
@@ -204,7 +204,7 @@ class Peer:
     @property
     def quarantine_seconds(self) -> float:
         """Seconds for which no link to the peer is made or accepted."""
-        return 0.0 if self._conduct is None else self._conduct.quarantine(asyncio.get_running_loop().time())
+        return 0.0 if self._strikes is None else self._strikes.quarantine(asyncio.get_running_loop().time())
 
     def check_quarantine(self) -> None:
         """Raise LinkRefused if the peer is in quarantine, or was removed."""
@@ -218,7 +218,7 @@ class Peer:
     @property
     def forgettable(self) -> bool:
         """Whether the peer can be forgotten: it has no link and no recent violations."""
-        return not self.audible and (self._conduct is None or self._conduct.spotless(asyncio.get_running_loop().time()))
+        return not self.audible and (self._strikes is None or self._strikes.spotless(asyncio.get_running_loop().time()))
 
     @property
     def connections(self) -> tuple[Connection, ...]:
@@ -329,8 +329,8 @@ class Peer:
         self._fall_back(reason)
 
     def _violations(self) -> Quarantine:
-        self._conduct = self._conduct or Quarantine(self.node.settings)
-        return self._conduct
+        self._strikes = self._strikes or Quarantine(self.node.settings)
+        return self._strikes
 
     def _expel(self, reason: str) -> None:
         for connection in self.connections:
@@ -437,3 +437,54 @@ def require_seat(peer: Peer, *seats: int) -> int:
 
 def _listed(seats: tuple[int, ...]) -> str:
     return f"seat {seats[0]}" if len(seats) == 1 else "neighbours"
+
+
+class Quarantine:
+    """Counts violations. Too many start a quarantine, and each one lasts twice as long as the one before.
+
+    A violation counts for `strike_seconds`. A peer without a quarantine for `quarantine_most_seconds` starts again with
+    the shortest one.
+    """
+
+    __slots__ = ("_settings", "_strikes", "_term", "_until")
+
+    def __init__(self, settings: NodeSettings) -> None:
+        self._settings = settings
+        self._strikes: list[float] = []  # times of the violations that still count
+        self._until = 0.0  # end of the last quarantine
+        self._term = settings.quarantine_seconds  # length of the next quarantine
+
+    def strike(self, now: float) -> bool:
+        """Count a violation. True: a quarantine starts now. Violations during a quarantine do not count."""
+        if self.quarantine(now):
+            return False
+        self._forget(now)
+        self._strikes.append(now)
+        if len(self._strikes) < self._settings.strikes:
+            return False
+        self._strikes.clear()
+        self._until = now + self._term
+        self._term = min(2 * self._term, self._settings.quarantine_most_seconds)
+        return True
+
+    def ban(self, now: float) -> None:
+        """Start the longest quarantine."""
+        self._strikes.clear()
+        self._term = self._settings.quarantine_most_seconds
+        self._until = now + self._term
+
+    def quarantine(self, now: float) -> float:
+        """Seconds until the quarantine ends; 0 if there is none."""
+        return max(0.0, self._until - now)
+
+    def spotless(self, now: float) -> bool:
+        """Whether no violation and no quarantine is remembered."""
+        if self.quarantine(now):
+            return False
+        self._forget(now)
+        return not self._strikes and self._term == self._settings.quarantine_seconds
+
+    def _forget(self, now: float) -> None:
+        self._strikes = [strike for strike in self._strikes if now - strike < self._settings.strike_seconds]
+        if now - self._until >= self._settings.quarantine_most_seconds:
+            self._term = self._settings.quarantine_seconds

@@ -2,7 +2,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from p2pfl.link import ram
@@ -18,7 +20,7 @@ def _afresh() -> Iterator[None]:
 
 def host(monkeypatch: pytest.MonkeyPatch, container: Path) -> None:
     """A host with 16 GiB."""
-    monkeypatch.setattr(ram.os, "sysconf", {"SC_PHYS_PAGES": 1 << 22, "SC_PAGE_SIZE": 4096}.__getitem__, raising=False)
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=16 << 30))
     monkeypatch.setattr(ram, "_CONTAINER", container)
 
 
@@ -34,9 +36,3 @@ def test_a_container_may_have_less_than_its_host(
 def test_a_quarter_of_it_is_for_packets_under_way(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     host(monkeypatch, tmp_path / "nothing here")
     assert LinkLimits().max_under_way_in_all == 4 << 30
-
-
-def test_a_system_that_does_not_say(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    host(monkeypatch, tmp_path / "nothing here")
-    monkeypatch.delattr(ram.os, "sysconf")
-    assert ram.ram_bytes() == 8 << 30

@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import doctest
 from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
 
 from p2pfl.link.memory import MemoryNetwork
-from p2pfl.node import meeting
 from p2pfl.node.events import Waiting
-from p2pfl.node.meeting import missing_seats
 from p2pfl.node.membership import Member
+from p2pfl.node.waiting import missing_seats
 from tests.node.kit import Log, make, until
-
-
-def test_docstrings() -> None:
-    assert doctest.testmod(meeting).failed == 0
 
 
 async def test_nodes_that_know_one_address_meet_by_seat() -> None:

@@ -7,7 +7,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.node.quarantine import Quarantine
+from p2pfl.node.peer import Quarantine
 from p2pfl.node.settings import NodeSettings
 
 SETTINGS = NodeSettings()

@@ -330,4 +330,4 @@ async def test_a_link_that_ends_for_a_violation_blames_who_was_asked() -> None:
         stranger.send("reply", 99)
         with pytest.raises(RemoteError, match="ask 99 arrived, which is not open"):
             await asking
-        assert node._peers.of("honest")._conduct is None, "it has no violation"
+        assert node._peers.of("honest")._strikes is None, "it has no violation"

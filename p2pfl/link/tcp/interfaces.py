@@ -5,15 +5,12 @@ from __future__ import annotations
 import errno
 import ipaddress
 import socket
-import sys
-from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.link.address import ip_of
 
 __all__ = ["is_own_address", "own_host"]
 
-_GET_ADDRESS = 0xC0206921 if sys.platform == "darwin" else 0x8915  # SIOCGIFADDR
 _ROUTES = Path("/proc/net/route")  # Linux only
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL, errno.ENETUNREACH, errno.EHOSTUNREACH)
 _ANY_PORT = 9
@@ -24,19 +21,12 @@ def own_host() -> str:
 
     On Linux, the interface of the default route comes first, before those of containers and virtual machines.
     """
-    try:
-        import fcntl  # noqa: PLC0415 - only POSIX has it
-    except ImportError:
-        return ""
-    names = [name for _, name in socket.if_nameindex()]
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
-        for name in dict.fromkeys((*_default_interfaces(), *names)):
-            with suppress(OSError):  # the interface has no IPv4 address
-                request = name.encode()[:15].ljust(256, b"\0")
-                found = ipaddress.IPv4Address(fcntl.ioctl(asked, _GET_ADDRESS, request)[20:24])
-                if not (found.is_loopback or found.is_link_local):
-                    return str(found)
-    return ""
+    import psutil  # noqa: PLC0415 - only invitations need it
+
+    interfaces = psutil.net_if_addrs()
+    listed = (each for name in (*_default_interfaces(), *interfaces) for each in interfaces.get(name, ()))
+    hosts = (ipaddress.IPv4Address(each.address) for each in listed if each.family == socket.AF_INET)
+    return next((str(host) for host in hosts if not (host.is_loopback or host.is_link_local)), "")
 
 
 def is_own_address(host: str) -> bool:

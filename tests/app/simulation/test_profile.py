@@ -64,7 +64,7 @@ COMPUTED = ["p2pfl.compute.job.FitJob.__call__", "p2pfl.compute.inline.Inline.ru
         (Purpose.LOOP, ["asyncio.events.TimerHandle.__lt__", *TURN]),
         (Purpose.LOOP, ["selectors.EpollSelector.select", "p2pfl.sim.loop._Jump.select", *TURN]),
         (Purpose.OTHER, ["p2pfl.rounds.server.clients.RoundRules.asked", *TURN]),
-        (Purpose.OTHER, ["my_course.Server.run", "p2pfl.node.playing.RoleTasks.play", *TURN]),
+        (Purpose.OTHER, ["my_course.Server.run", "p2pfl.node.role_tasks.RoleTasks.run", *TURN]),
         (Purpose.OTHER, ["torch.sort", "my_course.Server.run", *TURN]),
         (
             Purpose.OTHER,

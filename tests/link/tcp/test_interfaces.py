@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import socket
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
+import psutil
 import pytest
 
 from p2pfl.link.tcp import interfaces
@@ -30,17 +31,14 @@ def test_the_default_route_chooses(
 ) -> None:
     addresses = {"lo": "127.0.0.1", "usb0": "169.254.3.4", "docker0": "172.17.0.1", "eth0": "192.168.1.20"}
 
-    def ioctl(asked: object, what: int, request: bytes) -> bytes:
-        name = request.rstrip(b"\0").decode()
-        if name not in addresses:
-            raise OSError("no address")
-        return bytes(20) + socket.inet_aton(addresses[name])
+    def listed() -> dict[str, list[SimpleNamespace]]:
+        found = {name: [SimpleNamespace(family=socket.AF_INET, address=each)] for name, each in addresses.items()}
+        return {"sit0": [SimpleNamespace(family=socket.AF_INET6, address="2001:db8::5")], **found}
 
     if route is not None:
         (tmp_path / "route").write_text(f"Iface Destination Gateway\ndocker0 000011AC 0 0001 0 0 0\n{route}".strip())
     monkeypatch.setattr(interfaces, "_ROUTES", tmp_path / "route")
-    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(("lo", "sit0", "usb0", "docker0", "eth0"))))
-    monkeypatch.setattr(fcntl, "ioctl", ioctl)
+    monkeypatch.setattr(psutil, "net_if_addrs", listed)
     assert own_host() == host
     addresses.clear()
     assert own_host() == ""

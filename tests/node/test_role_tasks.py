@@ -1,4 +1,4 @@
-"""Roles side by side: to the end, to the first error, or until the stage is cleared."""
+"""Roles side by side: to the end, to the first error, or until they are cancelled."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.node.node import RoleTasks
+from p2pfl.node.role_tasks import RoleTasks
 from tests.node.kit import steps
 
 
@@ -28,36 +28,36 @@ def parts(*works: Coroutine[Any, Any, None]) -> dict[str, Coroutine[Any, Any, No
 
 async def test_it_ends_with_the_last() -> None:
     start = asyncio.get_running_loop().time()
-    await RoleTasks().play(parts(wait(1), wait(5), wait(3)))
+    await RoleTasks().run(parts(wait(1), wait(5), wait(3)))
     assert asyncio.get_running_loop().time() - start == 5
 
 
 async def test_the_first_error_is_raised_with_its_cause() -> None:
     error = KeyError("it")
     error.__cause__ = ValueError("because")
-    stage = RoleTasks()
+    tasks = RoleTasks()
     with pytest.raises(KeyError) as caught:
-        await stage.play(parts(wait(9), wait(1, error), wait(9, OSError("after"), at_the_end=True)))
+        await tasks.run(parts(wait(9), wait(1, error), wait(9, OSError("after"), at_the_end=True)))
     assert caught.value is error
     assert isinstance(error.__cause__, ValueError)
     assert error.__notes__ == ["Another role failed after it: OSError('after')"]
-    assert not stage.clear()
+    assert not tasks.cancel()
 
 
-async def test_to_clear_is_to_end_in_peace() -> None:
-    stage = RoleTasks()
-    playing = asyncio.create_task(stage.play(parts(wait(9), wait(9))))
+async def test_to_cancel_is_to_end_in_peace() -> None:
+    tasks = RoleTasks()
+    running = asyncio.create_task(tasks.run(parts(wait(9), wait(9))))
     await asyncio.sleep(1)
-    assert len(stage.clear()) == 2
+    assert len(tasks.cancel()) == 2
     await steps()
-    assert playing.done()
-    assert playing.exception() is None
+    assert running.done()
+    assert running.exception() is None
 
 
 async def test_an_error_on_the_way_out_is_not_lost() -> None:
-    stage = RoleTasks()
-    playing = asyncio.create_task(stage.play(parts(wait(9, OSError("late"), at_the_end=True))))
+    tasks = RoleTasks()
+    running = asyncio.create_task(tasks.run(parts(wait(9, OSError("late"), at_the_end=True))))
     await asyncio.sleep(1)
-    stage.clear()
+    tasks.cancel()
     with pytest.raises(OSError, match="late"):
-        await playing
+        await running

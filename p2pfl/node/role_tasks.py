@@ -1,0 +1,37 @@
+"""Runs the tasks of a node's roles side by side, until the first error."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Coroutine, Mapping
+from typing import Any
+
+__all__ = ["RoleTasks"]
+
+
+class RoleTasks:
+    """The running tasks of roles. `cancel` ends them without an error."""
+
+    def __init__(self) -> None:
+        self._running: set[asyncio.Task[Any]] = set()
+
+    async def run(self, works: Mapping[str, Coroutine[Any, Any, object]]) -> None:
+        """Run these until all have ended. The first error ends the others and is raised as it is."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                for name, work in works.items():
+                    task = group.create_task(work, name=name)
+                    self._running.add(task)
+                    task.add_done_callback(self._running.discard)
+            return
+        except BaseExceptionGroup as errors:
+            first, *others = errors.exceptions
+        for other in others:
+            first.add_note(f"Another role failed after it: {other!r}")
+        raise first  # outside the except clause, to keep its own cause and context
+
+    def cancel(self) -> Collection[asyncio.Task[Any]]:
+        """Cancel the running tasks. Gives those that end now."""
+        for task in self._running:
+            task.cancel()
+        return self._running

@@ -55,7 +55,6 @@ CONFINED = {  # library -> folders or modules that may import it
     "aiohttp": {"link.web", "node", "app"},
     "uvloop": {"node.__main__", "app"},
     "rich": {"app"},
-    "tyro": {"app"},
     "prometheus_client": {"app"},
     "matplotlib": {"topology", *LEARNING},
     "optuna": {"app"},
@@ -65,6 +64,7 @@ LAZY = {"networkx", "matplotlib", "optuna", "uvloop"}  # slow or optional: impor
 BANNED = {
     "pickle", "marshal", "shelve", "dill", "cloudpickle", "joblib", "torch.load", "numpy.load",
     "asyncio.gather", "asyncio.wait_for", "asyncio.ensure_future", "asyncio.get_event_loop",
+    "argparse", "tyro",  # there is one parser
     "eval", "exec", "__import__", "os.system",
 }  # fmt: skip
 
@@ -73,7 +73,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "dataclass_transform", "dataclasses.dataclass", "dataclasses.field", "datetime.timedelta", "dict", "field",
     "frozenset", "functools.lru_cache", "len", "logging.getLogger", "lru_cache", "max", "min", "np.dtype", "range",
     "re.compile", "struct.Struct", "threading.Lock", "threading.RLock", "time.get_clock_info", "tuple",
-    "slice", "type", "tyro.conf.arg",
+    "slice", "type", "TypedDict", "options_of",
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
     "Command", "Decision", "HelpPage", "Metric", "Preset", "Versions",  # ours
     "RowExposure", "np.arange", "np.ldexp", "np.sqrt",  # a declaration, and small constants

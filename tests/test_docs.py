@@ -24,14 +24,15 @@ from p2pfl.app.commands.simulate import SimulateOptions
 from p2pfl.app.commands.tune_options import TuneOptions
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
-from p2pfl.app.course.options import parse, parse_options
+from p2pfl.app.course.options import parse_options
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.rules import SiteFacts, breaches
-from tests.reference.commands import OF_FLOWER, parsers
+from p2pfl.app.terminal.parser import parse
+from tests.reference.commands import declared, parsers
 from tests.reference.fields import BLOCK
 from tests.reference.pages import described, written
 
@@ -64,7 +65,7 @@ PARSERS: dict[str, Callable[[list[str]], object]] = {
     "host": lambda arguments: host_command(["--course", EXAMPLE, "--listen", ":1", *options(arguments)]),
     "join": lambda arguments: host_command(["--peers", ":1", *options(arguments)]),
     "client": lambda arguments: parse(ClientOptions, arguments, "p2pfl client"),
-    "flower": lambda arguments: parse(OF_FLOWER[f"flower {arguments[0]}"], options(arguments), "p2pfl flower"),
+    "flower": lambda arguments: parse(declared(f"flower {arguments[0]}")[1], options(arguments), "p2pfl flower"),
 }
 
 

@@ -1,4 +1,4 @@
-"""The tables [data] and [partition]: read by msgspec, offered as options by tyro, and checked when created."""
+"""The tables [data] and [partition]: read by msgspec, offered as options, and checked when created."""
 
 import math
 import subprocess
@@ -6,8 +6,8 @@ import sys
 
 import msgspec
 import pytest
-import tyro
 
+from p2pfl.app.terminal.parser import parse
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError
 
@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError
 @pytest.mark.parametrize("spec", [DataSpec(), PartitionSpec()])
 def test_defaults_survive_the_way_to_a_file_and_to_flags(spec: object) -> None:
     assert msgspec.convert(msgspec.to_builtins(spec), type(spec)) == spec
-    assert tyro.cli(type(spec), args=[]) == spec
+    assert parse(type(spec), [], "p2pfl") == spec
 
 
 def test_tables_of_a_file() -> None:

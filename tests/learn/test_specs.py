@@ -1,4 +1,4 @@
-"""The tables of a course file: read by msgspec, offered as options by tyro, and checked when created."""
+"""The tables of a course file: read by msgspec, offered as options, and checked when created."""
 
 import dataclasses
 import math
@@ -7,8 +7,8 @@ import sys
 
 import msgspec
 import pytest
-import tyro
 
+from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 
@@ -27,12 +27,12 @@ def test_tables_of_a_file() -> None:
 
 @pytest.mark.parametrize("kind", [ModelSpec, TrainSpec])
 def test_every_field_is_a_flag(kind: type) -> None:
-    assert tyro.cli(kind, args=[]) == kind()
+    assert parse(kind, [], "p2pfl") == kind()
 
 
 def test_flags() -> None:
-    assert tyro.cli(TrainSpec, args=["--lr", "0.5", "--drop-last"]) == TrainSpec(lr=0.5, drop_last=True)
-    assert tyro.cli(ModelSpec, args=["--hidden", "3", "4"]) == ModelSpec(hidden=(3, 4))
+    assert parse(TrainSpec, ["--lr", "0.5", "--drop-last"], "p2pfl") == TrainSpec(lr=0.5, drop_last=True)
+    assert parse(ModelSpec, ["--hidden", "3", "4"], "p2pfl") == ModelSpec(hidden=(3, 4))
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
-"""Writes the tables of all pages."""
+"""Writes the tables of all pages, and the stub of the keywords."""
 
 from tests.reference.fields import ROOT
+from tests.reference.keywords import STUB, stub
 from tests.reference.pages import written
 
 if __name__ == "__main__":
@@ -9,3 +10,4 @@ if __name__ == "__main__":
         if (new := written(text)) != text:
             page.write_text(new, encoding="utf-8")
             print(f"updated {page.relative_to(ROOT)}")
+    STUB.write_text(stub(), encoding="utf-8")

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import ast
-import inspect
 import re
-import textwrap
 import typing
 from collections.abc import Iterable, Iterator
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from pathlib import Path
 from typing import Any
 
-from msgspec import Struct
-
 from p2pfl.app.course.config import Config
+from p2pfl.app.terminal.options import docstrings
 from p2pfl.topology.file import toml_value
 
 ROOT = Path(__file__).parents[2]
@@ -41,25 +37,9 @@ class Option:
         return f"| `{self.name}` | {self.kind} | {self.default} | {self.meaning} |"
 
 
-def documents(settings: type) -> dict[str, str]:
-    """The docstring of each field, by its name. A subclass inherits those that it does not replace."""
-    found: dict[str, str] = {}
-    for owner in reversed(settings.__mro__[:-1]):
-        if not (is_dataclass(owner) or Struct in owner.__mro__[1:]):
-            continue
-        [body] = ast.parse(textwrap.dedent(inspect.getsource(owner))).body
-        assert isinstance(body, ast.ClassDef)
-        for statement, following in zip(body.body, body.body[1:], strict=False):
-            if not (isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name)):
-                continue
-            if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
-                found[statement.target.id] = " ".join(str(following.value.value).split())
-    return found
-
-
 def options(settings: type, prefix: str = "") -> Iterator[Option]:
     """All fields of a settings class, and those of the tables in it."""
-    kinds, texts = typing.get_type_hints(settings), documents(settings)
+    kinds, texts = typing.get_type_hints(settings), docstrings(settings)
     for each in fields(settings):
         if each.name in ("name", "text") and settings in (Config, type(Config)):
             continue

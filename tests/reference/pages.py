@@ -24,6 +24,7 @@ from p2pfl.app.site.exposure import DECLARED, OTHER_PARTS, RowExposure
 from p2pfl.app.site.readers import as_sentence
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.status import NodeStatus
+from p2pfl.app.terminal.options import docstrings
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -31,7 +32,7 @@ from p2pfl.sim.profiles import PROFILES
 from tests.reference.api import api
 from tests.reference.commands import commands
 from tests.reference.compatibility import compatibility_table
-from tests.reference.fields import BLOCK, ROOT, cell, documents, kind_of, options, titled
+from tests.reference.fields import BLOCK, ROOT, cell, kind_of, options, titled
 from tests.reference.own_code import own_code_table
 
 
@@ -130,7 +131,7 @@ def status() -> str:
         return " or ".join(map(kind, parts))
 
     for each in objects:  # grows while it is read
-        texts = documents(each)
+        texts = docstrings(each)
         rows = [
             f"| `{name}` | {kind(hint)} | {cell(texts.get(name, ''))} |"
             for name, hint in typing.get_type_hints(each).items()
@@ -142,7 +143,7 @@ def status() -> str:
 
 def policy_rules() -> str:
     """The rules of a site's policy."""
-    return "\n".join(["| rule | meaning |", "|---|---|", *(f"| `{k}` | {v} |" for k, v in documents(Policy).items())])
+    return "\n".join(["| rule | meaning |", "|---|---|", *(f"| `{k}` | {v} |" for k, v in docstrings(Policy).items())])
 
 
 def single_rows() -> str:

@@ -5,9 +5,6 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Generic, TypeVar
-
-import tyro
 
 from p2pfl.app.audit.eavesdropping import Eavesdropper
 from p2pfl.app.audit.findings import Audit
@@ -17,8 +14,8 @@ from p2pfl.app.audit.protection import audited_protection
 from p2pfl.app.audit.rows import RowAudit, TableAudit
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.config import Config, check_end
-from p2pfl.app.course.options import parse_options
+from p2pfl.app.course.config import check_end
+from p2pfl.app.course.options import CourseOptions, parse_options
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.terminal.console import Display, writing
 from p2pfl.app.terminal.exit_codes import Exit
@@ -29,13 +26,12 @@ from p2pfl.learn.arithmetic import make_reproducible
 
 __all__ = ["AuditOptions", "audit_command"]
 
-SettingsT = TypeVar("SettingsT")
 _ROUNDS = 30
 _HELP = HelpPage("seat to rounds seconds property train.batch-size privacy.mode privacy.epsilon json")
 
 
 @dataclass(frozen=True, slots=True)
-class AuditOptions(Generic[SettingsT]):
+class AuditOptions(CourseOptions):
     """Simulate a course, and attack what its server, or a neighbour, receives of one seat.
 
     The attacks try to recover examples, to tell which examples were trained on, to infer a property of the site, and to
@@ -43,7 +39,6 @@ class AuditOptions(Generic[SettingsT]):
     guessing. An attack that fails does not show that the course is safe.
     """
 
-    config: Annotated[Config[SettingsT], tyro.conf.arg(name="")]
     seat: int = 1
     """The seat whose examples are attacked."""
     to: Path = Path("audit.html")
@@ -55,10 +50,6 @@ class AuditOptions(Generic[SettingsT]):
     """The most time for the simulation, and for each attack."""
     property: str = ""
     """The feature of a table whose high values the attacker looks for; by default the first. Images have brightness."""
-    json: bool = False
-    """Print one JSON object for each attack, and nothing else."""
-    code: tuple[str, ...] = ()
-    """Code that a course file from elsewhere may run, such as my_model:Net."""
 
     def __post_init__(self) -> None:
         require(self.rounds is None or self.rounds > 0, f"--rounds is {self.rounds}; it must be at least 1")
@@ -69,7 +60,7 @@ class AuditOptions(Generic[SettingsT]):
 
 def audit_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
-    options: AuditOptions[Any] = parse_options(AuditOptions, arguments, "p2pfl audit", _HELP)
+    options: AuditOptions = parse_options(AuditOptions, arguments, "p2pfl audit", _HELP)
     make_reproducible()
     check_end(options.config)
     setup = prepare(options.config)

@@ -8,16 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Annotated
-
-import tyro
 
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse
 from p2pfl.app.client.flower.client_app import FlowerApp
-from p2pfl.app.course.options import last_value, parse
 from p2pfl.app.host.service.process import HostProgram, Preview, SiteOptions, run_program
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.terminal.help import HelpPage
+from p2pfl.app.terminal.options import Flat
+from p2pfl.app.terminal.parser import last_value, parse
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
 
@@ -53,8 +51,8 @@ class ClientOptions:
     score: str = ""
     """Your evaluation function, for courses whose clients evaluate. It takes the arrays of a model, and returns loss,
     accuracy and number of examples."""
-    flower: Annotated[FlowerOptions, tyro.conf.arg(name="")] = field(default_factory=FlowerOptions)
-    node: Annotated[SiteOptions, tyro.conf.arg(name="")] = field(default_factory=SiteOptions)
+    flower: Flat[FlowerOptions] = field(default_factory=FlowerOptions)
+    node: Flat[SiteOptions] = field(default_factory=SiteOptions)
 
     def check(self) -> None:
         """Raise ConfigError if options are missing or exclude each other."""

@@ -2,42 +2,43 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
-from pathlib import Path
+from dataclasses import dataclass
 
 import orjson
 
-from p2pfl.app.commands.predict import SEAT_HELP
-from p2pfl.app.course.options import add_code
+from p2pfl.app.commands.predict import ModelOptions
 from p2pfl.app.inference.predictor import Scoring, open_model
+from p2pfl.app.terminal.options import Repeated
+from p2pfl.app.terminal.parser import parse
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.text import json_line, one_line
 
 __all__ = ["evaluate_command"]
 
 
-def evaluate_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class EvaluateOptions(ModelOptions):
     """Measure the final model of a run on labelled data: the loss, the accuracy, and the metrics of the run."""
-    parser = argparse.ArgumentParser("p2pfl evaluate", description=evaluate_command.__doc__)
-    parser.add_argument("run", type=Path, metavar="RUN", help="the folder of a run, such as runs/NAME")
-    parser.add_argument(
-        "--data", metavar="DATA", help="labelled data, in a format of data.source; by default the test part of the run"
-    )
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument("--seat", type=int, metavar="N", help=SEAT_HELP)
-    parser.add_argument("--metrics", nargs="+", metavar="NAME", help="measure these instead of the run's metrics.own")
-    parser.add_argument(
-        "--untrained",
-        action="store_true",
-        help="measure the model as it is built, without the run's training or model.start",
-    )
-    parser.add_argument("--into", metavar="MODEL", help="after offsite tuning: measure this whole model with the ends")
-    add_code(parser)
-    options = parser.parse_args(arguments)
+
+    data: str | None = None
+    """Labelled data, in a format of data.source; by default the test part of the run."""
+    json: bool = False
+    """Print one JSON object."""
+    metrics: Repeated[str] = ()
+    """Measure these instead of the run's metrics.own."""
+    untrained: bool = False
+    """Measure the model as it is built, without the run's training or model.start."""
+    into: str | None = None
+    """After offsite tuning: measure this whole model with the ends."""
+
+
+def evaluate_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(EvaluateOptions, arguments, "p2pfl evaluate")
     make_reproducible()
     model = open_model(options.run, options.code, options.seat)
-    count, found = model.evaluate(Scoring(options.data, options.metrics, options.untrained, options.into))
+    count, found = model.evaluate(Scoring(options.data, options.metrics or None, options.untrained, options.into))
     if options.json:
         row = {"run": str(options.run), "data": options.data, "num_examples": count, "metrics": found}
         sys.stdout.write(json_line(orjson.dumps(row)))

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Literal
 
-from p2pfl.app.commands.predict import SEAT_HELP
-from p2pfl.app.course.options import add_code
+from p2pfl.app.commands.predict import ModelOptions
 from p2pfl.app.course.run_files import EXPORT
 from p2pfl.app.inference.offsite import put_into, save_pretrained
 from p2pfl.app.inference.predictions import tell_notes
 from p2pfl.app.inference.predictor import open_model
 from p2pfl.app.inference.trained_model import open_run
 from p2pfl.app.terminal.console import writing
+from p2pfl.app.terminal.parser import parse
 from p2pfl.atomic import whole_file
 from p2pfl.errors import MissingPackage, pip_install, require
 from p2pfl.learn.arithmetic import make_reproducible
@@ -25,18 +26,23 @@ __all__ = ["export_command"]
 _ONNX = ("onnx>=1.17", "onnxscript>=0.6", "onnxruntime>=1.20")
 
 
-def export_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class ExportOptions(ModelOptions):
     """Write the final model of a run with the preparation of its inputs, as ONNX, which takes raw columns and needs no
     p2pfl. A network also becomes a torch.export program, trees a model for XGBoost, and a regression its coefficients.
     Each model is first tried on made-up rows against p2pfl predict."""
-    parser = argparse.ArgumentParser("p2pfl export", description=export_command.__doc__, allow_abbrev=False)
-    parser.add_argument("run", type=Path, metavar="RUN", help="the folder of a run, such as runs/NAME")
-    parser.add_argument("--to", type=Path, metavar="FOLDER", help=f"write the files here, not in RUN/{EXPORT}")
-    parser.add_argument("--format", choices=("torch", "onnx"), help="write only this format")
-    parser.add_argument("--seat", type=int, metavar="N", help=SEAT_HELP)
-    parser.add_argument("--into", metavar="MODEL", help="after offsite tuning: write this whole model with the ends")
-    add_code(parser)
-    options = parser.parse_args(arguments)
+
+    to: Path | None = None
+    """Write the files into this folder, not into RUN/export."""
+    format: Literal["torch", "onnx"] | None = None
+    """Write only this format."""
+    into: str = ""
+    """After offsite tuning: write this whole model with the ends."""
+
+
+def export_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(ExportOptions, arguments, "p2pfl export")
     folder = options.to or options.run / EXPORT
     if options.into:
         require(options.format is None, "--format is set, but --into writes a pretrained folder; leave it out")

@@ -6,15 +6,11 @@ import asyncio
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated
-
-import tyro
 
 from p2pfl.app.client.flower.course import AppCourse
 from p2pfl.app.client.flower.hosts import AppHub, AppSite, Quorum
 from p2pfl.app.client.flower.project import FlowerProject, read_settings
 from p2pfl.app.client.flower.simulation import simulate_app
-from p2pfl.app.course.options import last_value, parse, wants_help
 from p2pfl.app.host.service.invitation import is_invitation
 from p2pfl.app.host.service.network_access import hub_key, hub_options, invited, leading_words
 from p2pfl.app.host.service.process import HostProgram, Preview, ProcessOptions, SiteOptions, run_program
@@ -23,6 +19,8 @@ from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
+from p2pfl.app.terminal.options import Flat
+from p2pfl.app.terminal.parser import last_value, parse, wants_help
 from p2pfl.errors import require
 
 __all__ = ["FlowerHostOptions", "FlowerJoinOptions", "FlowerSimulateOptions", "flower_command"]
@@ -69,7 +67,7 @@ class FlowerHostOptions:
     run_config: tuple[str, ...] = ()
     """Settings for the app, such as num-server-rounds=5. They replace those in its pyproject.toml. The sites take over
     numbers; texts and switches need their consent."""
-    node: Annotated[ProcessOptions, tyro.conf.arg(name="")] = field(default_factory=ProcessOptions)
+    node: Flat[ProcessOptions] = field(default_factory=ProcessOptions)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +79,7 @@ class FlowerJoinOptions:
     node_config: tuple[str, ...] = ()
     """Settings of this node for the app, such as data-path=rows.csv. By default, partition-id and num-partitions follow
     from the seat."""
-    node: Annotated[SiteOptions, tyro.conf.arg(name="")] = field(default_factory=SiteOptions)
+    node: Flat[SiteOptions] = field(default_factory=SiteOptions)
 
 
 def flower_command(arguments: list[str]) -> int:

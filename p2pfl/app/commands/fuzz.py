@@ -5,7 +5,6 @@ Each seed is one run on virtual time with a tiny model; see Trial. A failure can
 
 from __future__ import annotations
 
-import argparse
 import gc
 import logging
 import math
@@ -14,7 +13,7 @@ import signal
 import time
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import repeat
 from pathlib import Path
@@ -22,12 +21,13 @@ from typing import Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, is_course_file, load_config
-from p2pfl.app.course.options import add_code
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.message_flow.modules import load_module
 from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.options import CodeOptions, Positional
+from p2pfl.app.terminal.parser import parse
 from p2pfl.compute.daemons import spawning
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arithmetic import make_reproducible
@@ -98,9 +98,39 @@ def try_seed(trial: Trial, kinds: Sequence[str], seed: int) -> Failure | None:
     return Failure(seed, tuple(found), few, len(faults), shown)
 
 
-def fuzz_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class FuzzOptions(CodeOptions):
     """Run a course many times, each time with other random faults, and check that its invariants hold."""
-    options = _options(arguments)
+
+    course: Positional[str]
+    """A course file, the name of an algorithm, or a module with an Algorithm."""
+    seeds: int = 200
+    """The number of seeds to run, starting with 0."""
+    seed: int | None = None
+    """Run only this seed; the environment variable P2PFL_SEED does the same."""
+    faults: str = ""
+    """Kinds of faults, separated by commas: crash, vanish, cut, partition, oneway, delay, flip, repeat, disk, rot,
+    clock, swizzle, and in an open course join, leave, remove. By default all."""
+    topologies: str = ""
+    """Families and their seats, such as star:5,ring:6; by default the topology of the course."""
+    invariants: str = ""
+    """The invariants to check, such as I8,I11; by default all that apply."""
+    seconds: float = 0.0
+    """Start no more runs after this time; 0: no limit."""
+    jobs: int = 1
+    """The number of parallel processes."""
+
+    def __post_init__(self) -> None:
+        require(self.seeds >= 1, f"--seeds is {self.seeds}; it must be at least 1")
+        require(self.jobs >= 1, f"--jobs is {self.jobs}; it must be at least 1")
+
+
+def fuzz_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(FuzzOptions, arguments, "p2pfl fuzz")
+    if options.seed is None and (seed := os.environ.get(_SEED)):
+        require(seed.isdecimal(), f"{_SEED} is {seed!r}; set it to a whole number, or unset it")
+        options = replace(options, seed=int(seed))
     trials, kinds = _subject(options)
     course, invariants, topologies = trials[0].course, trials[0].invariants, [trial.topology for trial in trials]
     seeds = range(options.seeds) if options.seed is None else range(options.seed, options.seed + 1)
@@ -116,7 +146,7 @@ def fuzz_command(arguments: list[str]) -> int:
     return Exit.FAILED if failed else Exit.DONE
 
 
-def _subject(options: Any) -> Subject:
+def _subject(options: FuzzOptions) -> Subject:
     """Prepare this process, and make the trials that the options ask for. Raises ConfigError."""
     make_reproducible()
     logging.getLogger("p2pfl").addHandler(
@@ -148,27 +178,6 @@ def _subject(options: Any) -> Subject:
         for topology in topologies
     ]
     return trials, asked or trials[0].bears
-
-
-def _options(arguments: list[str]) -> Any:
-    kinds = f"{', '.join(FAULTS)}, and in an open course {', '.join(TURNOVER)}"
-    parser = argparse.ArgumentParser("p2pfl fuzz", description=fuzz_command.__doc__)
-    parser.add_argument("course", help="a course file, the name of an algorithm, or a module with an Algorithm")
-    parser.add_argument("--seeds", type=int, default=200, help="number of seeds to run, starting with 0 (default: 200)")
-    parser.add_argument("--seed", type=int, help=f"run only this seed; the environment variable {_SEED} does the same")
-    parser.add_argument("--faults", default="", help=f"kinds of faults, separated by commas: {kinds}; default: all")
-    parser.add_argument("--topologies", default="", help="such as star:5,ring:6; default: that of the course")
-    parser.add_argument("--invariants", default="", help="invariants to check, such as I8,I11; default: all that apply")
-    add_code(parser)
-    parser.add_argument("--seconds", type=float, default=0.0, help="start no more runs after this time")
-    parser.add_argument("--jobs", type=int, default=1, help="number of parallel processes (default: 1)")
-    options = parser.parse_args(arguments)
-    if options.seed is None and (seed := os.environ.get(_SEED)):
-        require(seed.isdecimal(), f"{_SEED} is {seed!r}; set it to a whole number, or unset it")
-        options.seed = int(seed)
-    require(options.seeds >= 1, f"--seeds is {options.seeds}; it must be at least 1")
-    require(options.jobs >= 1, f"--jobs is {options.jobs}; it must be at least 1")
-    return options
 
 
 def _course(name: str, code: Sequence[str] = ()) -> tuple[Algorithm, Config[Any], AnySchedule]:
@@ -214,7 +223,9 @@ Subject = tuple[Sequence[Trial], Sequence[str]]  # the trials, and the kinds of 
 _SUBJECT: ContextVar[Subject] = ContextVar("subject")  # what a worker process runs
 
 
-def _attempts(trials: Sequence[Trial], kinds: Sequence[str], seeds: Sequence[int], options: Any) -> Iterator[Attempt]:
+def _attempts(
+    trials: Sequence[Trial], kinds: Sequence[str], seeds: Sequence[int], options: FuzzOptions
+) -> Iterator[Attempt]:
     """Run each trial with each seed, in order."""
     if options.jobs == 1:
         yield from ((trial, try_seed(trial, kinds, seed)) for trial in trials for seed in seeds)
@@ -230,7 +241,7 @@ def _attempts(trials: Sequence[Trial], kinds: Sequence[str], seeds: Sequence[int
             yield from zip(repeat(trial), failures)
 
 
-def _begin(options: Any) -> None:
+def _begin(options: FuzzOptions) -> None:
     """Prepare a worker process. It loads the course itself, because a user's algorithm may not be picklable."""
     _SUBJECT.set(_subject(options))
     gc.freeze()
@@ -251,7 +262,7 @@ def _in_time(attempts: Iterator[Attempt], seconds: float) -> Iterator[Attempt]:
         yield attempt
 
 
-def _show(display: Display, failure: Failure, trial: Trial, options: Any) -> None:
+def _show(display: Display, failure: Failure, trial: Trial, options: FuzzOptions) -> None:
     display.line(f"\n{_SEED}={failure.seed} fails on {trial.topology!r}")
     for line in failure.lines():
         display.line(f"  {line}")

@@ -25,7 +25,7 @@ __all__ = ["open_search"]
 @contextmanager
 def open_search(options: NodeOptions, config: Config[Any]) -> Iterator[HubSearch | None]:
     """Check, print and open the search of --over. Gives None for --dry-run. Raises UserError."""
-    tune: TuneOptions[Any] = TuneOptions(config, **asdict(options.tuning))
+    tune = TuneOptions(config, **asdict(options.tuning))
     variants = Variants(tune.over, lambda more: config)
     first = announced(variants.space, 0, config, options.rows)  # before any value is used
     check_course(config, options, variants.space)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import math
 import os
 import shlex
@@ -12,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -20,11 +19,13 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.catalogue import ALGORITHMS, entry_of, has_label
 from p2pfl.app.course.config import Config, from_mapping, to_mapping
-from p2pfl.app.course.options import parse
 from p2pfl.app.site.exposure import method_exposure
 from p2pfl.app.site.policy_file import POLICY, TEMPLATE
 from p2pfl.app.site.rules import drowning
 from p2pfl.app.site.terms import Terms
+from p2pfl.app.terminal.help import HelpPage
+from p2pfl.app.terminal.options import Positional, Repeated, with_values
+from p2pfl.app.terminal.parser import given_options
 from p2pfl.app.tuning.tree_sizes import TREE_SIZES, smallest_trees
 from p2pfl.data.specs import DataSpec, is_table, names_function
 from p2pfl.data.tables.decision import Decision
@@ -37,12 +38,12 @@ from p2pfl.topology.file import toml_value
 __all__ = ["init_command"]
 
 _TABLES = ("course", "topology", "data", "partition", "model", "train", "privacy", "metrics")
+_HELP = HelpPage("data.source data.label data.time algorithm nodes open endless peers epsilon policy")
 _OPTIONAL = ("course.", "train.", "metrics.")  # tables whose proposals an algorithm may refuse
 _SITES = 3
 _PATIENCE_SECONDS = 5
 _FEW_ROWS, _DECAY = 2000, 24  # of all sites; the decay is for one row
 _MEASURED = 3 * MIN_ROWS  # rows or persons that a site should hold out
-_ALIASES = ("--data.source", "--data.label", "--data.time")  # of the command's own options
 # Guesses that the user should see at once
 _TOLD = (
     "course.privacy", "data.label", "data.task", "data.text", "data.tokenizer", "data.person", "data.timeline",
@@ -113,19 +114,45 @@ _Settings = dict[str, Decision]
 
 
 @dataclass(frozen=True, slots=True)
-class _DataOptions:
-    data: DataSpec = field(default_factory=DataSpec)
+class InitOptions:
+    """Write a course file that fits your data, with the reason for each setting, and print the next commands.
+
+    Every setting of [data] is an option too, such as --data.drop.
+    """
+
+    folder: Positional[Path] = Path()
+    """Where to write course.toml."""
+    data: Annotated[Repeated[str], "--data.source"] = ()
+    """Your table, folder of images, or function (by default digits); for a simulation, a file for each site."""
+    label: Annotated[str, "--data.label"] = ""
+    """The column to predict; by default one with a usual name, or the last."""
+    time: Annotated[str, "--data.time"] = ""
+    """For cox and kaplan-meier: the column of times."""
+    algorithm: str = "fedavg"
+    """A name from docs/algorithms.md, or ./mine.py:NAME; boost is recommended for tables."""
+    nodes: int | None = None
+    """How many nodes, with the server; by default 3, or one for each file."""
+    open: bool = False
+    """Let nodes join and leave at any time."""
+    endless: bool = False
+    """Train until the nodes are stopped."""
+    peers: bool = False
+    """For a method on tables: work without a server."""
+    epsilon: float | None = None
+    """Protect each row or person by differential privacy with this epsilon, such as 3; smaller is safer."""
+    policy: bool = False
+    """Write policy.toml, the rules of a site, and no course."""
+    spec: Annotated[DataSpec, "--data"] = field(default_factory=DataSpec)
 
 
 def init_command(arguments: list[str]) -> int:
-    """Write a course file that fits your data, with the reason for each setting, and print the next commands."""
+    """Run the command. Returns the exit code; raises UserError."""
     options, given = _options(arguments)
     if options.policy:
-        of_course = given or options.data or options.nodes or options.open or options.endless or options.epsilon
-        alone = not (of_course or options.peers) and options.algorithm == "fedavg"
+        alone = not given and options == InitOptions(options.folder, policy=True)
         require(alone, "--policy writes no course; give the other options to a second p2pfl init")
         return _write_policy(options.folder)
-    file: Path = options.folder / "course.toml"
+    file = options.folder / "course.toml"
     require(not file.exists(), f"{file} exists already; edit it, or name another folder")
     here = options.folder.resolve() == Path.cwd() or not options.algorithm.startswith(("./", "../"))
     require(here, f"--algorithm is {options.algorithm}, a file beside the course; run p2pfl init in its folder")
@@ -158,47 +185,22 @@ def init_command(arguments: list[str]) -> int:
     return 0
 
 
-def _options(arguments: list[str]) -> tuple[argparse.Namespace, dict[str, Any]]:
+def _options(arguments: list[str]) -> tuple[InitOptions, dict[str, Any]]:
     """The options of the command, and the settings of [data] that the user has given."""
-    epilog = "Every setting of [data] is an option too, such as --data.drop; see p2pfl simulate --help data."
-    parser = argparse.ArgumentParser("p2pfl init", description=init_command.__doc__, epilog=epilog)
-    parser.add_argument("folder", type=Path, nargs="?", help="where to write course.toml; by default here")
-    words = "your table, folder of images, or function; by default digits. For a simulation, a file for each site"
-    parser.add_argument("--data", "--data.source", nargs="+", action="extend", default=[], metavar="FILE", help=words)
-    words = "the column to predict; by default one with a usual name, or the last"
-    parser.add_argument("--label", "--data.label", default="", help=words)
-    words = "by default fedavg; boost is recommended for tables; see docs/algorithms.md, or name ./mine.py:NAME"
-    parser.add_argument("--algorithm", default="fedavg", help=words)
-    parser.add_argument("--time", "--data.time", default="", help="for cox and kaplan-meier: the column of times")
-    parser.add_argument("--nodes", type=int, help="how many nodes, with the server; by default 3, or one for each file")
-    parser.add_argument("--open", action="store_true", help="let nodes join and leave at any time")
-    parser.add_argument("--endless", action="store_true", help="train until the nodes are stopped")
-    parser.add_argument("--peers", action="store_true", help="for a method on tables: work without a server")
-    words = "protect each row or person by differential privacy with this epsilon, such as 3; smaller is safer"
-    parser.add_argument("--epsilon", type=float, help=words)
-    parser.add_argument("--policy", action="store_true", help="write policy.toml, the rules of a site, and no course")
-    own: list[str] = []
-    rest: list[str] = []
-    of_data = False
-    for each in arguments:
-        if each.startswith("--") or each == "-h":
-            of_data = each.startswith("--data.") and each.partition("=")[0] not in _ALIASES
-        (rest if of_data else own).append(each)
-    options = parser.parse_args(own)
-    if options.folder is None:  # it may follow the files
-        last = Path(options.data[-1] if len(options.data) > 1 else "")
-        options.folder = Path(options.data.pop()) if last.name and not (last.is_file() or is_table(last)) else Path()
-    flags = {each.partition("=")[0] for each in rest}
-    rest += ["--data.tokenizer", _ENCODER] * ("--data.text" in flags and "--data.tokenizer" not in flags)
-    spec = msgspec.to_builtins(parse(_DataOptions, rest, "p2pfl init").data)
-    named = {each.partition("=")[0].removeprefix("--data.").removeprefix("no-").replace("-", "_") for each in rest}
-    given = {name: value for name, value in spec.items() if name in named}
+    typed = given_options(InitOptions, arguments, "p2pfl init", page=_HELP)
+    if ("spec", "text") in typed:
+        typed.setdefault(("spec", "tokenizer"), _ENCODER)
+    options: InitOptions = with_values(InitOptions, typed)
+    last = Path(options.data[-1] if len(options.data) > 1 and ("folder",) not in typed else "")
+    if last.name and not (last.is_file() or is_table(last)):  # the folder may follow the files
+        options = replace(options, folder=last, data=options.data[:-1])
+    given = {name: value for name, value in msgspec.to_builtins(options.spec).items() if ("spec", name) in typed}
     return options, given | {name: value for name in ("label", "time") if (value := getattr(options, name))}
 
 
-def _settings(options: argparse.Namespace, given: Mapping[str, Any]) -> _Settings:
+def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
     """Combine the user's settings with those that suit the data and the algorithm."""
-    files: list[str] = options.data
+    files = list(options.data)
     for name in files:
         there = Path(name).exists() or names_function(name)
         require(there, f"--data is {name}, which does not exist; give the path of your table or folder")
@@ -237,7 +239,7 @@ def _settings(options: argparse.Namespace, given: Mapping[str, Any]) -> _Setting
     return settings
 
 
-def _with_noise(settings: _Settings, options: argparse.Namespace, given: Mapping[str, Any]) -> _Settings:
+def _with_noise(settings: _Settings, options: InitOptions, given: Mapping[str, Any]) -> _Settings:
     """The settings of a course with DP-SGD, or with noise in the sums of a method on tables."""
     epsilon, name, is_of_table = options.epsilon, options.algorithm, "train.steps" in settings
     kept = {field: each for field, each in settings.items() if not (field in _POOLING and each.reason)}
@@ -345,7 +347,7 @@ def _opened(settings: _Settings) -> _Settings:
     return kept | {switch.field: switch, least.field: least}
 
 
-def _of_table(path: Path, given: Mapping[str, Any], options: argparse.Namespace) -> Sequence[Decision]:
+def _of_table(path: Path, given: Mapping[str, Any], options: InitOptions) -> Sequence[Decision]:
     """The settings for a table of features. Those of the user stay, but may get further columns and texts."""
     spec = msgspec.convert({**given, "source": str(path)}, DataSpec)
     if not (path.is_file() and is_table(path)) or (spec.task == "language" and not spec.text):

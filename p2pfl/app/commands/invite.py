@@ -1,13 +1,12 @@
-"""The command `p2pfl invite`: prints an invitation to this folder's node, or lists invitations and removals."""
+"""The commands `p2pfl invite` and `p2pfl remove`, which admit sites to a course and put them out again."""
 
 from __future__ import annotations
 
-import argparse
 import re
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import date, datetime
 from pathlib import Path
 
@@ -23,34 +22,62 @@ from p2pfl.app.host.service.network_access import (
     up_to_date,
 )
 from p2pfl.app.host.service.signatory import Signatory, choose_card
+from p2pfl.app.terminal.options import Positional, Repeated
+from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
 from p2pfl.link.address import parse_address
 from p2pfl.link.tcp.interfaces import own_host
+from p2pfl.node.access.statements import Removal
 
-__all__ = ["IDENTITY_HELP", "LIST_HELP", "invite_command", "list_sites"]
+__all__ = ["invite_command", "list_sites", "remove_command"]
 
-IDENTITY_HELP = "the key file of the node, if this folder has several"
-LIST_HELP = "list the personal invitations, the other sites and the removals that this folder's node knows"
 _UNIT_SECONDS = {"m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 _LAST_YEAR = 9000
 
 
-def invite_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class ManagerOptions:
+    """The options of both commands."""
+
+    list: bool = False
+    """List the personal invitations, the other sites and the removals that this folder's node knows."""
+    identity: Path | None = None
+    """The key file of the node, if this folder has several."""
+
+
+@dataclass(frozen=True, slots=True)
+class InviteOptions(ManagerOptions):
     """Print an invitation to the node of this folder. Send it in a safe way.
 
     With --name it admits one site, which `p2pfl remove` can put out for good. Without, it admits all who have it.
     """
-    parser = argparse.ArgumentParser("p2pfl invite", description=invite_command.__doc__)
-    parser.add_argument("--name", help="the name of the one site that may use it, such as clinic-a")
-    words = "the last moment for its first use: 30m, 12h, 7d, 2w, a date such as 2030-01-31, or 2030-01-31T12:00"
-    parser.add_argument("--expires", metavar="WHEN", help=words)
-    words = "the address at which others reach this host; by default its IP address"
-    parser.add_argument("--address", metavar="HOST[:PORT]", default="", help=words)
-    words = "addresses of other nodes of the course, which admit the site if this node is gone"
-    parser.add_argument("--also", metavar="HOST:PORT", nargs="+", action="extend", default=[], help=words)
-    parser.add_argument("--list", action="store_true", help=LIST_HELP)
-    parser.add_argument("--identity", metavar="FILE", type=Path, help=IDENTITY_HELP)
-    given = parser.parse_args(arguments)
+
+    name: str | None = None
+    """The name of the one site that may use it, such as clinic-a."""
+    expires: str | None = None
+    """The last moment for its first use: 30m, 12h, 7d, 2w, a date such as 2030-01-31, or 2030-01-31T12:00."""
+    address: str = ""
+    """The HOST or HOST:PORT at which others reach this host; by default its IP address."""
+    also: Repeated[str] = ()
+    """Addresses of other nodes of the course, which admit the site if this node is gone."""
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveOptions(ManagerOptions):
+    """Remove a site: no node sends it anything any more. Run this in the folder of the hub, or of another manager.
+
+    The removal is signed, reaches nodes that are away when they return, and also holds in later runs.
+    """
+
+    site: Positional[str] = ""
+    """The name of the site or of its unused invitation, or at least six characters of its id."""
+    undo: bool = False
+    """Take back a removal by this node; the author also takes back those of former managers."""
+
+
+def invite_command(arguments: list[str]) -> int:
+    """Run `p2pfl invite`. Returns the exit code; raises UserError."""
+    given = parse(InviteOptions, arguments, "p2pfl invite")
     if given.list:
         return list_sites(given.identity)
     if given.name is None:
@@ -58,7 +85,7 @@ def invite_command(arguments: list[str]) -> int:
         require(not alone, f"{alone} needs a personal invitation; add --name and the name of the site")
         invitation, note = _shared(given.address, given.identity)
     else:
-        invitation, note = _personal(given)
+        invitation, note = _personal(given.name, given)
     sys.stdout.write(f"{invitation.text}\n")
     sys.stdout.flush()
     sys.stderr.write(f"{note}\n")
@@ -83,7 +110,7 @@ def _shared(address: str, identity: Path | None) -> tuple[Invitation, str]:
     return up_to_date(invitation), f"whoever has this line can join the hub at {invitation.address}{start}"
 
 
-def _personal(given: argparse.Namespace) -> tuple[Invitation, str]:
+def _personal(name: str, given: InviteOptions) -> tuple[Invitation, str]:
     expires = 0 if given.expires is None else _moment(given.expires)
     manager = Signatory(choose_card(given.identity, founds=True))
     card = manager.card
@@ -91,10 +118,10 @@ def _personal(given: argparse.Namespace) -> tuple[Invitation, str]:
     lonely = dials_only and card.id in card.managers and not given.also  # others get the next error
     require(not lonely, "this node does not listen; start it with --listen, or name other nodes with --also")
     address = "" if dials_only else _own_address(given.address, card.addresses)
-    invitation = manager.invite(given.name, expires, address, given.also)
+    invitation = manager.invite(name, expires, address, given.also)
     until = f", if it joins by {_shown(expires)}" if expires else ""
     start = "" if card.digest else "; `p2pfl host` starts the hub"
-    return invitation, f"this line admits one site as {given.name} at {', '.join(invitation.addresses)}{until}{start}"
+    return invitation, f"this line admits one site as {name} at {', '.join(invitation.addresses)}{until}{start}"
 
 
 def _own_address(given: str, listening: tuple[str, ...]) -> str:
@@ -128,6 +155,45 @@ def _moment(text: str) -> int:
 
 def _shown(moment: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(min(moment, 1 << 37)))
+
+
+def remove_command(arguments: list[str]) -> int:
+    """Run `p2pfl remove`. Returns the exit code; raises UserError."""
+    given = parse(RemoveOptions, arguments, "p2pfl remove")
+    if given.list:
+        return list_sites(given.identity)
+    require(bool(given.site), "the site is missing; give its name or id, which `p2pfl remove --list` shows")
+    manager = Signatory(choose_card(given.identity))
+    before = set(manager.entries.barred)
+    signed = manager.undo(given.site) if given.undo else manager.remove(given.site)
+    if not signed:
+        sys.stdout.write(f"this node has removed {given.site} already\n")
+        return 0
+    lines = _effects(manager, signed[0], before)
+    links = manager.links_told()
+    if links is None:
+        lines.append("this folder's node is not running; the other nodes learn of it once you start it")
+    elif not links:
+        lines.append("the running node has no link now; it tells the other nodes as soon as it has one")
+    else:
+        lines.append(f"the running node tells its peers ({links} linked now), and they tell all others")
+    sys.stdout.write("".join(f"{line}\n" for line in lines))
+    return 0
+
+
+def _effects(manager: Signatory, removal: Removal, before: set[str]) -> list[str]:
+    """Lines that say what a statement changes. `before`: the ids that were barred without it."""
+    barred, peer = manager.entries.barred, removal.peer
+    site = f"{removal.name} ({peer[:10] or 'an unused invitation'})" if removal.name else peer[:10]
+    if removal.undone:
+        return [f"took back the removal of {site}", *([f"it is still out: {barred[peer]}"] if peer in barred else [])]
+    lines = [f"removed {site}"]
+    if others := sorted(each[:10] for each in barred.keys() - before - {peer}):
+        lines.append(f"the sites that it has invited are out too, until they get new invitations: {', '.join(others)}")
+    if not removal.key:
+        mend = "a new network key with personal invitations, or an allow list, prevents that"
+        lines.append(f"WARNING: it had no personal invitation, so it may return under a new identity; {mend}")
+    return lines
 
 
 def list_sites(identity: Path | None) -> int:

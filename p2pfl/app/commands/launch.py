@@ -7,13 +7,15 @@ import os
 import signal
 import socket
 import sys
-from argparse import REMAINDER, ArgumentParser
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT, Process
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.app.client.launched import Launched
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.options import Positional, Remainder
+from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import CourseError, require
 
 __all__ = ["launch_command"]
@@ -22,15 +24,25 @@ _GRACE_SECONDS = 10.0  # for a script to say goodbye
 _CHUNK = 1 << 16
 
 
+@dataclass(frozen=True, slots=True)
+class LaunchOptions:
+    """Try a script with p2pfl.join as several local processes. The options of this command come before SCRIPT."""
+
+    nodes: Positional[int]
+    """The number of processes; each finds its rank in P2PFL_RANK."""
+    script: Positional[Path]
+    """The Python file."""
+    arguments: Remainder = ()
+    """For the script; {rank} becomes 0, 1 and so on."""
+    course: str = ""
+    """The course file, instead of the script's; without any: fedavg."""
+    fresh: bool = False
+    """Begin a new run, even if one is unfinished."""
+
+
 def launch_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError, and CourseError if a script fails."""
-    parser = ArgumentParser("p2pfl launch", description="Try a script with p2pfl.join as several local processes.")
-    parser.add_argument("--course", default="", help="the course file, instead of the script's; without any: fedavg")
-    parser.add_argument("--fresh", action="store_true", help="begin a new run, even if one is unfinished")
-    parser.add_argument("nodes", type=int, help="the number of processes; each finds its rank in P2PFL_RANK")
-    parser.add_argument("script", type=Path, help="the Python file")
-    parser.add_argument("arguments", nargs=REMAINDER, help="for the script; {rank} becomes 0, 1 and so on")
-    options = parser.parse_args(arguments)
+    options = parse(LaunchOptions, arguments, "p2pfl launch")
     require(options.nodes >= 2, f"the number of processes is {options.nodes}; a course needs at least 2")
     require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
     with socket.create_server(("127.0.0.1", 0)) as free:

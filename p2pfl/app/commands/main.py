@@ -31,98 +31,115 @@ class Command(NamedTuple):  # `dataclasses` would take a fifth of the time of `p
     """Whether its module loads torch."""
 
 
-COMMANDS = {
-    "init": Command("commands.init:init_command", torch=True, forms={
-        "[FOLDER] [--data FILE]": "write a course file that fits your data",
-        "--policy": "write policy.toml: the rules for what may leave this site",
-    }),
-    "sample": Command("commands.sample:sample_command", forms={
-        "FILE.csv": "write a table of made-up patients, to try things with",
-    }),
-    "simulate": Command("commands.simulate:simulate_command", torch=True, forms={
-        "COURSE.toml [OPTIONS]": "run a course in one process, on virtual time",
-    }),
-    "host": Command("commands.host:hub_command", forms={
-        "[COURSE.toml]": "start the hub of a course, and show the others how to join",
-    }),
-    "join": Command("commands.host:join_command", forms={
-        "INVITATION --data FILE": "take part in a course, with your own data",
-    }),
-    "invite": Command("commands.invite:invite_command", forms={
-        "[--name SITE] [--expires 7d]": "print an invitation: for anyone, or for one site",
-        "--list": "list the invitations and removals",
-    }),
-    "remove": Command("commands.remove:remove_command", {"SITE": "put a site out of the course, at all nodes"}),
-    "node": Command("commands.node:run_host", torch=True, forms={
-        "[OPTIONS]": "run a node on this host (as python -m p2pfl.node)",
-    }),
-    "client": Command("commands.client:client_command", forms={
-        "--peers ADDRESS --fit F": "join a course with your own numpy function, without torch",
-    }),
-    "launch": Command("commands.launch:launch_command", forms={
-        "N SCRIPT.py [ARGUMENTS]": "try a script with p2pfl.join as N processes on this host",
-    }),
-    "flower": Command("commands.flower:flower_command", forms={
-        "simulate APP": "run a whole Flower app in one process, without Ray",
-        "host APP": "run its ServerApp, and show the others how to join",
-        "join INVITATION APP": "run its ClientApp at this site",
-    }),
-    "status": Command("commands.status:status_command", forms={
-        "[ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
-    }),
-    "tune": Command("commands.tune:tune_command", torch=True, forms={
-        "COURSE.toml --over ...": "search for the best settings of a course",
-    }),
-    "audit": Command("audit.command:audit_command", torch=True, forms={
-        "COURSE.toml": "attack a simulated course, and show what its updates reveal",
-    }),
-    "predict": Command("commands.predict:predict_command", torch=True, forms={
-        "RUN DATA": "apply the model of a run to new data, as a CSV file",
-    }),
-    "evaluate": Command("commands.evaluate:evaluate_command", torch=True, forms={
-        "RUN [--data DATA]": "measure the model of a run on labelled data",
-    }),
-    "export": Command("commands.export:export_command", torch=True, forms={
-        "RUN": "write the model of a run as ONNX and as a torch program",
-    }),
-    "emulator": Command("inference.offsite:emulator_command", torch=True, forms={
-        "MODEL --to FOLDER": "write a part of a language model, whose ends sites can train",
-    }),
-    "view": Command("commands.view:view_command", forms={
-        "[RUN ...]": "show a stored run in the browser, or compare several",
-    }),
-    "report": Command("commands.report:report_command", {"RUN ...": "compare runs: a table, or a page with charts"}),
-    "runs": Command("commands.runs:runs_command", {"[remove ...]": "list the runs of this folder, or remove old ones"}),
-    "check": Command("commands.preview:check_command", torch=True, forms={
-        "COURSE.toml | MODULE": "check the settings of a course, and draw its message flow",
-    }),
-    "doctor": Command("host.doctor.doctor:doctor_command", forms={
-        "--peers ADDRESS ...": "test the links to other nodes, and explain problems",
-    }),
-    "fuzz": Command("commands.fuzz:fuzz_command", torch=True, forms={
-        "COURSE.toml | MODULE": "run a course with random faults, and check its guarantees",
-    }),
-    "topology": Command("commands.topology:topology_command", forms={
-        "show FILE [--to PICTURE]": "table, spectral gap and drawing of a topology",
-        "list": "all built-in topologies and topology families",
-    }),
-    "data": Command("commands.preview:data_command", torch=True, forms={
-        "show COURSE.toml [--to PICTURE]": "how the data are partitioned among the clients",
-    }),
-    "key": Command("commands.keys:key_command", {"FILE": "make a network key"}),
-    "id": Command("commands.keys:id_command", {"FILE": "the peer id of an identity file; creates a missing file"}),
+_GROUPS = {
+    "to begin with": {
+        "init": Command("commands.init:init_command", torch=True, forms={
+            "[FOLDER] [--data FILE]": "write a course file that fits your data",
+            "--policy": "write policy.toml: the rules for what may leave this site",
+        }),
+        "simulate": Command("commands.simulate:simulate_command", torch=True, forms={
+            "COURSE.toml [OPTIONS]": "run a course in one process, on virtual time",
+        }),
+        "host": Command("commands.host:hub_command", forms={
+            "[COURSE.toml]": "start the hub of a course, and show the others how to join",
+        }),
+        "join": Command("commands.host:join_command", forms={
+            "INVITATION --data FILE": "take part in a course, with your own data",
+        }),
+        "status": Command("commands.status:status_command", forms={
+            "[ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
+        }),
+        "predict": Command("commands.predict:predict_command", torch=True, forms={
+            "RUN DATA": "apply the model of a run to new data, as a CSV file",
+        }),
+    },
+    "results": {
+        "view": Command("commands.view:view_command", forms={
+            "[RUN ...]": "show a stored run in the browser, or compare several",
+        }),
+        "report": Command("commands.report:report_command", forms={
+            "RUN ...": "compare runs: a table, or a page with charts",
+        }),
+        "evaluate": Command("commands.evaluate:evaluate_command", torch=True, forms={
+            "RUN [--data DATA]": "measure the model of a run on labelled data",
+        }),
+        "export": Command("commands.export:export_command", torch=True, forms={
+            "RUN": "write the model of a run as ONNX and as a torch program",
+        }),
+        "runs": Command("commands.runs:runs_command", forms={
+            "[remove ...]": "list the runs of this folder, or remove old ones",
+        }),
+    },
+    "sites and links": {
+        "invite": Command("commands.invite:invite_command", forms={
+            "[--name SITE] [--expires 7d]": "print an invitation: for anyone, or for one site",
+            "--list": "list the invitations and removals",
+        }),
+        "remove": Command("commands.invite:remove_command", {"SITE": "put a site out of the course, at all nodes"}),
+        "doctor": Command("host.doctor.doctor:doctor_command", forms={
+            "--peers ADDRESS ...": "test the links to other nodes, and explain problems",
+        }),
+        "node": Command("commands.node:run_host", torch=True, forms={
+            "[OPTIONS]": "run a node on this host (as python -m p2pfl.node)",
+        }),
+        "key": Command("commands.keys:key_command", {"FILE": "make a network key"}),
+        "id": Command("commands.keys:id_command", {"FILE": "the peer id of an identity file; creates a missing file"}),
+    },
+    "your own training code": {
+        "client": Command("commands.client:client_command", forms={
+            "--peers ADDRESS --fit F": "join a course with your own numpy function, without torch",
+        }),
+        "launch": Command("commands.launch:launch_command", forms={
+            "N SCRIPT.py [ARGUMENTS]": "try a script with p2pfl.join as N processes on this host",
+        }),
+        "flower": Command("commands.flower:flower_command", forms={
+            "simulate APP": "run a whole Flower app in one process, without Ray",
+            "host APP": "run its ServerApp, and show the others how to join",
+            "join INVITATION APP": "run its ClientApp at this site",
+        }),
+        "emulator": Command("inference.offsite:emulator_command", torch=True, forms={
+            "MODEL --to FOLDER": "write a part of a language model, whose ends sites can train",
+        }),
+    },
+    "prepare and test a course": {
+        "sample": Command("commands.sample:sample_command", forms={
+            "FILE.csv": "write a table of made-up patients, to try things with",
+        }),
+        "data": Command("commands.preview:data_command", torch=True, forms={
+            "show COURSE.toml [--to PICTURE]": "how the data are partitioned among the clients",
+        }),
+        "topology": Command("commands.topology:topology_command", forms={
+            "show FILE [--to PICTURE]": "table, spectral gap and drawing of a topology",
+            "list": "all built-in topologies and topology families",
+        }),
+        "check": Command("commands.preview:check_command", torch=True, forms={
+            "COURSE.toml | MODULE": "check the settings of a course, and draw its message flow",
+        }),
+        "tune": Command("commands.tune:tune_command", torch=True, forms={
+            "COURSE.toml --over ...": "search for the best settings of a course",
+        }),
+        "audit": Command("audit.command:audit_command", torch=True, forms={
+            "COURSE.toml": "attack a simulated course, and show what its updates reveal",
+        }),
+        "fuzz": Command("commands.fuzz:fuzz_command", torch=True, forms={
+            "COURSE.toml | MODULE": "run a course with random faults, and check its guarantees",
+        }),
+    },
 }  # fmt: skip
+COMMANDS = {name: command for group in _GROUPS.values() for name, command in group.items()}
 _PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status", "sample", "topology")
 """The commands that need neither the file locks nor the signals of POSIX."""
 
 
 def usage() -> str:
     """The text of `p2pfl --help`."""
-    forms = [(f"{name} {form}", does) for name, command in COMMANDS.items() for form, does in command.forms.items()]
-    listed = "\n".join(f"  {form:<32}  {does}" for form, does in forms)
+    lines = []
+    for title, group in _GROUPS.items():
+        forms = [(f"{name} {form}", does) for name, command in group.items() for form, does in command.forms.items()]
+        lines += ["", f"{title}:", *(f"  {form:<32}  {does}" for form, does in forms)]
+    listed = "\n".join(lines)
     return f"""\
 usage: p2pfl COMMAND ...
-
 {listed}
 
 COURSE.toml is a file of yours, or the name of an example, such as digits.

@@ -7,8 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.config import Config
-from p2pfl.app.host.options import NODE, NodeOptions, host_command
-from p2pfl.app.host.preset import Preset
+from p2pfl.app.host.options import NODE, NodeOptions, Preset, host_command
 from p2pfl.app.host.service.process import HostProgram, Preview, run_program
 from p2pfl.app.host.service.supervisor import supervise
 from p2pfl.app.host.trainer_node import TrainerNode

@@ -2,52 +2,61 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Annotated, Literal
 
 import numpy as np
 
-from p2pfl.app.course.options import add_code, parse
 from p2pfl.app.inference.predictions import PredictedRows, predictions, tell_notes, write_table
 from p2pfl.app.inference.predictor import open_model
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.terminal.console import writing
+from p2pfl.app.terminal.options import CodeOptions, Positional, Unrecognized
+from p2pfl.app.terminal.parser import parse
 from p2pfl.data.names import matches
 from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
 
-__all__ = ["SEAT_HELP", "predict_command"]
+__all__ = ["ModelOptions", "predict_command"]
 
-SEAT_HELP = "use the model of this node of a simulation, for algorithms that give each a model of its own"
 
-_PARTIES = (
-    "If the parties of a vertical course have their folders on different hosts, each runs this command with its own "
-    "folder and its own table. Seat 0 gets the predictions, and needs --to. They find each other as in the training, "
-    "with the same options for links, such as --listen, --peers, --identity and --network-key."
-)
+@dataclass(frozen=True, slots=True)
+class ModelOptions(CodeOptions):
+    """The options of all commands that open the model of a run."""
+
+    run: Positional[Path]
+    """The folder of a run, such as runs/NAME."""
+    seat: int | None = field(default=None, kw_only=True)
+    """Use the model of this node of a simulation, for algorithms that give each a model of its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class PredictOptions(ModelOptions):
+    """Apply the final model of a run to new data, and write a CSV file: the columns of the data, the predicted class
+    and the probability of each class, or the predicted number. Labels of pixels go into an .npz file.
+
+    If the parties of a vertical course have their folders on different hosts, each runs this command with its own
+    folder and its own table. Seat 0 gets the predictions, and needs --to. They find each other as in the training,
+    with the same options for links, such as --listen, --peers, --identity and --network-key.
+    """
+
+    data: Positional[str]
+    """A table with the columns of the training data (the label may be missing), a folder of images, or an .npz file;
+    with {seat} in its name, a table for each party of a vertical course."""
+    to: Path | None = None
+    """Write the table to this file, not to standard output."""
+    id: str | None = None
+    """Write only this column of the data beside the predictions."""
+    dates: Annotated[Literal["day-first", "month-first", "year-first"] | None, "--data.dates"] = None
+    """How to read a date such as 01/02/2024."""
+    links: Unrecognized = ()
 
 
 def predict_command(arguments: list[str]) -> int:
-    """Apply the final model of a run to new data, and write a CSV file: the columns of the data, the predicted class
-    and the probability of each class, or the predicted number. Labels of pixels go into an .npz file."""
-    parser = argparse.ArgumentParser(
-        "p2pfl predict", description=predict_command.__doc__, epilog=_PARTIES, allow_abbrev=False
-    )
-    parser.add_argument("run", type=Path, metavar="RUN", help="the folder of a run, such as runs/NAME")
-    parser.add_argument(
-        "data",
-        metavar="DATA",
-        help="a table with the columns of the training data (the label may be missing), a folder of images, or an .npz "
-        "file; with {seat} in its name, a table for each party of a vertical course",
-    )
-    parser.add_argument("--to", type=Path, metavar="FILE", help="write the table to this file, not to standard output")
-    parser.add_argument("--id", metavar="COLUMN", help="write only this column of the data beside the predictions")
-    parser.add_argument("--seat", type=int, metavar="N", help=SEAT_HELP)
-    orders, unclear = ("day-first", "month-first", "year-first"), "how to read a date such as 01/02/2024"
-    parser.add_argument("--data.dates", dest="dates", choices=orders, help=unclear)
-    add_code(parser)
-    options, rest = parser.parse_known_args(arguments)
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(PredictOptions, arguments, "p2pfl predict")
     if options.to is not None:  # before minutes of work
         missing = f"--to: there is no folder {options.to.parent}; make it, or name another file"
         require(options.to.parent.is_dir(), missing)
@@ -56,11 +65,11 @@ def predict_command(arguments: list[str]) -> int:
     make_reproducible()
     model = open_model(options.run, options.code, options.seat, options.dates)
     if model.needs_parties:
-        code, found = _of_parties(options, rest)
+        code, found = _of_parties(options)
         if found is None:
             return code
     else:
-        parser.parse_args(arguments)  # refuses what is left
+        require(not options.links, f"unrecognized options: {', '.join(options.links)}; see p2pfl predict --help")
         if model.has_pixels:
             named = options.to is not None and options.to.suffix == ".npz"
             require(named, f"{options.run} predicts for each pixel, which no table can hold; add --to predictions.npz")
@@ -90,7 +99,7 @@ def _write(found: PredictedRows, to: Path | None, only: str | None) -> None:
     sys.stderr.write(f"{found.whole.sum()} predictions are in {to}\n")
 
 
-def _of_parties(options: argparse.Namespace, rest: list[str]) -> tuple[int, PredictedRows | None]:
+def _of_parties(options: PredictOptions) -> tuple[int, PredictedRows | None]:
     """Predict together with the other parties of a vertical run. Returns the exit code; see `predict_jointly`."""
     from p2pfl.app.host.joint_prediction import predict_jointly  # noqa: PLC0415 - loads all that a host needs
     from p2pfl.app.host.service.process import ProcessOptions  # noqa: PLC0415 - the same
@@ -99,7 +108,7 @@ def _of_parties(options: argparse.Namespace, rest: list[str]) -> tuple[int, Pred
     leads = mark is not None and mark.seat == 0
     require(leads or options.to is None, "--to is for seat 0, which gets the predictions; leave it out here")
     require(not leads or options.to is not None, "--to is missing; name the file for the predictions of all rows")
-    process = parse(ProcessOptions, rest, "p2pfl predict RUN DATA")
+    process = parse(ProcessOptions, options.links, "p2pfl predict RUN DATA")
     code, found = predict_jointly(process, options.run, options.data, options.code)
     if found is None:
         return code, None

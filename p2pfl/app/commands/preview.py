@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Literal
 
 from rich.console import Console
 
@@ -13,11 +13,12 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import attack_notes, data_notes, privacy_notes
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import is_course_file, load_config, to_mapping, with_topology
-from p2pfl.app.course.options import add_code
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.console import table, writing
+from p2pfl.app.terminal.options import CodeOptions, Positional
+from p2pfl.app.terminal.parser import parse
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import one_line
@@ -25,14 +26,31 @@ from p2pfl.text import one_line
 __all__ = ["check_command", "data_command"]
 
 
-def data_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class DataOptions(CodeOptions):
     """Show how a course reads and partitions its data: columns, and the size, classes and skew of each shard."""
-    parser = argparse.ArgumentParser("p2pfl data", description=data_command.__doc__)
-    show = parser.add_subparsers(dest="command", required=True).add_parser("show", help="the shards of a course")
-    show.add_argument("course", type=Path, help="a course file")
-    show.add_argument("--to", type=Path, help="draw the partition into this .svg file")
-    add_code(show)
-    options = parser.parse_args(arguments)
+
+    action: Positional[Literal["show"]]
+    """Show the shards of a course."""
+    course: Positional[Path]
+    """A course file."""
+    to: Path | None = None
+    """Draw the partition into this .svg file."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckOptions(CodeOptions):
+    """Check that settings fit together, that every message has a sender and a handler, and that the course can end."""
+
+    course: Positional[str]
+    """A course file, a run folder, the name of an algorithm, or a module (path.py or dotted name)."""
+    to: Path | None = None
+    """Draw the message flow into this .svg or .mmd (Mermaid) file."""
+
+
+def data_command(arguments: list[str]) -> int:
+    """Run `p2pfl data`. Returns the exit code; raises UserError."""
+    options = parse(DataOptions, arguments, "p2pfl data")
     if options.to is not None and options.to.suffix != ".svg":
         raise ConfigError(f"--to is {options.to}; name a file that ends in .svg")
     config = load_config(options.course, code=options.code)
@@ -127,14 +145,8 @@ def _more(setup: Setup) -> dict[str, list[str]]:
 
 
 def check_command(arguments: list[str]) -> int:
-    """Check that settings fit together, that every message has a sender and a handler, and that the course can end."""
-    parser = argparse.ArgumentParser("p2pfl check", description=check_command.__doc__)
-    parser.add_argument(
-        "course", help="a course file, a run folder, the name of an algorithm, or a module (path.py or dotted name)"
-    )
-    parser.add_argument("--to", type=Path, help="draw the message flow into this .svg or .mmd (Mermaid) file")
-    add_code(parser)
-    options = parser.parse_args(arguments)
+    """Run `p2pfl check`. Returns the exit code; raises UserError."""
+    options = parse(CheckOptions, arguments, "p2pfl check")
     config = None
     if is_course_file(options.course):
         config = with_topology(load_config(options.course, code=options.code))

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
 import csv
 import io
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import orjson
@@ -20,38 +19,39 @@ from p2pfl.app.runs.summaries import Result, Summary, check_metric, common_metri
 from p2pfl.app.runs.verdict_lines import as_block, print_verdict
 from p2pfl.app.status.html_page import page
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
+from p2pfl.app.terminal.options import GoalOptions, Positional
+from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.evaluation.fairness import spreads, summaries
 from p2pfl.learn.specs import MetricsSpec
-from p2pfl.rounds.stopping import BETTER, Goal
+from p2pfl.rounds.stopping import Goal
 from p2pfl.text import json_line, name_cell, one_line
 
 __all__ = ["report_command"]
 
-_DOCUMENT = "report.html"
 _ANY_WIDTH = 10_000
 _SHOWN = ("std", "min", "bottom10")  # columns for the spread over clients
 
 
-def report_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class ReportOptions(GoalOptions):
     """Compare runs by the results in their folders: quality, speed and cost."""
-    parser = argparse.ArgumentParser("p2pfl report", description=report_command.__doc__)
-    parser.add_argument("runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run, such as runs/NAME")
-    parser.add_argument("--metric", default="", help="the metric to compare; by default accuracy, or else loss")
-    parser.add_argument(
-        "--best", choices=BETTER, default="auto", help="which value is best; auto: lowest for a loss, else highest"
-    )
-    parser.add_argument(
-        "--target", type=float, default=0.0, help="a run has converged when the metric reaches this value"
-    )
-    parser.add_argument(
-        "--tolerance", type=float, default=0.01, help="without --target: when it is so close to its best (0.01)"
-    )
-    words = f"write a document about one run, or a page that compares several; by default to {_DOCUMENT}"
-    parser.add_argument("--html", type=Path, nargs="?", const=Path(_DOCUMENT), metavar="FILE", help=words)
-    parser.add_argument("--csv", type=Path, metavar="FILE", help="write all metrics, one line per run; - for stdout")
-    parser.add_argument("--json", action="store_true", help="print one JSON object per run instead of the table")
-    options = parser.parse_args(arguments)
+
+    runs: Positional[tuple[Path, ...]]
+    """The folders of runs, such as runs/NAME."""
+    tolerance: float = 0.01
+    """Without --target, a run has converged when it is so close to its best value."""
+    html: Path | bool = False
+    """Write a document about one run, or a page that compares several, to this file; by default to report.html."""
+    csv: Path | None = None
+    """Write all metrics to this file, one line per run; - for stdout."""
+    json: bool = False
+    """Print one JSON object per run instead of the table."""
+
+
+def report_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(ReportOptions, arguments, "p2pfl report")
     require(options.tolerance >= 0, f"--tolerance is {options.tolerance}; it must not be negative")
     results = read_all(options.runs)
     if any(method_of(result.figures) for result in results):
@@ -63,14 +63,14 @@ def report_command(arguments: list[str]) -> int:
     return 0
 
 
-def _describe(options: argparse.Namespace, results: list[Result]) -> None:
+def _describe(options: ReportOptions, results: list[Result]) -> None:
     """Show the result of a method on tables."""
     result = next(each for each in results if method_of(each.figures))
     shown, figures = shown_result(result.figures), result.figures
     if shown is None or len(results) > 1:
         raise ConfigError(f"a run of {result.course} has no metrics by round to compare with others; name it alone")
     require(options.csv is None, f"--csv writes metrics by round, but {result.course} has none; use --json or --html")
-    if options.html is not None:
+    if options.html:
         _write("--html", options.html, _document(result))
     if options.json:
         sys.stdout.write(json_line(orjson.dumps(figures[method_of(figures)])))
@@ -80,14 +80,14 @@ def _describe(options: argparse.Namespace, results: list[Result]) -> None:
         print_verdict(display, figures)
 
 
-def _tell(options: argparse.Namespace, results: list[Result], summaries: list[Summary], goal: Goal) -> None:
+def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary], goal: Goal) -> None:
     reached = f"reaches {goal.target:g}" if goal.target else f"within {options.tolerance:g} of best"
     columns, rows = _cells(summaries, reached)
     for result in results:
         if result.torn:
             file = one_line(str(result.path / "metrics.jsonl"))
             sys.stderr.write(f"note: {result.torn} lines of {file} cannot be read\n")
-    if options.html is not None:
+    if options.html:
         title, is_alone = f"{goal.by} of {len(results)} runs", len(results) == 1
         html = _document(results[0]) if is_alone else page(title, columns, rows, results, goal)
         _write("--html", options.html, html)
@@ -176,7 +176,8 @@ def _over_nodes(results: Sequence[Result]) -> dict[str, dict[str, dict[str, floa
     return {run: spreads(summaries(found, spec)) for run, found in nodes.items() if len(found) > 1}
 
 
-def _write(option: str, path: Path, text: str) -> None:
+def _write(option: str, to: Path | bool, text: str) -> None:
+    path = to if isinstance(to, Path) else Path("report.html")
     if str(path) == "-":
         sys.stdout.write(text)
         return

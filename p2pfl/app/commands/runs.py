@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import argparse
 import shutil
 import sys
 import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Literal
 
 import orjson
 from rich.filesize import decimal
 
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.runs.run_folder import reserved
+from p2pfl.app.terminal.options import Positional
+from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.text import json_line, one_line
@@ -38,9 +40,34 @@ class RunEntry:
     bytes: int
 
 
+@dataclass(frozen=True, slots=True)
+class RunsOptions:
+    """List the runs in a folder, newest first, or remove some of them with their models.
+
+    For example: p2pfl runs remove --older-than 30 --keep 5
+    """
+
+    action: Positional[Literal["list", "remove"]] = "list"
+    """What to do with the runs."""
+    names: Positional[tuple[str, ...]] = ()
+    """Only the runs with these names."""
+    runs: Path = Path("runs")
+    """The folder with the runs."""
+    older_than: float | None = None
+    """Only runs that have not changed for so many days."""
+    keep: int | None = None
+    """Leave out so many of the newest runs."""
+    unfinished: bool = False
+    """Also remove runs that could be resumed."""
+    yes: bool = False
+    """Remove without asking."""
+    json: bool = False
+    """One JSON object per run."""
+
+
 def runs_command(arguments: list[str]) -> int:
-    """List the runs in a folder, newest first, or remove some of them with their models."""
-    options = _parser().parse_intermixed_args(arguments)
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(RunsOptions, arguments, "p2pfl runs")
     for option, value in (("--keep", options.keep), ("--older-than", options.older_than)):
         require(value is None or value >= 0, f"{option} is {value}; it must be 0 or more")
     require(not options.runs.is_file(), f"--runs: {options.runs} is a file; name the folder that has the runs")
@@ -55,22 +82,8 @@ def runs_command(arguments: list[str]) -> int:
     return 0
 
 
-def _parser() -> argparse.ArgumentParser:
-    example = "example: p2pfl runs remove --older-than 30 --keep 5"
-    parser = argparse.ArgumentParser("p2pfl runs", description=runs_command.__doc__, epilog=example)
-    parser.add_argument("action", nargs="?", choices=("list", "remove"), default="list", help="by default list")
-    parser.add_argument("names", nargs="*", metavar="RUN", help="only the runs with these names")
-    parser.add_argument("--runs", type=Path, default=Path("runs"), metavar="FOLDER", help="by default runs")
-    parser.add_argument("--older-than", type=float, metavar="DAYS", help="only runs that have not changed for so long")
-    parser.add_argument("--keep", type=int, metavar="N", help="leave out the N newest runs")
-    parser.add_argument("--unfinished", action="store_true", help="also remove runs that could be resumed")
-    parser.add_argument("--yes", action="store_true", help="remove without asking")
-    parser.add_argument("--json", action="store_true", help="one JSON object per run")
-    return parser
-
-
-def _chosen(options: argparse.Namespace) -> list[RunEntry]:
-    base: Path = options.runs
+def _chosen(options: RunsOptions) -> list[RunEntry]:
+    base = options.runs
     folders = (file.parent for file in base.glob("*/course.json"))
     runs = [_read(each) for each in folders if not each.is_symlink() and (each / "log.txt").is_file()]
     runs.sort(key=lambda run: (-run.changed, run.name))
@@ -101,7 +114,7 @@ def _read(folder: Path) -> RunEntry:
     return RunEntry(folder.name, state, algorithm, rows[-1]["round"] if rows else None, changed, size)
 
 
-def _show(runs: list[RunEntry], options: argparse.Namespace) -> None:
+def _show(runs: list[RunEntry], options: RunsOptions) -> None:
     """Print the runs. Names are never shortened, because users copy them."""
     if options.json:
         sys.stdout.writelines(json_line(orjson.dumps(asdict(run))) for run in runs)
@@ -121,7 +134,7 @@ def _summed(runs: list[RunEntry]) -> str:
     return f"{len(runs)} run{'s' * (len(runs) != 1)} ({decimal(sum(run.bytes for run in runs))})"
 
 
-def _removable(runs: list[RunEntry], options: argparse.Namespace) -> list[RunEntry]:
+def _removable(runs: list[RunEntry], options: RunsOptions) -> list[RunEntry]:
     """The runs that may be removed. Raises ConfigError if the user has named another one."""
     said = options.names or options.keep is not None or options.older_than is not None
     require(bool(said), "say which runs to remove: give their names, --older-than DAYS or --keep N")
@@ -143,7 +156,7 @@ def _removable(runs: list[RunEntry], options: argparse.Namespace) -> list[RunEnt
     return found
 
 
-def _remove(runs: list[RunEntry], options: argparse.Namespace) -> None:
+def _remove(runs: list[RunEntry], options: RunsOptions) -> None:
     _show(runs, options)
     sys.stdout.flush()
     if runs and not options.yes:

@@ -2,29 +2,41 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 
+from p2pfl.app.terminal.options import Positional
+from p2pfl.app.terminal.parser import parse
 from p2pfl.data.generated.sample_table import sample_table
 from p2pfl.data.published.penguins import ISLANDS, penguins
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import ConfigError, require, unknown
 
 __all__ = ["sample_command"]
 
 
+@dataclass(frozen=True, slots=True)
+class SampleOptions:
+    """Write a table of made-up patients, to try p2pfl without data of your own. Each table has other patients."""
+
+    file: Positional[Path]
+    """The new table, such as patients.csv."""
+    rows: int = 300
+    """The number of patients."""
+    seed: int | None = None
+    """The same number gives the same patients again."""
+    penguins: str | None = None
+    """Write the real measurements of the Palmer penguins on this island instead: Biscoe, Dream or Torgersen."""
+
+
 def sample_command(arguments: list[str]) -> int:
-    """Write a table of made-up patients, to try p2pfl without data of your own. Each table has other patients.
-    With --penguins, write the real measurements of the penguins on one island."""
-    parser = argparse.ArgumentParser("p2pfl sample", description=sample_command.__doc__)
-    parser.add_argument("file", type=Path, help="the new table, such as patients.csv")
-    parser.add_argument("--rows", type=int, default=300, help="the number of patients; by default 300")
-    parser.add_argument("--seed", type=int, help="the same number gives the same patients again")
-    parser.add_argument("--penguins", choices=ISLANDS, type=str.title, help="the Palmer penguins of this island")
-    options = parser.parse_args(arguments)
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(SampleOptions, arguments, "p2pfl sample")
     require(options.rows > 0, f"--rows is {options.rows}; it must be at least 1")
-    if options.penguins:
-        text, what, label = penguins(options.penguins), f"penguins of {options.penguins} Island", "Species"
+    if options.penguins is not None:
+        if (island := options.penguins.title()) not in ISLANDS:
+            raise unknown("--penguins", island, ISLANDS)
+        text, what, label = penguins(island), f"penguins of {island} Island", "Species"
     else:
         text, what, label = sample_table(options.rows, options.seed), "made-up patients", "diagnosis"
     try:

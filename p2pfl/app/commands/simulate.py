@@ -10,17 +10,16 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
-import tyro
 from torch import Tensor
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.model_notes import training_notes
 from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes, topology_notes
 from p2pfl.app.course.compute_options import ComputeOptions, device_figures, device_lines, make_compute
-from p2pfl.app.course.config import Config, check_config, check_end, load_config, to_mapping
-from p2pfl.app.course.options import parse_options
+from p2pfl.app.course.config import check_config, check_end, load_config, to_mapping
+from p2pfl.app.course.options import CourseOptions, parse_options
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT, REPORT
@@ -68,7 +67,6 @@ if TYPE_CHECKING:
 
 __all__ = ["SimulateOptions", "WorldOptions", "simulate_command"]
 
-SettingsT = TypeVar("SettingsT")
 
 _SHOWN = (UpdateMissing, ModelRefused, NotAgreed, IdsDiffer, ColumnsRefused, ColumnsSelected)
 """Events that are printed for every seat."""
@@ -92,12 +90,9 @@ class WorldOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class SimulateOptions(Generic[SettingsT]):
+class SimulateOptions(CourseOptions):
     """Simulate a course in one process, on virtual time."""
 
-    config: Annotated[Config[SettingsT], tyro.conf.arg(name="")]
-    code: tuple[str, ...] = ()
-    """Code that a run or a course file from elsewhere may run, such as my_model:Net."""
     runs: Path = Path("runs")
     """Folder in which run folders are made."""
     run: str = ""
@@ -116,8 +111,6 @@ class SimulateOptions(Generic[SettingsT]):
     track: tuple[TrackerName, ...] = ()
     """Experiment trackers that get the metrics: tensorboard, mlflow, wandb. Each reads its usual environment variables,
     such as MLFLOW_TRACKING_URI and WANDB_MODE; wandb is offline by default."""
-    json: bool = False
-    """One JSON object per line on stdout instead of text."""
     live: bool = False
     """Serve a page that shows the run as seat 0 sees it, and print its address."""
     live_listen: str = ":0"
@@ -163,7 +156,7 @@ def simulate_command(arguments: list[str]) -> int:
         return _run(options, where, profile)
 
 
-def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) -> int:
+def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
     started = time.perf_counter()
     compute = make_compute(options.compute, auto="cohort")
     check_end(options.config)
@@ -224,7 +217,7 @@ def _run(options: SimulateOptions[Any], where: Path, profile: Profile | None) ->
     return _exit_code(display, outcome, folder)
 
 
-def _check(options: SimulateOptions[Any], setup: Setup) -> None:
+def _check(options: SimulateOptions, setup: Setup) -> None:
     """Raise ConfigError for what cannot work, before the files of an earlier run with this name are deleted."""
     modelless = f"--keep-every is set, but {setup.algorithm.name} has no weights to keep; leave it out"
     require(setup.algorithm.has_model or not options.keep_every, modelless)
@@ -266,14 +259,14 @@ def _last_metrics(outcome: Outcome) -> dict[str, float]:
     return next((dict(done.metrics) for done in reversed(outcome.rounds) if done.metrics), {})
 
 
-def _table_verdict(options: SimulateOptions[Any], setup: Setup, results: dict[str, Any]) -> dict[str, Any]:
+def _table_verdict(options: SimulateOptions, setup: Setup, results: dict[str, Any]) -> dict[str, Any]:
     from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
 
     return table_verdict(setup, results, options.compare_alone)
 
 
 def _verdict(
-    options: SimulateOptions[Any], setup: Setup, compute: Compute, outcome: Outcome, losses: LossHistory
+    options: SimulateOptions, setup: Setup, compute: Compute, outcome: Outcome, losses: LossHistory
 ) -> dict[str, Any]:
     losses.add(done.metrics for done in outcome.rounds)
     last, config = _last_metrics(outcome), options.config
@@ -320,7 +313,7 @@ def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoi
 
 
 @contextmanager
-def _live(options: SimulateOptions[Any], display: Display) -> Iterator[LiveSimulation | None]:
+def _live(options: SimulateOptions, display: Display) -> Iterator[LiveSimulation | None]:
     """Serve the live page during the block, if the options ask for it."""
     if not options.live:
         yield None
@@ -368,7 +361,7 @@ def _can_go_on(setup: Setup, end: Checkpoint) -> bool:
     return True
 
 
-def _tell_again(options: SimulateOptions[Any], where: Path) -> bool:
+def _tell_again(options: SimulateOptions, where: Path) -> bool:
     """Print the result of a run that has ended, if nothing was changed. Returns whether it has ended."""
     results = object_of(where / REPORT)
     if not results or options.config != load_config(where, code=options.code):
@@ -383,7 +376,7 @@ def _tell_again(options: SimulateOptions[Any], where: Path) -> bool:
     return True
 
 
-def _start(options: SimulateOptions[Any], where: Path) -> Checkpoint:
+def _start(options: SimulateOptions, where: Path) -> Checkpoint:
     """The checkpoint at which the run begins. Raises ConfigError if --resume is impossible."""
     if not options.resume:
         return Checkpoint(RunTotals(every=options.checkpoint_every))
@@ -407,7 +400,7 @@ def _start(options: SimulateOptions[Any], where: Path) -> Checkpoint:
     return start
 
 
-def _folder(options: SimulateOptions[Any], where: Path, start: Checkpoint) -> RunFolder:
+def _folder(options: SimulateOptions, where: Path, start: Checkpoint) -> RunFolder:
     course, own = to_mapping(options.config), not options.resume or is_sealed(where)
     if options.resume:
         folder = RunFolder.reopen(where, start.standing.round, course)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import sys
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, nullcontext
+from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import parse_qs
@@ -24,6 +24,8 @@ from p2pfl.app.status.text import status_text
 from p2pfl.app.status.token_file import read_token
 from p2pfl.app.terminal.console import plain_console
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.options import Positional
+from p2pfl.app.terminal.parser import parse
 from p2pfl.app.terminal.words import clock
 from p2pfl.errors import ConfigError, PeerUnreachable, require
 from p2pfl.link.address import PATH, parse_address
@@ -49,18 +51,31 @@ _REFUSALS: dict[int, str] = {
 }
 
 
-def status_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class StatusOptions:
     """Show how a run stands: its round, members and their links, accuracy, traffic, privacy, disk and memory."""
-    parser = argparse.ArgumentParser("p2pfl status", description=status_command.__doc__)
-    what = "a node, such as :7700, or a run folder; by default the run in --runs that was written last"
-    parser.add_argument("target", nargs="?", default="", metavar="ADDRESS | RUN", help=what)
-    parser.add_argument("--watch", action="store_true", help="update every second, until the run has finished")
-    parser.add_argument("--json", action="store_true", help="one JSON object per status instead of text")
-    parser.add_argument("--runs", type=Path, default=Path("runs"), help="the folder with the runs (default: runs)")
-    parser.add_argument("--live-token", type=Path, metavar="FILE", help="a copy of the node's token file")
-    for name, use in (("ca", "the CA of the node's certificate"), ("cert", "a certificate"), ("key", "its key")):
-        parser.add_argument(f"--tls-{name}", type=Path, metavar="FILE", help=f"for a node with TLS: {use}")
-    options = parser.parse_args(arguments)
+
+    target: Positional[str] = ""
+    """The address of a node, such as :7700, or a run folder; by default the run in --runs that was written last."""
+    watch: bool = False
+    """Update every second, until the run has finished."""
+    json: bool = False
+    """One JSON object per status instead of text."""
+    runs: Path = Path("runs")
+    """The folder with the runs."""
+    live_token: Path | None = None
+    """A copy of the node's token file."""
+    tls_ca: Path | None = None
+    """For a node with TLS: the CA of its certificate."""
+    tls_cert: Path | None = None
+    """A certificate, for a node that asks for one."""
+    tls_key: Path | None = None
+    """The private key of that certificate."""
+
+
+def status_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(StatusOptions, arguments, "p2pfl status")
     folder = _folder(options.target, options.runs)
     statuses = _of_node(options) if folder is None else _of_folder(folder)
     asyncio.run(_show(statuses, watch=options.watch, as_json=options.json))
@@ -118,7 +133,7 @@ def _silent(status: NodeStatus) -> NodeStatus:
     return msgspec.structs.replace(status, state="stopped", sentence=sentence, detail=detail, troubles=[], ends=None)
 
 
-async def _of_node(options: argparse.Namespace) -> Statuses:
+async def _of_node(options: StatusOptions) -> Statuses:
     """The statuses of a node. Once it has answered, a lost connection is tried again."""
     target, _, query = options.target.partition("?")  # it may be the URL of the page
     target = target.replace("http://", "ws://").replace("https://", "wss://").removesuffix("/live")

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Literal
 
 import orjson
 from rich.console import Console
 
 from p2pfl.app.terminal.console import table, writing
-from p2pfl.errors import ConfigError
+from p2pfl.app.terminal.options import Positional
+from p2pfl.app.terminal.parser import parse
+from p2pfl.errors import ConfigError, require
 from p2pfl.topology.draw import save
 from p2pfl.topology.families import FAMILIES, build, parameters
 from p2pfl.topology.file import TopologyFile, load, shelf
@@ -20,18 +22,30 @@ from p2pfl.topology.report import describe
 __all__ = ["topology_command"]
 
 
-def topology_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class TopologyOptions:
     """Show a topology: its size, spectral gap and rounds to consensus, and a drawing."""
-    parser = argparse.ArgumentParser("p2pfl topology", description=topology_command.__doc__)
-    commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("list", help="all built-in topology files, and the families that files can name")
-    show = commands.add_parser("show", help="one topology: a file, the name of a built-in one, or FAMILY:N")
-    show.add_argument("topology", help="my.toml, three-hospitals, or ring:16")
-    show.add_argument("--to", type=Path, help="draw the topology into this .svg or .png file")
-    show.add_argument("--rounds", type=int, default=30, help="planned number of rounds; warns if it is too small")
-    show.add_argument("--json", action="store_true", help="one JSON object instead of a table")
-    options = parser.parse_args(arguments)
-    return _list() if options.command == "list" else _show(options)
+
+    action: Positional[Literal["show", "list"]]
+    """`show`: one topology. `list`: all built-in topology files, and the families that files can name."""
+    topology: Positional[str] = ""
+    """A file, the name of a built-in one, or FAMILY:N, such as my.toml, three-hospitals or ring:16."""
+    to: Path | None = None
+    """Draw the topology into this .svg or .png file."""
+    rounds: int = 30
+    """The planned number of rounds; a note says if it is too small."""
+    json: bool = False
+    """One JSON object instead of a table."""
+
+
+def topology_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(TopologyOptions, arguments, "p2pfl topology")
+    if options.action == "list":
+        require(options == TopologyOptions("list"), "p2pfl topology list takes nothing more; did you mean show?")
+        return _list()
+    require(bool(options.topology), "TOPOLOGY is missing; name one, as in p2pfl topology show ring:16")
+    return _show(options)
 
 
 def _list() -> int:
@@ -45,7 +59,7 @@ def _list() -> int:
     return 0
 
 
-def _show(options: argparse.Namespace) -> int:
+def _show(options: TopologyOptions) -> int:
     found = _find(options.topology)
     report = describe(found.schedule)
     if options.to is not None:

@@ -37,11 +37,11 @@ _HELP = HelpPage("over scheduler trials workers metric course.rounds run verbose
 
 def tune_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
-    options: TuneOptions[Any] = parse_options(TuneOptions, arguments, "p2pfl tune", _HELP)
+    options: TuneOptions = parse_options(TuneOptions, arguments, "p2pfl tune", _HELP)
     make_reproducible()
 
     def read(more: Sequence[str]) -> Config[Any]:
-        again: TuneOptions[Any] = parse_options(TuneOptions, [*arguments, *more], "p2pfl tune") if more else options
+        again: TuneOptions = parse_options(TuneOptions, [*arguments, *more], "p2pfl tune") if more else options
         return again.config
 
     variants = Variants(options.over, read)
@@ -76,7 +76,7 @@ def tune_command(arguments: list[str]) -> int:
     return Exit.DONE
 
 
-def _check(options: TuneOptions[Any], planned: SearchPlan, space: Space, configs: Sequence[Config[Any]]) -> None:
+def _check(options: TuneOptions, planned: SearchPlan, space: Space, configs: Sequence[Config[Any]]) -> None:
     """Raise ConfigError for settings that a simulation would reject, and for trials that cannot be compared."""
     for name in {config.course.name for config in configs}:
         require(

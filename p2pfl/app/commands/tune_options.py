@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import Annotated, Any, Generic, TypeVar
-
-import tyro
+from typing import Any
 
 from p2pfl.app.commands.simulate import WorldOptions
 from p2pfl.app.course.config import Config
+from p2pfl.app.course.options import CourseOptions
+from p2pfl.app.terminal.options import Repeated
 from p2pfl.app.tuning.forest import ForestGuide
 from p2pfl.app.tuning.halving import Rung, first_rung, hyperband, ladder
 from p2pfl.app.tuning.options import Variants
@@ -25,7 +25,6 @@ from p2pfl.rounds.stopping import BETTER, Goal
 
 __all__ = ["PAUSING", "TuneOptions", "plan", "warnings_of"]
 
-SettingsT = TypeVar("SettingsT")
 _SCHEDULERS = ("random", "grid", "tpe", "gp", "forest", "halving", "hyperband", "bohb")
 PAUSING = ("halving", "hyperband", "bohb")
 """The schedulers that compare trials before their end."""
@@ -39,7 +38,7 @@ _TRIALS = 20
 
 
 @dataclass(frozen=True, slots=True)
-class TuneOptions(Generic[SettingsT]):
+class TuneOptions(CourseOptions):
     """Search for the best settings of a course. Each trial is a simulation with its own run folder.
 
     If the search is interrupted, the same command resumes it. Trials are compared by course.best_by, or else by
@@ -48,8 +47,7 @@ class TuneOptions(Generic[SettingsT]):
     `--partition.holdout 0.2 --course.evaluate clients`.
     """
 
-    config: Annotated[Config[SettingsT], tyro.conf.arg(name="")]
-    over: tyro.conf.UseAppendAction[tuple[str, ...]] = ()
+    over: Repeated[str] = ()
     """Values to try for one of the settings below: a range such as `train.lr=0.001..1`, or a list such as
     `train.batch_size=8,16,32`. If the ends of a range differ by a factor of 10 or more, values are drawn on a
     logarithmic scale."""
@@ -74,14 +72,10 @@ class TuneOptions(Generic[SettingsT]):
     best: str = "auto"
     """Whether the `highest` or the `lowest` value is best; `auto`: as in course.best_is, or else the lowest for a
     loss or an error."""
-    code: tuple[str, ...] = ()
-    """Code that a course file outside the working folder may run, such as my_model:Net."""
     runs: Path = Path("runs")
     """Folder in which the folder of the search is made."""
     run: str = ""
     """Name of the search folder. By default it depends on the search, so the same command finds it again."""
-    json: bool = False
-    """One JSON object per line on stdout instead of text."""
     verbose: bool = False
     """Print a line for each trial, also beside the progress bar."""
 
@@ -110,7 +104,7 @@ class TuneOptions(Generic[SettingsT]):
         return Goal(self.metric or getattr(course, "best_by", ""), own if self.best == "auto" else self.best)
 
 
-def plan(options: TuneOptions[Any], variants: Variants) -> SearchPlan:
+def plan(options: TuneOptions, variants: Variants) -> SearchPlan:
     """Make the plan of a search. Raises ConfigError for options that conflict."""
     last, eta = options.config.course.rounds, options.eta
     trials = options.trials or _TRIALS

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import signal
@@ -11,6 +10,7 @@ import threading
 import webbrowser
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
@@ -20,32 +20,38 @@ from p2pfl.app.status.routes import live_routes
 from p2pfl.app.status.sent import read_sent
 from p2pfl.app.status.stored_runs import answer_about, folder_named, runs_in
 from p2pfl.app.status.token_file import new_token
+from p2pfl.app.terminal.options import GoalOptions, Positional
+from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import require
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.local_users import tells_users
 from p2pfl.link.web.pages import PagePort, Pages
-from p2pfl.rounds.stopping import BETTER, Goal
+from p2pfl.rounds.stopping import Goal
 
 __all__ = ["view_command"]
 
 
-def view_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class ViewOptions(GoalOptions):
     """Show a stored run in the browser, or compare several. The page is served until you press Ctrl-C."""
-    parser = argparse.ArgumentParser("p2pfl view", description=view_command.__doc__)
-    add = parser.add_argument
-    add("runs", nargs="*", type=Path, metavar="RUN", help="the folder of a run, or a folder of runs to list (runs)")
-    add("--metric", default="", help="the metric to compare; by default accuracy, or else loss")
-    add("--best", choices=BETTER, default="auto", help="which value is best; auto: lowest for a loss, else highest")
-    add("--target", type=float, default=0.0, help="compare the way to this value; by default one that all runs reach")
-    add("--listen", default=":0", metavar="HOST:PORT", help="where to serve; by default a free port for this host")
-    add("--no-browser", action="store_true", help="only print the address of the page")
-    options = parser.parse_args(arguments)
+
+    runs: Positional[tuple[Path, ...]] = (Path("runs"),)
+    """The folders of runs, or a folder of runs to list."""
+    listen: str = ":0"
+    """The address of the page, as HOST:PORT; by default a free port for this host only."""
+    browser: bool = True
+    """Open the page in a browser, besides printing its address."""
+
+
+def view_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(ViewOptions, arguments, "p2pfl view")
     require("/" not in options.listen, f"--listen is {options.listen!r}; write HOST:PORT, or :PORT for this host")
     address, goal = parse_address(options.listen), Goal(options.metric, options.best, target=options.target)
-    folders, chosen = _folders(options.runs or [Path("runs")])
+    folders, chosen = _folders(options.runs)
     if chosen:
         answer_about(folders, chosen, goal)  # a mistake is reported here, not in the browser
-    asyncio.run(_serve(address, folders, chosen, goal, browser=not options.no_browser))
+    asyncio.run(_serve(address, folders, chosen, goal, browser=options.browser))
     return 0
 
 

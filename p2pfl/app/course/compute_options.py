@@ -1,24 +1,20 @@
 """Options that choose where training runs: on a thread, in processes, or on a Ray cluster."""
+# ruff: noqa: PLC0415 - a backend is loaded when it is chosen, because most load torch
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.compute.accelerated import Accelerated
-from p2pfl.compute.cluster import Ray
-from p2pfl.compute.cohort import CohortCompute
-from p2pfl.compute.inline import Inline
-from p2pfl.compute.job import Compute
-from p2pfl.compute.processes import Processes
-from p2pfl.compute.spawned import DeviceProcesses
-from p2pfl.compute.threads import Threads
 from p2pfl.errors import require, unknown
-from p2pfl.learn.training.accelerator import Accelerator, devices_of
+
+if TYPE_CHECKING:
+    from p2pfl.compute.job import Compute
 
 __all__ = ["COMPUTES", "ComputeOptions", "device_figures", "device_lines", "make_compute"]
 
+COMPUTES = ("inline", "cohort", "threads", "processes", "ray")
 _LEAST = 100_000  # weights: a rule of thumb, below which an accelerator waits longer for its orders than it computes
 
 
@@ -46,15 +42,6 @@ class ComputeOptions:
         require(not self.address or self.name == "ray", elsewhere)
 
 
-COMPUTES: Mapping[str, Callable[[ComputeOptions], Compute]] = {
-    "inline": lambda options: Inline(),
-    "cohort": lambda options: CohortCompute(),
-    "threads": lambda options: Threads(options.workers or 1),
-    "processes": lambda options: Processes(options.workers),
-    "ray": lambda options: Ray(options.address, options.workers, options.device, _least(options)),
-}
-
-
 def make_compute(options: ComputeOptions, auto: str) -> Compute:
     """Make the chosen backend. `auto`: the name that "auto" stands for.
 
@@ -63,21 +50,39 @@ def make_compute(options: ComputeOptions, auto: str) -> Compute:
     name = auto if options.name == "auto" else options.name
     if name not in COMPUTES:
         raise unknown("--compute", name, ("auto", *COMPUTES))
-    devices = [] if name == "ray" else devices_of(options.device)  # those of a cluster are on other hosts
-    if not devices:
-        return COMPUTES[name](options)
+    least = _LEAST if options.device == "auto" else 0
+    if name == "ray":  # its devices are on other hosts
+        from p2pfl.compute.cluster import Ray
+
+        return Ray(options.address, options.workers, options.device, least)
+    if options.device == "cpu":
+        return _on_cpu(name, options.workers)
+    from p2pfl.compute.accelerated import Accelerated
+    from p2pfl.compute.spawned import DeviceProcesses
+    from p2pfl.learn.training.accelerator import Accelerator, devices_of
+
+    if not (devices := devices_of(options.device)):
+        return _on_cpu(name, options.workers)
     if name == "processes":
-        return DeviceProcesses([str(device) for device in devices], options.workers, _least(options))
-    return Accelerated(COMPUTES[name](options), Accelerator(devices[0]), _least(options))
+        return DeviceProcesses([str(device) for device in devices], options.workers, least)
+    return Accelerated(_on_cpu(name, options.workers), Accelerator(devices[0]), least)
 
 
-def _least(options: ComputeOptions) -> int:
-    return _LEAST if options.device == "auto" else 0
+def _on_cpu(name: str, workers: int) -> Compute:
+    if name == "processes":
+        from p2pfl.compute.processes import Processes
+
+        return Processes(workers)
+    from p2pfl.compute.cohort import CohortCompute
+    from p2pfl.compute.inline import Inline
+    from p2pfl.compute.threads import Threads
+
+    return Threads(workers or 1) if name == "threads" else CohortCompute() if name == "cohort" else Inline()
 
 
 def device_figures(compute: Compute, seconds: float) -> dict[str, object]:
     """The devices that a backend has used in a run of so many seconds, for report.json."""
-    usages = compute.usages if isinstance(compute, Accelerated | DeviceProcesses | Ray) else []
+    usages = getattr(compute, "usages", [])  # only the backends for accelerators have them
     if not usages:
         return {"device": "cpu"}
     peaks = [usage.peak_bytes for usage in usages if usage.peak_bytes is not None]
@@ -90,14 +95,14 @@ def device_figures(compute: Compute, seconds: float) -> dict[str, object]:
     }
 
 
-def device_lines(figures: Mapping[str, Any]) -> list[str]:
+def device_lines(usage: Mapping[str, Any]) -> list[str]:
     """The result of `device_figures` for people; nothing for the CPU."""
-    if figures["device"] == "cpu":
+    if usage["device"] == "cpu":
         return []
-    name, peak = figures["device_name"], figures["device_peak_bytes"]
-    device = f"{figures['device']} ({name})" if name else figures["device"]
+    name, peak = usage["device_name"], usage["device_peak_bytes"]
+    device = f"{usage['device']} ({name})" if name else usage["device"]
     memory = "" if peak is None else f", at most {peak / 1e6:,.1f} MB in use"
-    lines = [f"{device}: busy {figures['device_load']:.0%} of the time{memory}"]
-    if (parts := max(worker["batch_parts"] for worker in figures["device_workers"])) > 1:
+    lines = [f"{device}: busy {usage['device_load']:.0%} of the time{memory}"]
+    if (parts := max(worker["batch_parts"] for worker in usage["device_workers"])) > 1:
         lines.append(f"note: batches were divided into {parts} parts to fit; a lower train.batch_size avoids this")
     return lines

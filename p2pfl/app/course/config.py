@@ -11,10 +11,9 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
-import tyro
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, FLOWER, entry_of
 from p2pfl.app.course.identity import agreed_hash, as_released, has_former_split, is_local_source, own_table
@@ -26,6 +25,7 @@ from p2pfl.app.course.references import (
     run_folder_of,
 )
 from p2pfl.app.course.run_files import host_trains
+from p2pfl.app.terminal.options import Hidden
 from p2pfl.attacks.spec import AttackSpec
 from p2pfl.crypto.identity import is_peer_id
 from p2pfl.data.specs import DataSpec, Option, PartitionSpec, SiteSpec
@@ -62,7 +62,7 @@ class TopologySpec:
 
     file: str = ""
     """A topology file, or the name of one that is shipped; empty: a family."""
-    text: Annotated[str, tyro.conf.Suppress] = ""
+    text: Hidden[str] = ""
     """The content of the topology file. p2pfl fills it in, so that it travels with the course."""
     family: str = ""
     """The family of graphs. Empty: that of the algorithm, such as star for fedavg."""
@@ -110,7 +110,7 @@ class Config(Generic[SettingsT]):
     partition: PartitionSpec = field(default_factory=PartitionSpec)
     model: ModelSpec = field(default_factory=ModelSpec)
     train: TrainSpec = field(default_factory=TrainSpec)
-    nodes: Annotated[dict[str, NodeSpec], tyro.conf.Suppress] = field(default_factory=dict)
+    nodes: Hidden[dict[str, NodeSpec]] = field(default_factory=dict)
     """Seats with training settings, data or a model of their own; see p2pfl/learn/training/per_seat.py."""
     metrics: MetricsSpec = field(default_factory=MetricsSpec)
     compress: CompressSpec = field(default_factory=CompressSpec)

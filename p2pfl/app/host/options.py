@@ -2,36 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, TypeVar
-
-import tyro
+from typing import Any, Literal
 
 from p2pfl.app.course.compute_options import ComputeOptions
 from p2pfl.app.course.config import Config, to_mapping, written_tables
-from p2pfl.app.course.options import last_value, parse, parse_course
-from p2pfl.app.host.preset import Preset
+from p2pfl.app.course.options import parse_course
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.help import HelpPage
+from p2pfl.app.terminal.options import Flat, Hidden, Repeated
+from p2pfl.app.terminal.parser import last_value, parse
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.training.per_seat import OF_HOSTS, check_host_train
 
-__all__ = ["NODE", "Hosting", "HubTuning", "Joining", "LocalData", "NodeOptions", "host_command"]
-
-SettingsT = TypeVar("SettingsT")
+__all__ = ["NODE", "Hosting", "HubTuning", "Joining", "LocalData", "NodeOptions", "Preset", "host_command"]
 
 
 @dataclass(frozen=True, slots=True)
 class HubTuning:
     """Options of a hub that searches for settings."""
 
-    over: tyro.conf.UseAppendAction[tuple[str, ...]] = ()
+    over: Repeated[str] = ()
     """Search for the best value of a setting, with one run for each trial: a range such as `train.lr=0.001..1`, or a
     list such as `train.batch_size=8,16,32`. Each site accepts the search once, with --search."""
     scheduler: Literal["random", "grid", "tpe", "gp", "forest"] = "random"
@@ -79,9 +76,9 @@ class NodeOptions(SiteOptions):
     compare_alone: Literal["auto", "always", "never"] = field(default="auto", kw_only=True)
     """After the run, train a model at this site alone, to show whether the site has gained. auto: only if that takes
     a few seconds. The result stays at this site."""
-    tuning: Annotated[HubTuning, tyro.conf.Suppress] = field(default_factory=HubTuning, kw_only=True)
+    tuning: Hidden[HubTuning] = field(default_factory=HubTuning, kw_only=True)
     """See Hosting."""
-    trial: Annotated[AnnouncedTrial | None, tyro.conf.Suppress] = field(default=None, kw_only=True)
+    trial: Hidden[AnnouncedTrial | None] = field(default=None, kw_only=True)
     """The trial that this hub announces with its course."""
 
     def __post_init__(self) -> None:
@@ -100,12 +97,12 @@ class NodeOptions(SiteOptions):
 
 
 @dataclass(frozen=True, slots=True)
-class Hosting(Generic[SettingsT]):
+class Hosting:
     """Run a node that has the course file. Without --peers, it is the hub and gives seats to the others."""
 
-    config: Annotated[Config[SettingsT], tyro.conf.arg(name="")]
-    node: Annotated[NodeOptions, tyro.conf.arg(name="")] = field(default_factory=NodeOptions)
-    tuning: Annotated[HubTuning, tyro.conf.arg(name="")] = field(default_factory=HubTuning)
+    config: Flat[Config[Any]]
+    node: Flat[NodeOptions] = field(default_factory=NodeOptions)
+    tuning: Flat[HubTuning] = field(default_factory=HubTuning)
 
     @property
     def code(self) -> tuple[str, ...]:
@@ -119,11 +116,11 @@ class LocalData:
     """This host's own data, if it is not at the path that the course names."""
     label: str = ""
     """The column to predict, if this host's own table has another name for it than the course."""
-    start: Annotated[str, tyro.conf.Suppress] = ""
+    start: Hidden[str] = ""
     """See LocalModel."""
-    train: Annotated[dict[str, int | float], tyro.conf.Suppress] = field(default_factory=dict, kw_only=True)
+    train: Hidden[dict[str, int | float]] = field(default_factory=dict, kw_only=True)
     """The values that LocalTrain has been given."""
-    unnamed: Annotated[bool, tyro.conf.Suppress] = field(default=False, kw_only=True)
+    unnamed: Hidden[bool] = field(default=False, kw_only=True)
     """Whether this host's course file and options say nothing about data."""
     drop: tuple[str, ...] = ()
     """Columns of this host's table to leave out. Those that the course does not use are left out anyway."""
@@ -179,10 +176,21 @@ class LocalTrain:
 class Joining:
     """Run a node that asks a peer for the course. With --course FILE, every field of the file is an option too."""
 
-    node: Annotated[NodeOptions, tyro.conf.arg(name="")] = field(default_factory=NodeOptions)
+    node: Flat[NodeOptions] = field(default_factory=NodeOptions)
     data: LocalData = field(default_factory=LocalData)
     model: LocalModel = field(default_factory=LocalModel)
     train: LocalTrain = field(default_factory=LocalTrain)
+
+
+@dataclass(frozen=True, slots=True)
+class Preset:
+    """A command's defaults for its node. The user's options override them."""
+
+    program: str
+    page: HelpPage
+    course: str | None = None
+    values: Mapping[str, Any] = field(default_factory=dict)
+    """Fields of NodeOptions."""
 
 
 NODE = Preset(
@@ -204,7 +212,6 @@ def host_command(arguments: list[str], preset: Preset = NODE) -> tuple[NodeOptio
         if not joining.node.peers:
             raise ConfigError("give --course FILE to start a course, or --peers ADDRESS to join one")
         return joining.node, None, replace(joining.data, start=joining.model.start, train=joining.train.given())
-    rest = ["--topology.open" if each == "--open" else each for each in rest]
     program = preset.program if named is None else f"{preset.program} --course {named}"
     hosting = parse_course(Hosting, Path(course), rest, program, preset.page, node=node)
     finds_port = Terms(to_mapping(hosting.config)).is_hubless and not hosting.node.dial_only

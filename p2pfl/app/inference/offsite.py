@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -13,6 +12,8 @@ import torch
 
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.app.terminal.console import writing
+from p2pfl.app.terminal.options import Positional
+from p2pfl.app.terminal.parser import parse
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import require
 from p2pfl.learn.model import build_model
@@ -22,15 +23,24 @@ from p2pfl.learn.models.pretrained import LanguageModel, load_language_model, wr
 __all__ = ["emulator_command", "put_into", "save_pretrained"]
 
 
-def emulator_command(arguments: list[str]) -> int:
+@dataclass(frozen=True, slots=True)
+class EmulatorOptions:
     """Write an emulator of a language model: its first and last layers, and a part of those between. Sites train its
     ends with model.parameters.method = "ends". `p2pfl evaluate --into` and `p2pfl export --into` put them back."""
-    parser = argparse.ArgumentParser("p2pfl emulator", description=emulator_command.__doc__, allow_abbrev=False)
-    parser.add_argument("model", metavar="MODEL", help="a language model of the Hugging Face hub, or its folder")
-    parser.add_argument("--to", type=Path, required=True, metavar="FOLDER", help="a new folder for the emulator")
-    parser.add_argument("--ends", type=int, default=2, help="the layers at each end that sites train (2)")
-    parser.add_argument("--keep", type=float, default=0.5, help="the share of the middle layers that sites get (0.5)")
-    options = parser.parse_args(arguments)
+
+    model: Positional[str]
+    """A language model of the Hugging Face hub, or its folder."""
+    to: Path
+    """A new folder for the emulator."""
+    ends: int = 2
+    """The layers at each end that sites train."""
+    keep: float = 0.5
+    """The share of the middle layers that sites get."""
+
+
+def emulator_command(arguments: list[str]) -> int:
+    """Run the command. Returns the exit code; raises UserError."""
+    options = parse(EmulatorOptions, arguments, "p2pfl emulator")
     _require_new(options.to)
     model = load_language_model(options.model, "MODEL")
     kept = emulator_of(model, options.ends, options.keep)

@@ -6,16 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.client.keyword_options import NodeKeywords, _places, as_keywords, process_options
-from p2pfl.app.course.options import parse
+from p2pfl.app.client.keyword_options import as_keywords, process_options
 from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.terminal.parser import parse
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, CourseError, IdentityError
+from tests.reference.keywords import STUB, stub
 
 
-def test_every_option_is_a_keyword() -> None:
-    assert {"course", *(name for name, _ in _places())} == {"peers", "dry_run", *NodeKeywords.__annotations__}
+def test_editors_know_every_keyword() -> None:
+    assert STUB.read_text("utf-8") == stub(), "run python -m tests.reference"
 
 
 def test_keywords_are_as_good_as_a_command_line() -> None:

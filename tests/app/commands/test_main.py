@@ -24,6 +24,10 @@ def test_without_a_command_it_lists_them(capsys: pytest.CaptureFixture[str]) -> 
     said = capsys.readouterr().out
     assert all(f"\n  {name} " in said for name in COMMANDS)
     assert said.count(EXIT_CODES) == 3
+    first, *others = said.partition("\n\nCOURSE.toml")[0].split("\n\n")[1:]
+    most_needed = dict.fromkeys(line.split()[0] for line in first.splitlines()[1:])
+    assert list(most_needed) == ["init", "simulate", "host", "join", "status", "predict"]
+    assert len(others) > 2
 
 
 @pytest.mark.parametrize(

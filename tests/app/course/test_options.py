@@ -1,50 +1,21 @@
-"""Options from dataclasses, and their mistakes in one sentence."""
+"""Command lines with a course file, and their mistakes in one sentence."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
-import tyro
 
 from p2pfl.algorithms.server.fedprox import FedProxSettings
 from p2pfl.app.commands.simulate import SimulateOptions
 from p2pfl.app.course.config import Config, from_mapping
-from p2pfl.app.course.options import _only_named, parse, parse_options
-from p2pfl.app.terminal.help import OptionHelp, options_of
-from p2pfl.errors import ConfigError, UserError
+from p2pfl.app.course.options import parse_options
+from p2pfl.errors import ConfigError
 from p2pfl.topology.file import loads
 
 DIGITS = str(Path(__file__).parents[3] / "examples" / "digits.toml")
-
-
-@dataclass(frozen=True)
-class Few:
-    size: int = 3
-    """How large."""
-    names: tuple[str, ...] = ()
-
-
-def test_options_are_fields() -> None:
-    assert parse(Few, ["--size", "5", "--names", "a", "b"], "few") == Few(5, ("a", "b"))
-    assert parse(Few, [], "few", Few(7)) == Few(7)
-
-
-@pytest.mark.parametrize("arguments", [["--sise", "5"], ["--size", "five"], ["stray"], ["--size"]])
-def test_a_mistake_is_one_sentence(arguments: list[str]) -> None:
-    with pytest.raises(ConfigError) as caught:
-        parse(Few, arguments, "few")
-    assert "\n" not in str(caught.value)
-    assert "--size" in str(caught.value) or "few --help" in str(caught.value)
-
-
-def test_help_ends_the_program(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as end:
-        parse(Few, ["--help"], "few")
-    assert not end.value.code
-    assert "How large." in capsys.readouterr().out
 
 
 def test_a_course_file_comes_first_and_its_values_are_defaults() -> None:
@@ -126,38 +97,3 @@ def test_mistakes_with_a_course_file(arguments: list[str], words: str) -> None:
 )
 def test_truth_values_are_spelt_as_in_a_course_file(words: list[str], value: bool) -> None:
     assert parse_options(SimulateOptions, [DIGITS, *words], "p2pfl").config.data.standardise is value
-
-
-def _sample(option: OptionHelp) -> list[str]:
-    """A command line that gives an option its default, or else a value of its type."""
-    table, dot, last = option.name[2:].rpartition(".")
-    if not option.value:
-        return [f"--{table}{dot}no-{last}" if option.default else option.name]
-    made_up = {"INT": "3", "FLOAT": "0.5"}.get(option.value.split()[0], option.value.split()[0].split("|")[-1])
-    return [option.name, *(option.default.split() if "..." in option.value else [made_up])]
-
-
-@pytest.mark.parametrize("step", [97, pytest.param(1, marks=pytest.mark.full)])
-def test_the_parser_of_the_named_fields_agrees_with_the_one_of_all(step: int) -> None:
-    kind, default = SimulateOptions[FedProxSettings], SimulateOptions(from_mapping({"course": {"name": "fedprox"}}))
-
-    def parsed(arguments: list[str], **how: Any) -> object:
-        try:
-            return tyro.cli(kind, args=arguments, default=default, console_outputs=False, **how)
-        except (SystemExit, UserError) as error:
-            return type(error)
-
-    lines = [["--course.mu", "0.5", "--train.batch_size=4", "--json"]]
-    lines += [_sample(option) for option in list(options_of(SimulateOptions, default))[::step]]
-    found = [parsed(line, registry=_only_named(line)) for line in lines]
-    assert found == [parsed(line) for line in lines]
-    assert sum(isinstance(each, SimulateOptions) and each != default for each in found) > len(lines) // 4
-
-
-def test_a_correct_command_line_reads_no_source_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the parser of all fields looks for docstrings. It is needed only after a mistake."""
-    calls: list[dict[str, Any]] = []
-    real = tyro.cli
-    monkeypatch.setattr(tyro, "cli", lambda *given, **how: calls.append(how) or real(*given, **how))
-    assert parse_options(SimulateOptions, [DIGITS, "--course.rounds", "2"], "simulate").config.course.rounds == 2
-    assert ["registry" in how for how in calls] == [True]

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import io
 import re
-from contextlib import redirect_stdout, suppress
-from typing import Any
+from contextlib import redirect_stdout
 
 import pytest
-import tyro
 
-from p2pfl.app.commands import client, simulate, tune
+from p2pfl.app.commands import client, host, simulate, tune
 from p2pfl.app.commands.main import main
-from p2pfl.app.commands.tune_options import TuneOptions
-from p2pfl.app.course.config import from_mapping
-from p2pfl.app.host.options import NODE, Hosting, Joining
-from p2pfl.app.terminal.help import HelpPage, options_of
+from p2pfl.app.host.options import NODE
+from p2pfl.app.terminal.help import HelpPage
+from p2pfl.sim.faults.nemesis import FAULTS
+from p2pfl.sim.faults.turnover import TURNOVER
+from tests.reference.commands import NAMES, declared
 
 
 def shown(*arguments: str) -> str:
@@ -36,24 +35,14 @@ def listed(text: str) -> set[str]:
         (["tune"], tune._HELP),
         (["client"], client._HELP),
         (["node", "--course", "digits"], NODE.page),
+        (["host"], host._HOST_HELP),
+        (["join"], host._JOIN_HELP),
     ],
 )
 def test_the_first_page_has_the_common_options(command: list[str], page: HelpPage) -> None:
     text = shown(*command, "--help")
     assert listed(text) == {f"--{name}" for name in page.common.split()}
     assert "-v, --verbose" in text
-
-
-@pytest.mark.parametrize("command", ["host", "join"])
-def test_a_written_first_page_agrees_with_the_options(command: str) -> None:
-    written, derived = shown(command, "--help"), shown(command, "--help", "nothing")
-    rows = [re.findall(r"^  (-.*?)(?:  |$)", text, re.MULTILINE) for text in (written, derived)]
-    assert rows[0] == rows[1]  # names, short spellings and values
-    assert "-v, --verbose" in rows[0]
-    assert written.partition("tables:")[2] == derived.partition("tables:")[2] != ""
-    assert set(re.findall(r"\(default: \S+", written)) <= set(re.findall(r"\(default: \S+", derived))
-    for topic in re.findall(r"--help\s+(\w+\.\w+)", written):
-        assert listed(shown(command, "--help", topic)) == {f"--{topic}"}
 
 
 def test_the_listed_tables_have_all_options() -> None:
@@ -80,22 +69,12 @@ def test_an_unknown_table_gives_the_first_page() -> None:
     assert listed(text) == listed(shown("simulate", "--help"))
 
 
-@pytest.mark.parametrize(
-    ("kind", "name"),
-    [
-        (simulate.SimulateOptions, "dpsgd"),
-        (TuneOptions, "vertical-logistic"),
-        (Hosting, "fedopt"),
-        (Joining, ""),
-        (client.ClientOptions, ""),
-    ],
-)
-def test_the_options_are_those_of_the_parser(kind: Any, name: str) -> None:
-    parsed, default = kind, None
-    if name:
-        config = from_mapping({"course": {"name": name}, "topology": {"parameters": {"degree": 3}}})
-        parsed, default = kind[type(config.course)], kind(config=config)
-    with redirect_stdout(io.StringIO()) as text, suppress(SystemExit):
-        tyro.cli(parsed, args=["--help"], default=default)
-    theirs = set(re.findall(r"^[│ ] (--\w[\w.-]*)", text.getvalue(), re.MULTILINE))
-    assert {each.name for each in options_of(kind, default)} == theirs
+@pytest.mark.parametrize("command", NAMES)
+def test_every_option_is_listed_and_explained(command: str) -> None:
+    options = [each for each in declared(command)[2] if "unrecognized" not in each.marks]
+    assert listed(shown(*command.split(), "--help", "all")) == {each.name for each in options if each.name[0] == "-"}
+    assert [each.name for each in options if not each.meaning] == []
+
+
+def test_the_first_page_of_fuzz_names_every_fault() -> None:
+    assert {*FAULTS, *TURNOVER} <= set(re.findall(r"\w+", shown("fuzz", "--help")))

@@ -20,7 +20,7 @@ DIGITS = str(Path(__file__).parents[3] / "examples" / "digits.toml")
 
 def variants(*over: str, given: Sequence[str] = ()) -> Variants:
     def read(more: Sequence[str]) -> Config[Any]:
-        return parse_options(SimulateOptions, [DIGITS, *given, *more], "p2pfl simulate").config  # type: ignore[no-any-return]  # tyro has made it
+        return parse_options(SimulateOptions, [DIGITS, *given, *more], "p2pfl simulate").config  # type: ignore[no-any-return]  # the kind is an argument
 
     return Variants(over, read)
 

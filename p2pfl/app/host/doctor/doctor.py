@@ -7,11 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Annotated
 
-import tyro
-
-from p2pfl.app.course.options import parse
 from p2pfl.app.host.doctor.advice import Advice, Here, advise, megabits, usual_course
 from p2pfl.app.host.doctor.examination import Examination, Hearsay, Place, Thoroughness
 from p2pfl.app.host.doctor.finding import Finding
@@ -22,6 +18,8 @@ from p2pfl.app.host.service.network_access import accept, accepted_last, as_argu
 from p2pfl.app.host.service.version_info import own_software
 from p2pfl.app.terminal.console import Display, table
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.options import Flat
+from p2pfl.app.terminal.parser import parse
 from p2pfl.crypto.identity import Identity, short_id
 from p2pfl.errors import IdentityError, require
 from p2pfl.link.address import parse_address
@@ -59,7 +57,7 @@ class DoctorOptions:
     """Most megabytes to send in each direction to measure the bandwidth."""
     json: bool = False
     """One JSON object per peer on stdout instead of text."""
-    links: Annotated[IdentityOptions, tyro.conf.arg(name="")] = field(default_factory=IdentityOptions)
+    links: Flat[IdentityOptions] = field(default_factory=IdentityOptions)
 
     def __post_init__(self) -> None:
         """Raises ConfigError."""

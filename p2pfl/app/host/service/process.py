@@ -13,9 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Literal, Protocol, TypeVar
-
-import tyro
+from typing import Any, Literal, Protocol, TypeVar
 
 from p2pfl.app.host.service.contact import remembered
 from p2pfl.app.host.service.duplicate_identity import HostNode, TwinGuard
@@ -34,6 +32,7 @@ from p2pfl.app.status.monitor import Monitor, MonitorOptions
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
+from p2pfl.app.terminal.options import Flat
 from p2pfl.errors import P2pflError, RunReplaced, require
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.peer_addresses import check_advertised
@@ -92,8 +91,8 @@ class ProcessOptions(IdentityOptions):
     """One JSON object per line on stdout instead of text."""
     verbose: bool = field(default=False, kw_only=True)
     """Print every event, with peer ids. The run's log.txt always has those that do more than count a round."""
-    logs: Annotated[LogOptions, tyro.conf.arg(name="")] = field(default_factory=LogOptions)
-    monitor: Annotated[MonitorOptions, tyro.conf.arg(name="")] = field(default_factory=MonitorOptions)
+    logs: Flat[LogOptions] = field(default_factory=LogOptions)
+    monitor: Flat[MonitorOptions] = field(default_factory=MonitorOptions)
     loop: Literal["uvloop", "asyncio"] = "uvloop"
     """The event loop: uvloop is faster, asyncio is Python's own."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import signal
 import sys
@@ -10,6 +9,7 @@ import threading
 from dataclasses import dataclass
 
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.parser import last_value
 from p2pfl.errors import CourseError, require
 
 __all__ = ["PASSED_ON", "Death", "supervise"]
@@ -59,12 +59,8 @@ def supervise(arguments: list[str]) -> Exit | Death | None:
 
 def _restarts(arguments: list[str]) -> int:
     """The value of --restarts. It is 0 for a wrong one, which the parser of all options then explains."""
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
-    parser.add_argument("--restarts", type=int, default=0)
-    try:
-        return max(0, int(parser.parse_known_args(arguments)[0].restarts))
-    except argparse.ArgumentError:
-        return 0
+    typed = last_value("--restarts", arguments)
+    return int(typed) if typed.isdecimal() else 0
 
 
 def _wait(child: int) -> int:

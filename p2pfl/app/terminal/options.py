@@ -116,14 +116,18 @@ def options_of(kind: type, default: object = None, prefix: str = "--", path: tup
         elif isinstance(value, Mapping) and value:  # each key that it has is an option
             for key, inner in value.items():
                 named = f"{name}.{key.replace('_', '-')}"
-                yield replace(option, name=named, path=(*here, key), hint=_hint_of(inner), default=inner)
+                yield replace(option, name=named, path=(*here, key), hint=_hint_of(inner, hint), default=inner)
         else:
             yield option
 
 
-def _hint_of(value: object) -> Any:
+def _hint_of(value: object, mapping: Any) -> Any:
+    """The type of a mapping's entry: that of its present value, unless all entries are tuples of one length."""
     if not isinstance(value, (tuple, list)):
         return type(value)
+    declared = (Any, *get_args(mapping))[-1]
+    if get_origin(declared) is tuple and ... not in get_args(declared):
+        return declared
     return GenericAlias(type(value), (reduce(or_, map(type, value or ("",))), ...))
 
 

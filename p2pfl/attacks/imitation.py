@@ -9,8 +9,6 @@ single person.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import torch
 from torch import Tensor, nn
 
@@ -19,9 +17,9 @@ from p2pfl.attacks.inversion import variation
 from p2pfl.data.dataset import Batch
 from p2pfl.learn.model import Model
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.strategy import Strategy, Trained, Training, averaging
+from p2pfl.rounds.server.strategy import Trained, Training
 
-__all__ = ["Imitator", "imitating"]
+__all__ = ["Imitator"]
 
 _LATENT, _HIDDEN, _IMAGES, _STEPS = 16, 64, 32, 50
 _VARIATION = 1.0  # weight of the total variation, relative to the loss
@@ -74,8 +72,3 @@ class Imitator(Training):
                 for weight, slope in zip(weights, torch.autograd.grad(cost, weights), strict=True):
                     weight.grad = slope
                 self._optimizer.step()
-
-
-def imitating(learner: Learner, imitator: Imitator) -> Strategy:
-    """Federated averaging with this client's side; use it in `server_algorithm` instead of `averaging`."""
-    return replace(averaging(learner), local=lambda: imitator)

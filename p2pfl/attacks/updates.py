@@ -7,12 +7,11 @@ The updates are the rows of a table (clients, numbers), float64: the change of t
 from __future__ import annotations
 
 import math
-from statistics import NormalDist
 
 import torch
 from torch import Tensor
 
-__all__ = ["alie", "fang_krum", "fang_trim", "gaussian", "ipm", "mimic", "min_max", "min_sum", "z_max"]
+__all__ = ["alie", "fang_krum", "fang_trim", "gaussian", "ipm", "mimic", "min_max", "min_sum"]
 
 _HALVINGS = 40
 
@@ -41,26 +40,12 @@ def ipm(updates: Tensor, epsilon: float) -> Tensor:
 
 
 def alie(updates: Tensor, z: float) -> Tensor:
-    """A little is enough: moves each coordinate from the mean only as far as some honest clients are; see `z_max`.
+    """A little is enough: moves each coordinate from the mean only as far as some honest clients are.
 
     G. Baruch, M. Baruch, Y. Goldberg: "A Little Is Enough: Circumventing Defenses For Distributed Learning",
     NeurIPS 2019, https://arxiv.org/abs/1902.06156.
     """
     return updates.mean(0) + z * updates.std(0)
-
-
-def z_max(clients: int, attackers: int) -> float:
-    """The paper's `z` for `alie`: so many standard deviations that the attackers and all honest clients further out are
-    a majority, by the normal distribution.
-
-    0 if there are too few attackers for that. Attackers must be less than half of all clients.
-
-    >>> round(z_max(50, 12), 3)
-    0.336
-    """
-    honest = clients - attackers
-    needed = clients // 2 + 1 - attackers  # honest clients that must be further out
-    return max(0.0, NormalDist().inv_cdf((honest - needed) / honest))
 
 
 def min_max(updates: Tensor, away: Tensor | None = None) -> Tensor:

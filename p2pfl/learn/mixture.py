@@ -13,7 +13,7 @@ from torch.nn import functional
 from p2pfl.errors import ConfigError
 from p2pfl.learn.model import Model
 from p2pfl.learn.models.saved_names import SavedNames
-from p2pfl.learn.params import Entry, Layout, own_buffers
+from p2pfl.learn.params import Entry, Layout
 
 __all__ = ["WEIGHTS", "Mixture", "mixture"]
 
@@ -74,25 +74,10 @@ def mixture(model: Model, count: int) -> Mixture:
         by = behind + which * (layout.numel - trainable)
         entries += [_moved(entry, which, by) for entry in layout.entries[layout.trainable :]]
     whole = Layout(tuple(entries), count * (layout.numel + 1), count * layout.trainable + 1)
-    counters = [(buffer, buffer.clone()) for buffer in own_buffers(module)]
     initial = torch.cat((
         model.initial[:trainable].repeat(count), module.weights.detach(), model.initial[trainable:].repeat(count)
     ))  # fmt: skip
-    twin = Model(
-        module,
-        whole,
-        model.task,
-        initial,
-        model.draws,
-        whole.tensors(module),
-        counters,
-        model.graph,
-        model.samples,
-        model.least,
-        model.writes,
-        stored=model.stored,
-    )
-    return Mixture(twin, count, trainable)
+    return Mixture(model.around(module, whole, initial), count, trainable)
 
 
 def _moved(entry: Entry, which: int, by: int) -> Entry:

@@ -229,6 +229,12 @@ class Model:
         twin._bind(initial)
         return twin
 
+    def around(self, module: nn.Module, layout: Layout, initial: Tensor, example: tuple[int, ...] = ()) -> Model:
+        """The model of a module that is made of copies of this one, and so behaves as it did in its trial."""
+        counters = [(buffer, buffer.clone()) for buffer in own_buffers(module)]
+        bound = module, layout, self.task, initial, self.draws, layout.tensors(module), counters
+        return Model(*bound, self.graph, self.samples, self.least, self.writes, stored=self.stored, example=example)
+
     def redrawn(self, seed: int) -> Tensor:
         """New initial weights, drawn by the `reset_parameters` of the module's layers.
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.learn.model import Model
-from p2pfl.learn.params import Layout, own_buffers
+from p2pfl.learn.params import Layout
 
 __all__ = ["Frozen", "Pieces", "frozen", "layers_of", "matching"]
 
@@ -87,23 +87,7 @@ def frozen(model: Model, names: frozenset[str]) -> Frozen:
         offset += entry.numel
     own = Layout(tuple(entries), offset, len(trained))
     initial = torch.cat([part.take(model.initial) for part in pieces])
-    counters = [(buffer, buffer.clone()) for buffer in own_buffers(module)]
-    twin = Model(
-        module,
-        own,
-        model.task,
-        initial,
-        model.draws,
-        own.tensors(module),
-        counters,
-        model.graph,
-        model.samples,
-        model.least,
-        model.writes,
-        stored=model.stored,
-        example=model.example,
-    )
-    return Frozen(twin, *pieces)
+    return Frozen(model.around(module, own, initial, model.example), *pieces)
 
 
 def _freeze(module: nn.Module, name: str) -> None:

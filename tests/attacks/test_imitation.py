@@ -10,7 +10,7 @@ from torch import Tensor
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
-from p2pfl.attacks.imitation import Imitator, imitating
+from p2pfl.attacks.imitation import Imitator
 from p2pfl.data.dataset import Shard
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -32,7 +32,7 @@ def found(noise: dict[str, object]) -> Tensor:
     imitator = Imitator(setup.model, tuple(x.shape[1:]), TARGET, taken_for=0)
 
     def rule(learner: Learner, settings: FedAvgSettings) -> Strategy:
-        return imitating(learner, imitator) if learner.seat == 1 else averaging(learner)
+        return replace(averaging(learner), local=lambda: imitator) if learner.seat == 1 else averaging(learner)
 
     simulate(replace(setup, shards=shards, course=server_algorithm("fedavg", FedAvgSettings, rule)))
     means = torch.stack([x[y == label].mean(0).flatten() for label in range(10)])

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
-
 import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from p2pfl.attacks.updates import alie, fang_krum, fang_trim, gaussian, ipm, mimic, min_max, min_sum, z_max
+from p2pfl.attacks.updates import alie, fang_krum, fang_trim, gaussian, ipm, mimic, min_max, min_sum
 
 ROWS = [[0, 0, 0], [1, 0, 2], [0, 1, 1], [2, 1, 0], [1, 2, 1], [1, 1, 1], [2, 2, 2], [0, 2, 0]]
 HONEST = torch.tensor(ROWS, dtype=torch.float64)
@@ -27,7 +25,6 @@ def test_known_values() -> None:
     close(ipm(HONEST, 0.1), -0.0875, -0.1125, -0.0875)
     close(min_max(HONEST), -0.079845, 0.170155, -0.079845)
     close(min_sum(HONEST), 0.750002, 1.000002, 0.750002)
-    assert (z_max(9, 1), round(z_max(50, 12), 8)) == (0.0, 0.33603814)
 
 
 @pytest.mark.parametrize(
@@ -96,12 +93,3 @@ def test_noise_is_as_long_as_it_should_be_and_the_same_again() -> None:
 
 def test_a_mimic_follows_one_client() -> None:
     assert torch.equal(mimic(HONEST[3:]), HONEST[3])
-
-
-def test_attackers_get_a_majority_where_the_paper_says() -> None:
-    """By the paper's own count: with this many honest clients further out, the attackers have a majority."""
-    normal = torch.distributions.Normal(0.0, 1.0)
-    for clients, attackers in itertools.product((20, 51, 100), (6, 9)):
-        if z := z_max(clients, attackers):
-            further = (clients - attackers) * (1 - float(normal.cdf(torch.tensor(z))))
-            assert further + attackers == pytest.approx(clients // 2 + 1, abs=1e-3)

@@ -28,16 +28,12 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits
-from p2pfl.rounds.gossip.assemble import everybody, symmetric
+from p2pfl.rounds.algorithm import RoleState, Traits
+from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
 from p2pfl.rounds.gossip.node import consensus_distance
-from p2pfl.rounds.gossip.own_pace import OwnPace
-from p2pfl.rounds.gossip.robust import check_robust_gossip
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.offload import offload
-from p2pfl.topology.graph import Topology
-from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -68,37 +64,29 @@ class Swap(Request[Swapped], reveals=Reveals.OWN_MODEL):
     params: Tensors
 
 
-class AdpsgdNode(OwnPace):
+class AdpsgdNode(AsyncGossip):
     """A node that averages with one neighbour after each training."""
 
     _settings: AdpsgdSettings
+    _stays = True  # slower nodes still ask it to average
 
     def __init__(
         self,
         learner: Learner,
         settings: AdpsgdSettings,
-        schedule: Schedule,
+        neighbors: tuple[int, ...],
         stop: int | None = None,
         journal: Journal | None = None,
     ) -> None:
         """`stop`: pause before this round (from 0)."""
-        super().__init__(learner, settings, schedule.union.neighbors(learner.seat), stop, journal)
+        super().__init__(learner, settings, neighbors, stop, journal)
         self._moving = asyncio.Lock()
         self.exchanges = 0
 
-    async def run(self, node: Node) -> None:
-        node.agree(self._learner.schema)
-        lead = await self._begin(node)
-        if lead is not None:
-            self._round, self.params = lead.round, lead.params
-        while self._round < self._stop:
-            await self._turn(node)
-            await self._play(node, self._round)
-        await self._part(node)
-        self._end(node)
+    async def _behind(self, node: Node) -> None:
+        """It skips no rounds, because its messages have none."""
 
     async def _play(self, node: Node, round: int) -> None:
-        self._start(node, round)
         before = self.params
         fitted = await self._training.fit(node, self._learner, before, round)
         if fitted is not None:
@@ -164,24 +152,6 @@ class AdpsgdNode(OwnPace):
         return Swapped(await self._learner.encoded(mine))
 
 
-def _play(context: SeatContext) -> tuple[object, ...]:
-    return (AdpsgdNode(context.learner, context.settings, context.topology, context.stop, context.journal),)
-
-
-def _needs(topology: Topology) -> str | None:
-    return symmetric(topology, ", because the asked node answers")
-
-
-_TRAITS = Traits(only_fits=True, server=False, rounds=False, opens=True, invariants=("I12 in sum",))
-ADPSGD = Algorithm(
-    "adpsgd",
-    AdpsgdSettings,
-    (AdpsgdNode,),
-    _play,
-    everybody,
-    "ring",
-    _needs,
-    traits=_TRAITS,
-    check=check_robust_gossip,
-)
+_TRAITS = Traits(only_fits=True, opens=True, invariants=("I12 in sum",))
+ADPSGD = async_gossip_algorithm("adpsgd", AdpsgdSettings, AdpsgdNode, "ring", _TRAITS)
 """Asynchronous: nodes average in pairs. For devices of different speed. https://arxiv.org/abs/1710.06952"""

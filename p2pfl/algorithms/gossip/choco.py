@@ -29,12 +29,11 @@ from typing import ClassVar
 from torch import Tensor
 
 from p2pfl.bounds import bounded
-from p2pfl.errors import require
 from p2pfl.learn.compression.entropy import ByteCount, codec
 from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, symmetric
+from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.consensus_step import step_of_differences
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -112,10 +111,7 @@ class Replicated(Adapt):
 
 def _steps(context: SeatContext) -> Replicated:
     settings, up = context.settings, context.compress.up
-    require(
-        context.topology.period == 1,
-        f"topology: choco cannot run on {context.topology!r}, which changes; choose a family that does not",
-    )
+    require_fixed(context)
     return Replicated(
         context.learner, up, settings.gamma or step_of_differences(up), settings.restart_every, context.tally
     )

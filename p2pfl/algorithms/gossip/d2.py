@@ -30,7 +30,7 @@ from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import gossip_algorithm, symmetric
+from p2pfl.rounds.gossip.assemble import gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -99,10 +99,7 @@ class Corrected(Adapt):
 
 def _steps(context: SeatContext) -> Corrected:
     settings = context.settings
-    require(
-        context.topology.period == 1,
-        f"topology: d2 cannot run on {context.topology!r}, which changes; choose a family that does not, or gradtrack",
-    )
+    require_fixed(context, "choose a family that does not, or gradtrack")
     if not settings.lazy:
         least = _least_eigenvalue(context.topology.union)
         require(

@@ -28,7 +28,7 @@ from p2pfl.rounds.gossip.partial import keeping
 from p2pfl.rounds.gossip.personal import GossipDitto
 from p2pfl.rounds.gossip.robust import check_robust_gossip
 from p2pfl.rounds.gossip.settings import DpsgdSettings
-from p2pfl.rounds.gossip.strategy import Adapt, CombineThenAdapt, MixingStrategy
+from p2pfl.rounds.gossip.strategy import Adapt, CombineThenAdapt
 from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.secure.neighbourhood import SummingMixer, check_sums
 from p2pfl.rounds.secure_settings import HOOD
@@ -36,11 +36,11 @@ from p2pfl.rounds.secure_settings import HOOD
 __all__ = ["DPSGD"]
 
 
-def _strategy(context: SeatContext) -> tuple[MixingStrategy, Pairing | None]:
+def _strategy(context: SeatContext) -> tuple[Adapt, Pairing | None]:
     """The mixing strategy, and the role that agrees on noise with neighbours. Raises ConfigError."""
     settings, pairing = context.settings, None
     kind = Adapt if settings.order == "adapt" else CombineThenAdapt
-    steps: MixingStrategy = kind(context.learner.parts, settings.missing)
+    steps: Adapt = kind(context.learner.parts, settings.missing)
     check_seat(context, DPSGD, DPSGD.traits)
     if settings.personal == "ditto":
         steps = GossipDitto(context.learner, settings)

@@ -24,12 +24,12 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.journal.journal import Journal
-from p2pfl.learn.params import is_finite
-from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
 from p2pfl.rounds.gossip.catch_up import Lead
+from p2pfl.rounds.gossip.node import finite_models
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
@@ -89,9 +89,7 @@ class EpidemicNode(AsyncGossip):
 
     async def _mean(self, node: Node, round: int, trained: Tensor, heard: dict[int, Tensor]) -> Tensor:
         """The mean of our own model and all finite ones that pass a robust rule, added in the order of seats."""
-        sound = {seat: model for seat, model in sorted(heard.items()) if await offload(len(model), is_finite, model)}
-        for seat in sorted(heard.keys() - sound.keys()):
-            node.emit(UpdateMissing(round + 1, f"seat {seat}", "its model has NaN or infinite numbers", "unusable"))
+        sound = await finite_models(node, round, heard)
         mean, count = await offload(len(trained), trained.clone), 1
         for model in (await self._screened(node, trained, sound)).values():
             mean, count = await offload(len(model), mean.add_, model), count + 1
@@ -112,5 +110,6 @@ class EpidemicNode(AsyncGossip):
                 peer.node.notify_change()
 
 
-EPIDEMIC = async_gossip_algorithm("epidemic", EpidemicSettings, EpidemicNode, invariants=("I12",), opens=True)
+_TRAITS = Traits(opens=True, invariants=("I12",))
+EPIDEMIC = async_gossip_algorithm("epidemic", EpidemicSettings, EpidemicNode, traits=_TRAITS)
 """In each round, a node sends its model to a few random others. https://arxiv.org/abs/2310.01972"""

@@ -42,7 +42,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.algorithm import RoleState
+from p2pfl.rounds.algorithm import RoleState, Traits
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, async_gossip_algorithm
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import DefendedSettings
@@ -215,5 +215,6 @@ class Forwarder(AsyncGossip):
             peer.node.notify_change()
 
 
-GOSSIP_LEARNING = async_gossip_algorithm("gossip-learning", GossipLearningSettings, Forwarder, opens=True)
+_TRAITS = Traits(opens=True, invariants=())
+GOSSIP_LEARNING = async_gossip_algorithm("gossip-learning", GossipLearningSettings, Forwarder, traits=_TRAITS)
 """Models walk from node to node. For many nodes with little data. https://doi.org/10.1002/cpe.2858"""

@@ -26,10 +26,9 @@ from torch import Tensor
 
 from p2pfl.algorithms.gossip.d2 import Corrected
 from p2pfl.bounds import bounded
-from p2pfl.errors import require
-from p2pfl.learn.training.train import FitResult, learning_rate
+from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits
-from p2pfl.rounds.gossip.assemble import gossip_algorithm, symmetric
+from p2pfl.rounds.gossip.assemble import gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
@@ -60,7 +59,7 @@ class Steered(Corrected):
         self._renew(round)
         drift = None if self._correction is None else -self._correction
         fitted = await learner.fit(params, round, drift=drift)
-        self._length = learning_rate(learner.train, round) * fitted.steps
+        self._length = learner.train.rate(round) * fitted.steps
         return fitted
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
@@ -81,10 +80,7 @@ class Steered(Corrected):
 
 
 def _steps(context: SeatContext) -> Steered:
-    require(
-        context.topology.period == 1,
-        f"topology: led cannot run on {context.topology!r}, which changes; choose a family that does not, or gradtrack",
-    )
+    require_fixed(context, "choose a family that does not, or gradtrack")
     return Steered(context.learner.parts, restart_every=context.settings.restart_every)
 
 

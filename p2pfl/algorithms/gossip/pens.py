@@ -34,7 +34,7 @@ from p2pfl.errors import require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.algorithm import RoleState
+from p2pfl.rounds.algorithm import RoleState, Traits
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, async_gossip_algorithm
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
@@ -189,5 +189,5 @@ class PensNode(AsyncGossip):
             self._mail[seat] = Letter(vector, self._round)
 
 
-PENS = async_gossip_algorithm("pens", PensSettings, PensNode)
+PENS = async_gossip_algorithm("pens", PensSettings, PensNode, traits=Traits(invariants=()))
 """Nodes look for neighbours with similar data. https://arxiv.org/abs/2107.08517"""

@@ -32,13 +32,13 @@ import torch
 from torch import Tensor
 
 from p2pfl.bounds import bounded
-from p2pfl.errors import RemoteProtocolError, require
+from p2pfl.errors import RemoteProtocolError
 from p2pfl.learn.compression.sparsify import Matrix, matrices, outside
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, symmetric
+from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner, seed_of
@@ -194,10 +194,7 @@ class Iterated(Adapt):
 
 
 def _steps(context: SeatContext) -> Iterated:
-    require(
-        context.topology.period == 1,
-        f"topology: powergossip cannot run on {context.topology!r}, which changes; choose a family that does not",
-    )
+    require_fixed(context)
     return Iterated(context.learner, context.settings.rank)
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pfl.bounds import bounded
-from p2pfl.learn.training.train import FitResult, learning_rate
+from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.gossip.assemble import gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
@@ -53,7 +53,7 @@ class Heavy(Adapt):
         self._length = 0.0
         drift = None if self._buffer is None else self._momentum * self._buffer
         fitted = await learner.fit(params, round, drift=drift)
-        self._length = learning_rate(learner.train, round) * fitted.steps
+        self._length = learner.train.rate(round) * fitted.steps
         return fitted
 
     def take(self, params: Tensor, trained: Tensor, mixed: Tensor, heard: Mapping[int, Tensor]) -> Tensor:

@@ -27,12 +27,12 @@ from functools import lru_cache
 import torch
 from torch import Tensor
 
-from p2pfl.errors import RemoteProtocolError, require
+from p2pfl.errors import RemoteProtocolError
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.gossip.assemble import gossip_algorithm
+from p2pfl.rounds.gossip.assemble import gossip_algorithm, require_fixed
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -113,10 +113,7 @@ class Relayed(Adapt):
 
 
 def _steps(context: SeatContext) -> Relayed:
-    require(
-        context.topology.period == 1,
-        f"topology: relaysgd cannot run on {context.topology!r}, which changes; choose one tree",
-    )
+    require_fixed(context, "choose one tree")
     tree = context.topology.union
     corrects = tree.family == _FAMILY and context.learner.train.lr == TrainSpec().lr
     factor = slowness(tree) if corrects else 1.0

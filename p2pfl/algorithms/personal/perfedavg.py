@@ -23,7 +23,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.learn.training.train import learning_rate, mean_loss
+from p2pfl.learn.training.train import mean_loss
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import BY_BATCH, by_batch, step_on_a_batch
@@ -61,7 +61,7 @@ class Meta(Training):
         self._unit = replace(step, lr=1.0, schedule="constant")
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
-        params, lr = received, learning_rate(self._step, round)
+        params, lr = received, self._step.rate(round)
         losses: list[Tensor] = []
         sizes: list[int] = []
         batches = list(by_batch(learner, round))

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.learn.training.train import learning_rate, mean_loss
+from p2pfl.learn.training.train import mean_loss
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import BY_BATCH, by_batch, step_on_a_batch
@@ -61,7 +61,7 @@ class Wandering(Training):
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         settings, step = self._settings, self._step
         pull = settings.pull * settings.growth**round
-        deviation = settings.noise * math.sqrt(learning_rate(step, round))
+        deviation = settings.noise * math.sqrt(step.rate(round))
         chance = torch.Generator().manual_seed(seed_of(learner.seed, "langevin", round, learner.seat))
         size = learner.model.layout.trainable_numel
         at = mean = received

@@ -15,14 +15,13 @@ changes the client's g_k, but not the server's h.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pfl.algorithms.server.fedprox import proximal
 from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
@@ -98,7 +97,7 @@ class Regularised(Training):
 
 
 def _rule(learner: Learner, settings: FedDynSettings) -> Strategy:
-    train = proximal(learner.train, settings.alpha)
+    train = replace(learner.train, proximal=settings.alpha)
     size = learner.model.layout.trainable_numel
     parts = learner.parts
     return Strategy(parts, parts, partial(Balancing, settings.alpha, size), partial(Regularised, train, size))

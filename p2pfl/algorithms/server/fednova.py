@@ -27,7 +27,6 @@ from torch import Tensor
 
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -72,7 +71,7 @@ class Normalizing(Training):
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         found = await learner.fit(received, round)
-        way = reach(learner.train, learning_rate(learner.train, round), found.steps)
+        way = reach(learner.train, learner.train.rate(round), found.steps)
         update = duplicate(found.params).sub_(received)
         if way:
             update[: self._trainable].div_(way)

@@ -28,7 +28,6 @@ from p2pfl.errors import require
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import Pieces
-from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
@@ -92,7 +91,7 @@ class FedAvgMSettings(FedAvgSettings):
             schedule_rounds=self.server_schedule_rounds,
             schedule_factor=self.server_schedule_factor,
         )
-        return learning_rate(rates, round)
+        return rates.rate(round)
 
 
 @dataclass(frozen=True, slots=True)

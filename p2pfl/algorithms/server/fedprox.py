@@ -27,7 +27,7 @@ from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
-__all__ = ["FEDPROX", "FedProxSettings", "proximal"]
+__all__ = ["FEDPROX", "FedProxSettings"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,11 +41,6 @@ class FedProxSettings(FedAvgSettings):
     """The share of clients that do less work in a round. Their work is drawn: 1 to train.epochs epochs, or 1 to
     train.steps steps.
     """
-
-
-def proximal(spec: TrainSpec, factor: float) -> TrainSpec:
-    """The same training settings with this proximal factor. The algorithm must require that they have none."""
-    return replace(spec, proximal=factor)
 
 
 class ProximalTraining(Training):
@@ -70,7 +65,7 @@ class ProximalTraining(Training):
 
 
 def _rule(learner: Learner, settings: FedProxSettings) -> Strategy:
-    train = proximal(learner.train, settings.mu)
+    train = replace(learner.train, proximal=settings.mu)
     return Strategy(learner.parts, learner.parts, Averaging, partial(ProximalTraining, train, settings.stragglers))
 
 

@@ -26,7 +26,6 @@ from torch import Tensor
 from p2pfl.bounds import bounded
 from p2pfl.errors import ComputeError, require
 from p2pfl.learn.memory import duplicate
-from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -62,7 +61,7 @@ class Reweighing(Training):
         if not before.loss >= 0:
             raise ComputeError(f"the loss is {before.loss}; qfedavg needs a loss that is finite and not negative")
         found = await learner.fit(received, round)
-        lipschitz, loss = 1 / learning_rate(learner.train, round), max(before.loss, _LEAST_LOSS)
+        lipschitz, loss = 1 / learner.train.rate(round), max(before.loss, _LEAST_LOSS)
         update = duplicate(found.params).sub_(received)
         step = update[: self._trainable].mul_(lipschitz)
         h = self._q * loss ** (self._q - 1) * torch.dot(step, step).item() + lipschitz * loss**self._q
@@ -85,7 +84,7 @@ class FairDescent(Averaging):
 
 
 def _qfedavg(learner: Learner, settings: QFedAvgSettings) -> Strategy:
-    rates = [learning_rate(learner.train, round) for round in (0, settings.rounds - 1)]
+    rates = [learner.train.rate(round) for round in (0, settings.rounds - 1)]
     require(min(rates) > 0, "train.lr is 0 or falls to it, and qfedavg divides by it; raise it or its schedule_factor")
     up, trainable = Payload(learner.model, h=1), learner.model.layout.trainable_numel
     return Strategy(

@@ -25,7 +25,6 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pfl.bounds import bounded
-from p2pfl.learn.training.train import learning_rate
 from p2pfl.rounds.algorithm import AVERAGING, RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -94,7 +93,7 @@ class Controlled(Training):
         found = await learner.fit(params, round, drift=drift)
         change = torch.zeros(size)
         if found.steps:
-            way = found.steps * learning_rate(learner.train, round)
+            way = found.steps * learner.train.rate(round)
             change = (params - found.params)[:size].div_(way).sub_(of_all)
         self._control = self._control + change
         return Trained(self._parts.join(params=found.params, control=change), found.num_examples, found.loss)

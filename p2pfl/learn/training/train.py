@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 __all__ = [
-    "NOT_PRIVATE", "Fetch", "Fit", "FitResult", "fit", "fit_plainly", "learning_rate", "mean_loss", "require_company",
+    "NOT_PRIVATE", "Fetch", "Fit", "FitResult", "fit", "fit_plainly", "mean_loss", "require_company",
     "training_task",
 ]  # fmt: skip
 
@@ -111,7 +111,7 @@ class Fit:
     @property
     def lr(self) -> float:
         """The learning rate of this round."""
-        return learning_rate(self.spec, self.round)
+        return self.spec.rate(self.round)
 
 
 def fit(
@@ -216,15 +216,6 @@ def mean_loss(losses: Sequence[Tensor], sizes: Sequence[float]) -> float:
     if not sizes:
         return math.nan
     return (torch.stack(list(losses)).cpu().float() @ torch.tensor(sizes).float()).item() / sum(sizes)
-
-
-def learning_rate(spec: TrainSpec, round: int) -> float:
-    """The learning rate of a round, counted from 0.
-
-    >>> learning_rate(TrainSpec(lr=1.0, schedule="step", schedule_rounds=10, schedule_factor=0.5), 20)
-    0.25
-    """
-    return spec.rate(round)
 
 
 def require_company(work: Fit) -> None:

@@ -7,8 +7,8 @@ nodes. A node u is exposed if and only if the unit vector e_u lies in the space 
 
 Over several rounds, the rows refer to one vector for each node, in two ways: as if models did not change between the
 rounds; and as if they were only mixed and nobody trained, so that all follow from the first ones. Training adds further
-unknowns. `gossiped` gives the rows if single models are seen and only mixed. Then, after enough rounds, one node of a
-ring can solve for all others. A. El Mrini, E. Cyffers, A. Bellet: "Privacy Attacks in Decentralized Learning", ICML
+unknowns. If single models are seen and only mixed, one node of a ring can solve for all others; see
+attacks/reconstruction.py. A. El Mrini, E. Cyffers, A. Bellet: "Privacy Attacks in Decentralized Learning", ICML
 2024, https://arxiv.org/abs/2402.10001.
 
 A node that is not exposed cannot be computed exactly. No more than this is promised: the sum of two similar nodes
@@ -27,7 +27,7 @@ import numpy.typing as npt
 
 from p2pfl.errors import require
 
-__all__ = ["Exposure", "View", "audit", "gossiped", "mixed", "refuse_exposure", "sums", "view"]
+__all__ = ["Exposure", "View", "audit", "mixed", "refuse_exposure", "sums", "view"]
 
 Weights = npt.NDArray[np.float64]
 """Mixing weights (n, n): row i has the weights with which node i mixes all vectors."""
@@ -87,20 +87,6 @@ def mixed(rounds: Sequence[Weights]) -> list[Weights]:
         since = weights @ since
         found.append(since)
     return found
-
-
-def gossiped(weights: Weights, coalition: Collection[int], rounds: int) -> Weights:
-    """The rows that a coalition sees if its neighbours send their vectors, and mix them without training.
-
-    Each row stands for one message, over the initial vectors: the message of neighbour w in round t is row w of
-    weights^t.
-    """
-    heard = sorted({int(node) for one in coalition for node in np.flatnonzero(weights[one])} - set(coalition))
-    rows, power = [], np.eye(len(weights))
-    for _ in range(rounds):
-        rows.append(power[heard])
-        power = weights @ power
-    return np.concatenate(rows)
 
 
 def audit(plan: Sequence[Weights], colluding: int, rounds: int = 1) -> Exposure | None:

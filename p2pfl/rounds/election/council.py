@@ -109,12 +109,6 @@ class Council:
         pending = self._election.pending
         return pending if self.leads and pending is not None and pending.round == self._voting.voter.rounds else None
 
-    async def commits(self, node: Node, rounds: int) -> Certificate:
-        """Wait until more than `rounds` rounds are committed, and return the last certificate."""
-        while self.committed is None or self.committed.round < rounds:
-            await node.change()
-        return self.committed
-
     async def learn(self, certificate: Certificate, peer: Peer) -> None:
         """Record a committed round that a peer reports. Raises a P2pflError if the peer does not deliver its model."""
         await self._voting.learn(certificate, peer)

@@ -6,11 +6,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from p2pfl.errors import require
 from p2pfl.learn.model import Model
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.gossip.settings import MixingSettings
-from p2pfl.rounds.gossip.strategy import MixingStrategy
+from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import UNSET, Requirement, only
 from p2pfl.topology.graph import Topology
@@ -19,7 +20,8 @@ if TYPE_CHECKING:
     from p2pfl.rounds.gossip.synchronous import Mixer
 
 __all__ = [
-    "OWN_FORMAT", "WITH_FEEDBACK", "connected", "everybody", "gossip_algorithm", "mixer_of", "symmetric", "traits_of",
+    "OWN_FORMAT", "WITH_FEEDBACK", "connected", "everybody", "gossip_algorithm", "mixer_of", "require_fixed",
+    "symmetric", "traits_of",
 ]  # fmt: skip
 
 OWN_FORMAT = Requirement({}, {"model.wire": only("float32")}, "it compresses models in its own way")
@@ -48,7 +50,7 @@ def mixer_of(context: SeatContext) -> type[Mixer]:
     return Mixer if context.settings.defence.plain else RobustMixer
 
 
-def traits_of(steps: MixingStrategy, model: Model, declared: Traits | None) -> Traits:
+def traits_of(steps: Adapt, model: Model, declared: Traits | None) -> Traits:
     """The traits of an algorithm once its strategy is known, which may give other things than was declared."""
     plain = type(steps.parts) is Payload and set(steps.parts.sizes.values()) == {model.layout.numel}
     return replace(declared or Traits(server=False), splits=plain and not steps.apart)
@@ -64,10 +66,16 @@ def symmetric(topology: Topology, why: str = "; otherwise mixing changes the mea
     return connected(topology) if topology.is_symmetric else f"links must go both ways{why}"
 
 
+def require_fixed(context: SeatContext, advice: str = "choose a family that does not") -> None:
+    """Raise ConfigError if the graph changes from round to round."""
+    graphs, name = context.topology, context.settings.name
+    require(graphs.period == 1, f"topology: {name} cannot run on {graphs!r}, which changes; {advice}")
+
+
 def gossip_algorithm(
     name: str,
     settings: type[MixingSettings],
-    steps: Callable[[SeatContext], MixingStrategy],
+    steps: Callable[[SeatContext], Adapt],
     needs: Callable[[Topology], str | None] = connected,
     family: str = "ring",
     *,
@@ -83,7 +91,7 @@ def gossip_algorithm(
     from p2pfl.rounds.gossip.robust import check_robust_gossip  # noqa: PLC0415 - the same
     from p2pfl.rounds.gossip.synchronous import Mixer  # noqa: PLC0415 - the same
 
-    def strategy(context: SeatContext) -> MixingStrategy:
+    def strategy(context: SeatContext) -> Adapt:
         found = steps(context)
         check_seat(context, algorithm, traits_of(found, context.learner.model, algorithm.traits))
         check_robust_gossip(context)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pfl.errors import RemoteProtocolError
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded, UpdateMissing
@@ -17,7 +17,6 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.gossip.assemble import everybody, symmetric
-from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.gossip.robust import check_robust_gossip
@@ -67,26 +66,15 @@ class AsyncGossip(OwnPace, ABC):
 
     async def run(self, node: Node) -> None:
         node.agree(self._learner.schema)
-        lead = await self._begin(node)
-        while True:
-            if lead is not None:
-                self._follow(lead)
-            if self._round >= self._stop:
-                break
-            await self._turn(node)
-            self._start(node, self._round)
-            await self._play(node, self._round)
-            lead = await self._behind(node)
-        await self._part(node)
-        self._end(node)
+        await self._run_rounds(node, self._start_round)
+
+    async def _start_round(self, node: Node, round: int) -> None:
+        self._start(node, round)
+        await self._play(node, round)
 
     @abstractmethod
     async def _play(self, node: Node, round: int) -> None:
         """Run this round (from 0), and end with `_close`. A round may be repeated."""
-
-    def _follow(self, lead: Lead) -> None:
-        """Continue where a neighbour is."""
-        self._round, self.params = lead.round, lead.params
 
     async def _close(
         self,
@@ -111,15 +99,6 @@ class AsyncGossip(OwnPace, ABC):
         await self._durable.commit(node, self._round, self.state(), metrics, final=self._round == self._settings.rounds)
         node.emit(RoundEnded(round + 1, len(heard) + 1, metrics))
 
-    async def _behind(self, node: Node) -> Lead | None:
-        """The state of a neighbour, if all neighbours that we hear are several rounds ahead."""
-        if self._round >= self._stop or not self._pace.anybody_beyond(self._round):
-            return None  # the usual case, which avoids looking at every link
-        audible = [seat for seat in self._neighbors if node.hears(seat)]
-        if not self._pace.is_beyond(audible, self._round):
-            return None
-        return await self._lead_of(node, audible)
-
     def _draw(self, what: str, round: int) -> Random:
         """The random generator for this node's choices in a round. It is the same after a restart."""
         return Random(seed_of(self._learner.seed, what, self._learner.seat, round + self._training.repeats))
@@ -131,10 +110,7 @@ class AsyncGossip(OwnPace, ABC):
 
     def _sender(self, message: Model, peer: Peer) -> int:
         """The seat of a model's sender. Raises RemoteProtocolError if this node or round is not allowed."""
-        if not 0 <= message.round < self._settings.rounds:
-            raise RemoteProtocolError(
-                f"received a model of round {message.round + 1}; the course has {self._settings.rounds} rounds"
-            )
+        self._check_round(message.round)
         seat = self._neighbor(peer)
         self._pace.note(seat, message.round)
         return seat
@@ -159,15 +135,13 @@ def async_gossip_algorithm(
     settings: type[GossipSettings],
     role: type[AsyncGossip],
     family: str = "full",
-    *,
-    invariants: tuple[str, ...] = (),
-    opens: bool = False,
+    traits: Traits | None = None,
 ) -> Algorithm:
-    """Declare an algorithm in which every seat runs `role`. `invariants`, `opens`: see Traits."""
+    """Declare an algorithm in which every seat runs `role`."""
 
     def play(context: SeatContext) -> tuple[object, ...]:
         neighbors = context.topology.union.neighbors(context.seat)
         return (role(context.learner, context.settings, neighbors, context.stop, context.journal),)
 
-    traits = Traits(server=False, rounds=False, invariants=invariants, opens=opens)
+    traits = replace(traits or Traits(), server=False, rounds=False)
     return Algorithm(name, settings, (role,), play, everybody, family, mutual, traits=traits, check=check_robust_gossip)

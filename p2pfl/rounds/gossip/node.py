@@ -12,11 +12,9 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from p2pfl.errors import (
-    ComputeError,
-    CourseError,
-)
+from p2pfl.errors import ComputeError, CourseError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import CourseEnded, Trouble, UpdateMissing
@@ -36,7 +34,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "GossipTraining", "Gossiping", "RoundsDone", "RoundsSkipped", "awaited_until", "change_by", "consensus_distance",
-    "neighborhood",
+    "finite_models", "neighborhood",
 ]  # fmt: skip
 
 _GREETING_SECONDS = 1.0  # a link that takes longer is not waited for
@@ -79,6 +77,14 @@ class GossipTraining:
         """Raise CourseError at the end if the training has always failed."""
         if self._failure is not None and not self._succeeded:
             raise CourseError(f"this node has not trained in any round; last error: {self._failure}") from self._failure
+
+
+async def finite_models(node: Node, round: int, heard: Mapping[int, Tensor]) -> dict[int, Tensor]:
+    """The models of a round (from 0) that have only finite numbers, in the order of seats. The others are reported."""
+    finite = {seat: heard[seat] for seat in sorted(heard) if await offload(len(heard[seat]), is_finite, heard[seat])}
+    for seat in sorted(heard.keys() - finite.keys()):
+        node.emit(UpdateMissing(round + 1, f"seat {seat}", "its model has NaN or infinite numbers", "unusable"))
+    return finite
 
 
 def consensus_distance(own: Tensor, heard: Iterable[Tensor]) -> float | None:
@@ -182,6 +188,41 @@ class Gossiping:
     def _holding(self, seat: int) -> AbstractContextManager[None]:
         """Keep the link to a neighbour during the block; see `Overlay.holding`."""
         return nullcontext() if self._overlay is None else self._overlay.holding((seat,))
+
+    async def _run_rounds(self, node: Node, run_round: Callable[[Node, int], Awaitable[None]]) -> None:
+        """Run all rounds (from 0) and leave. A node that has fallen behind continues where its neighbours are."""
+        lead = await self._begin(node)
+        while True:
+            if lead is not None:
+                self._follow(lead)
+            if self._round >= self._stop:
+                break
+            await self._turn(node)
+            await run_round(node, self._round)
+            lead = await self._behind(node)
+        await self._part(node)
+        self._end(node)
+
+    def _follow(self, lead: Lead) -> None:
+        """Continue where a neighbour is."""
+        self._round, self.params = lead.round, lead.params
+
+    async def _behind(self, node: Node) -> Lead | None:
+        """The state of a neighbour, if all neighbours that we hear are several rounds ahead."""
+        if self._round >= self._stop or not self._pace.anybody_beyond(self._round):
+            return None  # the usual case, which avoids looking at every link
+        audible = [seat for seat in self._senders if node.hears(seat)]
+        return await self._lead_of(node, audible) if self._pace.is_beyond(audible, self._round) else None
+
+    @property
+    def _senders(self) -> Iterable[int]:
+        """The neighbours that send their models to this node."""
+        return self._neighbors
+
+    def _check_round(self, round: int) -> None:
+        """Raise RemoteProtocolError unless the course has the round (from 0) of a received model."""
+        if not 0 <= round < (rounds := self._settings.rounds):
+            raise RemoteProtocolError(f"received a model of round {round + 1}; the course has {rounds} rounds")
 
     async def _begin(self, node: Node) -> Lead | None:
         """Connect to the neighbours. Returns their state if this node is late."""

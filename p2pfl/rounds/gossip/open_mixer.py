@@ -104,7 +104,7 @@ class OpenMixer(Mixer):
         return self._is_due(seat, round, audible=self._hears(node, seat))
 
     def _sender(self, message: Model, peer: Peer) -> int:
-        self._check_round(message)
+        self._check_round(message.round)
         return self._neighbor(peer)
 
     @Model.handler

@@ -16,8 +16,7 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.subset import Pieces, matching
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext
-from p2pfl.rounds.gossip.node import consensus_distance
-from p2pfl.rounds.gossip.strategy import MixingStrategy
+from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.topology.graph import Topology
@@ -25,20 +24,17 @@ from p2pfl.topology.graph import Topology
 __all__ = ["PartialSharing", "keeping", "private_of"]
 
 
-class PartialSharing:
+class PartialSharing(Adapt):
     """Wraps a mixing strategy, which handles whole models, so that only the shared part is sent."""
 
-    apart = False
-    averages = True
-
-    def __init__(self, inner: MixingStrategy, model: Model, private: Collection[str]) -> None:
+    def __init__(self, inner: Adapt, model: Model, private: Collection[str]) -> None:
         """`private`: names of the entries that stay. All parts that `inner` sends must be as long as the model."""
         names = {entry.name for entry in model.layout.entries}
         self._inner = inner
         self._initial = model.initial
         self._private = Pieces(model.layout, private)
         self._shared = Pieces(model.layout, names.difference(private))
-        self.parts = Payload(model, **dict.fromkeys(inner.parts.sizes, self._shared.numel))
+        super().__init__(Payload(model, **dict.fromkeys(inner.parts.sizes, self._shared.numel)))
         self._own = model.initial  # our own result of `inner.give` in this round
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
@@ -48,9 +44,6 @@ class PartialSharing:
         self._own = self._inner.give(params, trained)
         given = self._inner.parts.split(self._own)
         return self.parts.join(**{name: self._shared.take(part) for name, part in given.items()})
-
-    def to(self, shared: Tensor, seat: int) -> Tensor:
-        return shared
 
     def row(self, graph: Topology, seat: int) -> dict[int, float]:
         return self._inner.row(graph, seat)
@@ -64,12 +57,6 @@ class PartialSharing:
     def take(self, params: Tensor, trained: Tensor, mixed: Tensor, heard: Mapping[int, Tensor]) -> Tensor:
         whole = {seat: self._whole(vector) for seat, vector in heard.items()}
         return self._inner.take(params, trained, self._whole(mixed), whole)
-
-    def check(self, vector: Tensor) -> None:
-        return None
-
-    def distance(self, shared: Tensor, heard: Mapping[int, Tensor]) -> float | None:
-        return consensus_distance(self.shown(shared), map(self.shown, heard.values()))
 
     def shown(self, vector: Tensor) -> Tensor:
         """The shared part of the model in a sent vector."""
@@ -96,7 +83,7 @@ class PartialSharing:
         return self._inner.parts.join(**{name: self._shared.put(own[name], pieces[name]) for name in own})
 
 
-def keeping(steps: MixingStrategy, context: SeatContext) -> MixingStrategy:
+def keeping(steps: Adapt, context: SeatContext) -> Adapt:
     """Wrap a mixing strategy so that the tensors in `course.private` stay at their node.
 
     Returns it unchanged if there are none. Raises ConfigError for patterns that match nothing or everything.

@@ -22,11 +22,11 @@ from torch import Tensor
 from p2pfl.aggregators.neighbors import balance, nearest, self_centered_clipping
 from p2pfl.aggregators.robust import Updates, robust
 from p2pfl.aggregators.spec import BY_DISTANCE, GOSSIP_RULES, RobustSpec
-from p2pfl.learn.params import is_finite
-from p2pfl.node.events import AggregationFailed, UpdateMissing
+from p2pfl.node.events import AggregationFailed
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.live_graph import LiveGraph
+from p2pfl.rounds.gossip.node import finite_models
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.strategy import MixedModel
 from p2pfl.rounds.gossip.synchronous import Mixer
@@ -45,9 +45,7 @@ class RobustMixer(Mixer):
     async def _mixture(self, node: Node, round: int, shared: Tensor) -> MixedModel:
         """Send our model to this round's neighbours, and combine theirs by the robust rule."""
         heard = await self._exchange(node, round, shared)
-        sound = {seat: heard[seat] for seat in sorted(heard) if is_finite(heard[seat])}
-        for seat in sorted(heard.keys() - sound.keys()):
-            node.emit(UpdateMissing(round + 1, f"seat {seat}", "its model has NaN or infinite numbers", "unusable"))
+        sound = await finite_models(node, round, heard)
         spec = self._settings.defence.without(len(heard) - len(sound))
         if not _suffice(node, spec, round, len(sound) + 1) or not sound:
             return MixedModel(shared.clone(), heard, 1)

@@ -442,10 +442,7 @@ class Sampled(Gossiping, ABC):
             raise CourseError(f"this node does not believe that {round} rounds are done: {reason}")
 
     def _check(self, round: int, peer: Peer) -> int:
-        if not 0 <= round < self._settings.rounds:
-            raise RemoteProtocolError(
-                f"received a model of round {round + 1}; the course has {self._settings.rounds} rounds"
-            )
+        self._check_round(round)
         return require_seat(peer, *self._neighbors)
 
     @Advert.handler

@@ -13,8 +13,8 @@ A strategy can have a state. It is committed with the round, and survives a rest
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping
-from typing import NamedTuple, Protocol
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -36,7 +36,7 @@ from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.topology.weights import Missing, own_weight, received_weights, topology_weights
 
-__all__ = ["Adapt", "CombineThenAdapt", "MixedModel", "MixingStrategy", "Stepping", "averaged"]
+__all__ = ["Adapt", "CombineThenAdapt", "MixedModel", "Stepping", "averaged"]
 
 _ROUNDING = 1e-9
 
@@ -53,40 +53,50 @@ class MixedModel(NamedTuple):
     """Metrics to report with the round."""
 
 
-class MixingStrategy(Protocol):
-    """One node's side of an algorithm.
+class Adapt:
+    """Train, then mix the trained models. Other algorithms build on this class and override what differs.
 
-    Vectors are flat float32. Models have the shape (layout.numel,); sent and mixed vectors have the shape
-    (parts.numel,). Do not write to any argument except `mixed`.
+    This is the mixing strategy of one node. Vectors are flat float32. Models have the shape (layout.numel,); sent and
+    mixed vectors have the shape (parts.numel,). Do not write to any argument except `mixed`.
     """
 
-    parts: Payload
-    """The parts that are sent."""
-    apart: bool
+    apart = False
     """Whether neighbours receive different vectors in the same round."""
-    averages: bool
+    averages = True
     """Whether the weights add up to one. If not, `take` must divide."""
+
+    def __init__(self, parts: Payload, missing: Missing = "self") -> None:
+        """`parts` are sent. `missing`: what replaces vectors that did not arrive; see `received_weights`."""
+        self.parts = parts
+        self._missing = missing
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
         """Train in a round (from 0). Raises ComputeError; the node then continues with trained = params."""
+        return await learner.fit(params, round)
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
         """The vector that this node adds to the mixture."""
+        return trained
 
     def to(self, shared: Tensor, seat: int) -> Tensor:
         """The vector that is sent to the neighbour in this seat, made from the result of `give`."""
+        return shared
 
     def row(self, graph: Topology, seat: int) -> dict[int, float]:
         """The weights of all nodes that send to this seat, in the graph of a round."""
+        return topology_weights(graph, seat)
 
     def received(self, row: Mapping[int, float], heard: Collection[int]) -> dict[int, float]:
         """The weights of those nodes in `row` whose vectors were received."""
+        return received_weights(row, heard, self._missing)
 
     def own(self, row: Mapping[int, float]) -> float:
         """The weight of this node's own vector, given the weights of the received ones."""
+        return own_weight(row)
 
     def take(self, params: Tensor, trained: Tensor, mixed: Tensor, heard: Mapping[int, Tensor]) -> Tensor:
         """Make the next model. `heard`: by seat, the neighbours' vectors, which may contain NaN or infinite numbers."""
+        return mixed
 
     def check(self, vector: Tensor) -> None:
         """Raise RemoteProtocolError for a vector that no honest neighbour sends.
@@ -96,62 +106,6 @@ class MixingStrategy(Protocol):
 
     def distance(self, shared: Tensor, heard: Mapping[int, Tensor]) -> float | None:
         """The distance to the neighbours' models of a round, after its `take`. None if none was received."""
-
-    def public(self, params: Tensor) -> Tensor:
-        """The vector that is sent to a neighbour that is late, so that it can continue. It is as long as the model."""
-
-    def adopt(self, params: Tensor, theirs: Tensor) -> Tensor:
-        """The model with which this node continues in a neighbour's round.
-
-        `theirs` is the neighbour's `public` vector.
-        """
-
-    def restart(self) -> None:
-        """Forget the state of earlier rounds, because the node continues with a neighbour's model."""
-
-    def state(self) -> RoleState:
-        """The state to remember between rounds. The names must not be `params` or `round`, nor contain slashes."""
-
-    def resume(self, state: RoleState) -> None:
-        """Restore its own part from the state of the whole role."""
-
-
-class Adapt:
-    """Train, then mix the trained models. Other algorithms build on this class and override what differs."""
-
-    apart = False
-    averages = True
-
-    def __init__(self, parts: Payload, missing: Missing = "self") -> None:
-        """`missing`: what replaces vectors that did not arrive; see `received_weights`."""
-        self.parts = parts
-        self._missing = missing
-
-    async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        return await learner.fit(params, round)
-
-    def give(self, params: Tensor, trained: Tensor) -> Tensor:
-        return trained
-
-    def to(self, shared: Tensor, seat: int) -> Tensor:
-        return shared
-
-    def row(self, graph: Topology, seat: int) -> dict[int, float]:
-        return topology_weights(graph, seat)
-
-    def received(self, row: Mapping[int, float], heard: Collection[int]) -> dict[int, float]:
-        return received_weights(row, heard, self._missing)
-
-    def own(self, row: Mapping[int, float]) -> float:
-        return own_weight(row)
-
-    def take(self, params: Tensor, trained: Tensor, mixed: Tensor, heard: Mapping[int, Tensor]) -> Tensor:
-        return mixed
-
-    def check(self, vector: Tensor) -> None:
-        return None
-
-    def distance(self, shared: Tensor, heard: Mapping[int, Tensor]) -> float | None:
         return consensus_distance(self.shown(shared), map(self.shown, heard.values()))
 
     def shown(self, vector: Tensor) -> Tensor:
@@ -159,19 +113,25 @@ class Adapt:
         return vector
 
     def public(self, params: Tensor) -> Tensor:
+        """The vector that is sent to a neighbour that is late, so that it can continue. It is as long as the model."""
         return params
 
     def adopt(self, params: Tensor, theirs: Tensor) -> Tensor:
+        """The model with which this node continues in a neighbour's round.
+
+        `theirs` is the neighbour's `public` vector.
+        """
         return theirs
 
     def restart(self) -> None:
-        return None
+        """Forget the state of earlier rounds, because the node continues with a neighbour's model."""
 
     def state(self) -> RoleState:
+        """The state to remember between rounds. The names must not be `params` or `round`, nor contain slashes."""
         return {}
 
     def resume(self, state: RoleState) -> None:
-        return None
+        """Restore its own part from the state of the whole role."""
 
 
 class CombineThenAdapt(Adapt):
@@ -194,7 +154,7 @@ class Stepping(Gossiping, ABC):
         learner: Learner,
         settings: GossipSettings,
         schedule: Schedule,
-        steps: MixingStrategy,
+        steps: Adapt,
         stop: int | None = None,
         journal: Journal | None = None,
     ) -> None:
@@ -223,17 +183,7 @@ class Stepping(Gossiping, ABC):
     async def run(self, node: Node) -> None:
         self._node = node
         node.agree(self._learner.schema, *self._steps.parts.schemas)
-        lead = await self._begin(node)
-        while True:
-            if lead is not None:
-                self._follow(lead)
-            if self._round >= self._stop:
-                break
-            await self._turn(node)
-            await self._play(node, self._round)
-            lead = await self._behind(node)
-        await self._part(node)
-        self._end(node)
+        await self._run_rounds(node, self._play)
 
     def state(self) -> RoleState:
         return {"params": self.params, "round": self._round, **self._steps.state()}
@@ -270,14 +220,9 @@ class Stepping(Gossiping, ABC):
         mixture = await self._mixture(node, round, sent)
         return mixture._replace(params=await offload(len(shared), lambda: (shared - sent).add_(mixture.params)))
 
-    async def _behind(self, node: Node) -> Lead | None:
-        """The state of a neighbour, if all neighbours that we hear are several rounds ahead of us."""
-        if self._round >= self._stop or not self._pace.anybody_beyond(self._round):
-            return None  # the usual case, which avoids looking at every link
-        audible = [other for other in self._schedule.union.senders(self._learner.seat) if node.hears(other)]
-        if not self._pace.is_beyond(audible, self._round):
-            return None
-        return await self._lead_of(node, audible)
+    @property
+    def _senders(self) -> Iterable[int]:
+        return self._schedule.union.senders(self._learner.seat)
 
     def _follow(self, lead: Lead) -> None:
         self._round, self.params = lead.round, self._steps.adopt(self.params, lead.params)

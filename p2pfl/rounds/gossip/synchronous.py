@@ -19,9 +19,9 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.gossip.catch_up import Lead, links
 from p2pfl.rounds.gossip.equivocation_monitor import EquivocationMonitor
-from p2pfl.rounds.gossip.node import RoundsDone
+from p2pfl.rounds.gossip.node import RoundsDone, finite_models
 from p2pfl.rounds.gossip.settings import MixingSettings
-from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, MixingStrategy, Stepping, averaged
+from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping, averaged
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.offload import HUGE, offload
 from p2pfl.topology.graph import Topology
@@ -80,7 +80,7 @@ class Mixer(Stepping):
         stop: int | None = None,
         journal: Journal | None = None,
         watch: EquivocationMonitor | None = None,
-        steps: MixingStrategy | None = None,
+        steps: Adapt | None = None,
     ) -> None:
         """`stop`: pause before this round (from 0).
         `watch`: the role that signs and checks models, if there is one.
@@ -112,12 +112,9 @@ class Mixer(Stepping):
         # Check the sum once instead of each model, because NaN and infinity remain visible in it.
         if await offload(len(shared), is_finite, mixed):
             return mixed
-        sound = {other: model for other, model in heard.items() if await offload(len(shared), is_finite, model)}
+        sound = await finite_models(node, round, heard)
         if len(sound) == len(heard):
             return mixed  # our own model has diverged
-        for other in sorted(set(heard) - set(sound)):
-            reason = "its model has NaN or infinite numbers"
-            node.emit(UpdateMissing(round + 1, f"seat {other}", reason, "unusable"))
         return await self._mix(node, round, shared, sound)
 
     async def _exchange(self, node: Node, round: int, shared: Tensor) -> dict[int, Tensor]:
@@ -253,18 +250,12 @@ class Mixer(Stepping):
 
     def _sender(self, message: Model, peer: Peer) -> int:
         """The seat of a model's sender. Raises RemoteProtocolError if this node or round is not allowed."""
-        self._check_round(message)
+        self._check_round(message.round)
         graph, known = self._schedule.at(message.round), self._circle
         if known is None or known.graph is not graph or known.relations != peer.node.relations:
             return require_seat(peer, *graph.senders(self._learner.seat))
         seat = known.senders.get(peer)
         return require_seat(peer, *graph.senders(self._learner.seat)) if seat is None else seat
-
-    def _check_round(self, message: Model) -> None:
-        if not 0 <= message.round < self._settings.rounds:
-            raise RemoteProtocolError(
-                f"received a model of round {message.round + 1}; the course has {self._settings.rounds} rounds"
-            )
 
     def _read(self, message: Model) -> Mail:
         """Decode a model, unless that would block the event loop. Raises as `_decoded` does."""

@@ -35,7 +35,7 @@ from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.catch_up import Lead
-from p2pfl.rounds.gossip.strategy import MixedModel, MixingStrategy, Stepping
+from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import Keys, Masked
@@ -110,7 +110,7 @@ class SummingMixer(Stepping):
 
     _stays = True  # neighbours may still ask for the last model
 
-    def __init__(self, context: SeatContext, steps: MixingStrategy) -> None:
+    def __init__(self, context: SeatContext, steps: Adapt) -> None:
         """Raises ConfigError if the sums would reveal models."""
         settings, spec = context.settings, context.settings.secagg
         check_sums(context)

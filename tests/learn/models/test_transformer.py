@@ -7,7 +7,6 @@ from torch import nn
 from p2pfl.errors import ConfigError
 from p2pfl.learn.models.transformer import Transformer
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.learn.training.train import learning_rate
 
 
 def test_a_layer_is_that_of_torch_with_a_causal_mask():
@@ -27,4 +26,4 @@ def test_its_size_by_default():
 
 def test_the_schedule_starts_after_the_warm_up():
     spec = TrainSpec(lr=1, warmup_rounds=3, schedule="cosine", schedule_rounds=2)
-    assert [learning_rate(spec, round) for round in range(6)] == pytest.approx([0.25, 0.5, 0.75, 1, 0.55, 0.1])
+    assert [spec.rate(round) for round in range(6)] == pytest.approx([0.25, 0.5, 0.75, 1, 0.55, 0.1])

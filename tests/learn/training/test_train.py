@@ -18,7 +18,7 @@ from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.params import bind, flatten
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.backends import fit_one, tier_of
-from p2pfl.learn.training.train import Fit, fit, fit_plainly, learning_rate
+from p2pfl.learn.training.train import Fit, fit, fit_plainly
 
 
 @pytest.fixture(scope="module")
@@ -274,10 +274,10 @@ def test_a_client_without_examples_gives_the_parameters_back(digits: Dataset) ->
 
 def test_schedules() -> None:
     step = TrainSpec(lr=1.0, schedule="step", schedule_rounds=10, schedule_factor=0.5)
-    assert [learning_rate(step, r) for r in (0, 9, 10, 25)] == [1.0, 1.0, 0.5, 0.25]
+    assert [step.rate(r) for r in (0, 9, 10, 25)] == [1.0, 1.0, 0.5, 0.25]
     cosine = TrainSpec(lr=1.0, schedule="cosine", schedule_rounds=100, schedule_factor=0.2)
-    assert [learning_rate(cosine, r) for r in (0, 50, 100, 200)] == pytest.approx([1.0, 0.6, 0.2, 0.2])
-    assert learning_rate(TrainSpec(lr=0.3), 99) == 0.3
+    assert [cosine.rate(r) for r in (0, 50, 100, 200)] == pytest.approx([1.0, 0.6, 0.2, 0.2])
+    assert TrainSpec(lr=0.3).rate(99) == 0.3
 
 
 def test_the_round_rules_the_rate(digits: Dataset) -> None:

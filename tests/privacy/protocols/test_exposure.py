@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pfl.attacks import reconstruction
 from p2pfl.errors import ConfigError
-from p2pfl.privacy.protocols.exposure import Exposure, View, audit, gossiped, mixed, refuse_exposure, sums, view
+from p2pfl.privacy.protocols.exposure import Exposure, View, audit, mixed, refuse_exposure, sums, view
 from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
 
@@ -48,11 +49,11 @@ def test_a_node_is_exposed_iff_its_unit_vector_adds_nothing_to_the_rows(data: st
 
 
 def test_one_node_of_a_ring_without_noise_solves_for_all_others_in_four_rounds() -> None:
-    ring = weights("ring", 8)
-    ranks = [view(gossiped(ring, [0], rounds), [0]).rank for rounds in (1, 2, 3, 4)]
+    ring = build("ring", 8)
+    ranks = [view(reconstruction.view(ring, 0, rounds), [0]).rank for rounds in (1, 2, 3, 4)]
     assert ranks == [2, 4, 6, 7]
-    assert view(gossiped(ring, [0], 4), [0]) == View(7, (1, 2, 3, 4, 5, 6, 7))
-    rows = gossiped(ring, [0], 4)
+    assert view(reconstruction.view(ring, 0, 4), [0]) == View(7, (1, 2, 3, 4, 5, 6, 7))
+    rows = reconstruction.view(ring, 0, 4)
     secrets = np.random.default_rng(0).normal(size=8)
     known = np.eye(8)[:1]
     solved, *_ = np.linalg.lstsq(np.concatenate([rows, known]), np.append(rows @ secrets, secrets[0]), rcond=None)

@@ -25,21 +25,17 @@ from torch import Tensor
 from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.daemons import allow_children
 from p2pfl.compute.fork_safety import limit_openmp, unused
-from p2pfl.compute.job import EvaluateJob, FeaturesJob, FitJob, Job
+from p2pfl.compute.job import FitJob, Job
+from p2pfl.compute.remote import JobOrders, orders_of
 from p2pfl.compute.shared_memory import SharedMemoryPool
-from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, SentFeatures, WorkerLost, pull_of
-from p2pfl.data.dataset import Dataset, Shard
-from p2pfl.data.shift import Shift
+from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, SentFeatures, WorkerLost
+from p2pfl.data.dataset import Dataset
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.evaluation.outputs import Outputs
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import is_finite
-from p2pfl.learn.prototypes import SentPull
-from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.optimizers import memory_numel
-from p2pfl.learn.training.private import PrivateSteps
-from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import FitResult
 
 __all__ = ["Forked", "JobBatch", "Known", "settle"]
@@ -225,39 +221,13 @@ class Forked:
 # -- what goes over the pipe -------------------------------------------------------------------------------------------
 
 
-class _Memory(msgspec.Struct, array_like=True):
-    given: int  # offset in shared memory, as for all vectors
-    count: int  # length of the vector; 0 before the first training
-    result: int
-
-
-class _Training(msgspec.Struct, array_like=True):
-    spec: int  # index in the specs of the order
-    seed: int
-    round: int
-    drift: int | None  # offset in shared memory, as for all vectors
-    result: int
-    memory: _Memory | None
-    checkpoints: Checkpoints | None
-    pull: SentPull | None
-    private: PrivateSteps | None
-
-
-class _Entry(msgspec.Struct, array_like=True):
-    model: int
-    dataset: int
-    count: int  # number of rows
-    shift: Shift | None
-    params: int
-    training: _Training | None  # None: an evaluation, or features
-    own: tuple[str, ...]  # the user's own metrics, for an evaluation
-    features: tuple[str, int | None] | None  # the layer and the seed of a `FeaturesJob`
+_Span = tuple[int, int]  # of a vector in shared memory: its offset and its length
 
 
 class _Order(msgspec.Struct, array_like=True):
-    specs: list[TrainSpec]
-    rows: int  # of all jobs, one after the other
-    entries: list[_Entry]
+    jobs: JobOrders
+    vectors: list[_Span]
+    results: list[tuple[_Span, int | None] | None]  # the room for each trained model, and the offset for its memory
 
 
 class _Trained(msgspec.Struct, array_like=True, tag=True):
@@ -280,38 +250,22 @@ _Answer = _Trained | _Evaluated | SentFeatures | JobFailure
 
 def _order(parcel: JobBatch, numbers: Mapping[Thing, int], arena: SharedMemoryPool) -> _Order:
     """Put the data of the jobs into shared memory, and describe where it is."""
-    specs: dict[int, tuple[int, TrainSpec]] = {}  # by identity, because specs have no hash
-    rows = arena.empty(sum(len(job.shard) for job in parcel.jobs), torch.int64)
-    torch.cat([job.shard.indices for job in parcel.jobs], out=rows)
-    parcel.others.append(rows)
 
-    def put(vector: Tensor) -> int:
-        parcel.others.append(arena.copy(vector))
-        return arena.offset(parcel.others[-1])
+    def span(vector: Tensor) -> _Span:
+        return arena.offset(vector), len(vector)
 
-    def training(job: Portable) -> _Training | None:
-        if not isinstance(job, FitJob):
-            parcel.results.append(None)
-            return None
-        result, memory, kept = arena.empty(job.params.numel()), None, None
-        if job.memory is not None:
-            kept = arena.empty(memory_numel(job.model.layout, job.spec))
-            memory = _Memory(put(job.memory), len(job.memory), arena.offset(kept))
-        parcel.results.append(_Result(result, kept))
-        spec, _ = specs.setdefault(id(job.spec), (len(specs), job.spec))
-        drift = None if job.drift is None else put(job.drift)
-        place = arena.offset(result)
-        return _Training(spec, job.seed, job.round, drift, place, memory, job.checkpoints, pull_of(job), job.private)
+    def room(job: FitJob) -> _Result:
+        memory = None if job.memory is None else arena.empty(memory_numel(job.model.layout, job.spec))
+        return _Result(arena.empty(job.params.numel()), memory)
 
-    def entry(job: Portable) -> _Entry:
-        shard = job.shard
-        model, dataset = numbers[job.model], numbers[shard.dataset]
-        own = job.own if isinstance(job, EvaluateJob) else ()
-        features = (job.features, job.seed) if isinstance(job, FeaturesJob) else None
-        return _Entry(model, dataset, len(shard), shard.shift, put(job.params), training(job), own, features)
-
-    entries = [entry(job) for job in parcel.jobs]
-    return _Order([spec for _, spec in specs.values()], arena.offset(rows), entries)
+    orders, vectors = orders_of(parcel.jobs, lambda thing, _: numbers[thing], local=True)
+    parcel.others = [arena.copy(vector) for vector in vectors]
+    parcel.results = [room(job) if isinstance(job, FitJob) else None for job in parcel.jobs]
+    results = [
+        each and (span(each.params), None if each.memory is None else arena.offset(each.memory))
+        for each in parcel.results
+    ]
+    return _Order(orders, [*map(span, parcel.others)], results)
 
 
 def _opened(answer: _Answer, job: Portable, result: _Result | None) -> Outcome:
@@ -357,51 +311,30 @@ def _serve(
     with asyncio.Runner() as runner, suppress(EOFError, ConnectionError):
         while body := pipe.recv_bytes():
             order = orders.decode(body)
-            found: list[Any] = runner.run(CohortCompute().run_all(_jobs(order, arena, things)))
-            pipe.send_bytes(
-                msgspec.msgpack.encode([_sealed(*pair, arena) for pair in zip(found, order.entries, strict=True)])
-            )
+            rows, *others = order.vectors
+            vectors = [arena.view(*rows, torch.int64), *(arena.view(*span) for span in others)]
+            places = [None if result is None else arena.view(*result[0]) for result in order.results]
+            for place in places:
+                if place is not None:
+                    arena.prepare(place)
+            found: list[Any] = runner.run(CohortCompute().run_all(order.jobs.jobs(things, vectors, places)))
+            answers = [_sealed(*pair, arena) for pair in zip(found, order.results, strict=True)]
+            pipe.send_bytes(msgspec.msgpack.encode(answers))
 
 
-def _jobs(order: _Order, arena: SharedMemoryPool, things: Sequence[Any]) -> list[Portable]:
-    counts = [entry.count for entry in order.entries]
-    rows = torch.split(arena.view(order.rows, sum(counts), torch.int64), counts)
-    jobs: list[Portable] = []
-    for entry, indices in zip(order.entries, rows, strict=True):
-        model, training = things[entry.model], entry.training
-        numel = model.layout.numel
-        params, shard = arena.view(entry.params, numel), Shard(things[entry.dataset], indices, entry.shift)
-        if entry.features is not None:
-            jobs.append(FeaturesJob(params, model, shard, *entry.features))
-            continue
-        if training is None:
-            jobs.append(EvaluateJob(params, model, shard, entry.own))
-            continue
-        drift = None if training.drift is None else arena.view(training.drift, numel)
-        place = arena.view(training.result, numel)
-        arena.prepare(place)
-        memory = None if training.memory is None else arena.view(training.memory.given, training.memory.count)
-        spec = order.specs[training.spec]
-        seed, round, checkpoints = training.seed, training.round, training.checkpoints
-        task = None if training.pull is None else training.pull.around(model.task)
-        given = params, model, shard, spec, seed, round, drift, memory, place, checkpoints
-        jobs.append(FitJob(*given, task=task, private=training.private))
-    return jobs
-
-
-def _sealed(found: Outcome, entry: _Entry, arena: SharedMemoryPool) -> _Answer:
+def _sealed(found: Outcome, result: tuple[_Span, int | None] | None, arena: SharedMemoryPool) -> _Answer:
     if isinstance(found, Exception):
         return JobFailure.of(found)
     if isinstance(found, Outputs):
         return SentFeatures.of(found)
     if isinstance(found, Evaluation):
         return _Evaluated(found.loss, found.accuracy, found.num_examples, dict(found.own))
-    assert entry.training is not None, "only trainings give this result"
-    place = arena.view(entry.training.result, len(found.params))
+    assert result is not None, "only trainings give this result"
+    place, memory = arena.view(*result[0]), result[1]
     if found.params.data_ptr() != place.data_ptr():
         place.copy_(found.params)
     remembers = found.memory is not None and len(found.memory) > 0
     if found.memory is not None and remembers:
-        assert entry.training.memory is not None, "a memory was requested"
-        arena.view(entry.training.memory.result, len(found.memory)).copy_(found.memory)
+        assert memory is not None, "a memory was requested"
+        arena.view(memory, len(found.memory)).copy_(found.memory)
     return _Trained(found.num_examples, found.loss, found.steps, is_finite(place), remembers)

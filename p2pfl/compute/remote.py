@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import sys
 import sysconfig
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields
 from functools import cache, cached_property
+from itertools import zip_longest
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 import torch
@@ -19,7 +21,7 @@ from torch.utils.dlpack import from_dlpack
 
 from p2pfl.compute.accelerated import assigned
 from p2pfl.compute.job import EvaluateJob, FeaturesJob, FitJob, Job, outcome
-from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, SentFeatures, pull_of
+from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, SentFeatures
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.shift import Shift
 from p2pfl.errors import ConfigError
@@ -29,7 +31,7 @@ from p2pfl.learn.evaluation.outputs import Outputs
 from p2pfl.learn.gradients import put_hooks, take_hooks
 from p2pfl.learn.model import Model, trial_batches
 from p2pfl.learn.params import attach
-from p2pfl.learn.prototypes import SentPull
+from p2pfl.learn.prototypes import PulledTask, SentPull
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.accelerator import Accelerator, DeviceUsage, devices_of
 from p2pfl.learn.training.backends import fit_all
@@ -38,7 +40,7 @@ from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import FitResult
 
 __all__ = [
-    "Answer", "DeviceShare", "JobOrder", "RemoteWorker", "is_users", "opened", "orders_of", "packed_dataset",
+    "Answer", "DeviceShare", "JobOrders", "RemoteWorker", "is_users", "opened", "orders_of", "packed_dataset",
     "packed_model", "users_modules",
 ]  # fmt: skip
 
@@ -94,16 +96,15 @@ def _is_installed(file: str) -> bool:
     return any(Path(file).resolve().is_relative_to(Path(place).resolve()) for place in places)  # through symbolic links
 
 
-@dataclass(frozen=True, slots=True)
-class JobOrder:
-    """A job in the form in which it is sent."""
+class JobOrder(msgspec.Struct, array_like=True):
+    """A job in the form in which it is sent. Its vectors are indices in those that are sent with the orders."""
 
-    model: int  # number of an object that the actor knows
+    model: int  # number of an object that the worker knows
     dataset: int
-    rows: Array
+    count: int  # of its rows
     shift: Shift | None
-    params: int  # index in the vectors that are sent with the orders
-    training: tuple[TrainSpec, int, int] | None  # spec, seed, round; None: an evaluation, or features
+    params: int
+    training: tuple[int, int, int] | None = None  # index in the specs, seed, round; None: an evaluation, or features
     drift: int | None = None
     memory: int | None = None
     own: tuple[str, ...] = ()  # the user's own metrics, for an evaluation
@@ -113,14 +114,41 @@ class JobOrder:
     private: PrivateSteps | None = None
 
 
+class JobOrders(msgspec.Struct, array_like=True):
+    """Jobs that are sent together. Their first vector has the rows of all, one after the other."""
+
+    specs: list[TrainSpec]
+    orders: list[JobOrder]
+
+    def jobs(self, known: Any, vectors: Sequence[Tensor], places: Iterable[Tensor | None] = ()) -> list[Portable]:
+        """The jobs, in a worker. `known`: its models and data sets, by number. `places`: for the trained models."""
+        rows = torch.split(vectors[0], [order.count for order in self.orders])
+        jobs: list[Portable] = []
+        for order, indices, place in zip_longest(self.orders, rows, places):
+            model = known[order.model]
+            given = vectors[order.params], model, Shard(known[order.dataset], indices, order.shift)
+            if order.features is not None:
+                jobs.append(FeaturesJob(*given, *order.features))
+            elif order.training is None:
+                jobs.append(EvaluateJob(*given, order.own))
+            else:
+                spec, seed, round = order.training
+                drift, memory = (None if at is None else vectors[at] for at in (order.drift, order.memory))
+                task = None if order.pull is None else order.pull.around(model.task)
+                training = self.specs[spec], seed, round, drift, memory, place, order.checkpoints
+                jobs.append(FitJob(*given, *training, task=task, private=order.private))
+        return jobs
+
+
 def orders_of(
     jobs: Sequence[Portable], number: Callable[[Model | Dataset, Dataset], int], *, local: bool = False
-) -> tuple[list[JobOrder], list[Tensor]]:
-    """Jobs for `RemoteWorker.run`, and their vectors, each once.
+) -> tuple[JobOrders, list[Tensor]]:
+    """Jobs for a worker, and their vectors, each once.
 
     `number` makes a model or a data set known to the worker. `local`: whether the worker has this host's files.
     """
     vectors: dict[int, tuple[int, Tensor]] = {}  # by identity: index and vector
+    specs: dict[int, tuple[int, TrainSpec]] = {}  # the same, because specs have no hash
 
     def place(vector: Tensor) -> int:
         return vectors.setdefault(id(vector), (len(vectors), vector))[0]
@@ -128,18 +156,21 @@ def orders_of(
     def order_of(job: Portable) -> JobOrder:
         shard = job.shard
         model, dataset = number(job.model, shard.dataset), number(shard.dataset, shard.dataset)
-        order = JobOrder(model, dataset, shard.indices.numpy(), shard.shift, place(job.params), None)
+        order = JobOrder(model, dataset, len(shard), shard.shift, place(job.params))
         if isinstance(job, FeaturesJob):
-            return replace(order, features=(job.features, job.seed))
-        if not isinstance(job, FitJob):
-            return replace(order, own=job.own)
-        drift, memory = (None if vector is None else place(vector) for vector in (job.drift, job.memory))
-        training, checkpoints = (job.spec, job.seed, job.round), job.checkpoints if local else None
-        order = replace(order, training=training, drift=drift, memory=memory, checkpoints=checkpoints)
-        return replace(order, pull=pull_of(job), private=job.private)
+            order.features = job.features, job.seed
+        elif isinstance(job, EvaluateJob):
+            order.own = job.own
+        else:
+            order.training = specs.setdefault(id(job.spec), (len(specs), job.spec))[0], job.seed, job.round
+            order.drift, order.memory = (None if each is None else place(each) for each in (job.drift, job.memory))
+            order.checkpoints, order.private = job.checkpoints if local else None, job.private
+            order.pull = job.task.packed() if isinstance(job.task, PulledTask) else None
+        return order
 
+    place(torch.cat([job.shard.indices for job in jobs]))
     orders = [order_of(job) for job in jobs]
-    return orders, [vector for _, vector in vectors.values()]
+    return JobOrders([spec for _, spec in specs.values()], orders), [vector for _, vector in vectors.values()]
 
 
 def opened(answer: Answer) -> Outcome:
@@ -188,31 +219,18 @@ class RemoteWorker:
         model = self._known[number] = Model.for_task(module, task, trial)
         assert model.layout == layout, "the vectors would have another layout here"
 
-    def run(self, orders: Sequence[JobOrder], *vectors: Array) -> tuple[list[Answer], DeviceUsage | None]:
+    def run(self, orders: JobOrders, *vectors: Array) -> tuple[list[Answer], DeviceUsage | None]:
         """Run jobs together. Returns their answers, and the use of the device so far."""
         try:
             accelerator = self._accelerator
         except ConfigError as error:
-            return [JobFailure.of(error)] * len(orders), None
-        tensors = [_tensor(vector) for vector in vectors]
-        jobs: list[Job[Any]] = [self._job(order, tensors) for order in orders]
+            return [JobFailure.of(error)] * len(orders.orders), None
+        jobs: Sequence[Job[Any]] = orders.jobs(self._known, [_tensor(vector) for vector in vectors])
         if accelerator is not None:
             jobs = assigned(jobs, accelerator, self._share.least, together=True)
         trained = iter(fit_all([job for job in jobs if isinstance(job, FitJob)]))
         answers = [_sealed(next(trained) if isinstance(job, FitJob) else outcome(job)) for job in jobs]
         return answers, None if accelerator is None else accelerator.usage
-
-    def _job(self, order: JobOrder, vectors: Sequence[Tensor]) -> Portable:
-        model, params = self._known[order.model], vectors[order.params]
-        shard = Shard(self._known[order.dataset], _tensor(order.rows), order.shift)
-        if order.features is not None:
-            return FeaturesJob(params, model, shard, *order.features)
-        if order.training is None:
-            return EvaluateJob(params, model, shard, order.own)
-        drift, memory = (None if place is None else vectors[place] for place in (order.drift, order.memory))
-        task = None if order.pull is None else order.pull.around(model.task)
-        given = params, model, shard, *order.training, drift, memory
-        return FitJob(*given, checkpoints=order.checkpoints, task=task, private=order.private)
 
 
 def _sealed(found: Outcome) -> Answer:

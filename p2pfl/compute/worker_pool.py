@@ -20,12 +20,12 @@ from p2pfl.compute.job import CipherJob, EvaluateJob, FeaturesJob, FitJob, Job, 
 from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.evaluation.outputs import Outputs
-from p2pfl.learn.prototypes import PulledTask, SentPull
+from p2pfl.learn.prototypes import PulledTask
 from p2pfl.learn.training.train import FitResult
 
 __all__ = [
     "JobFailure", "Outcome", "Portable", "SentFeatures", "Worker", "WorkerLost", "WorkerPool", "WorkersBroken",
-    "pull_of", "shared_vectors",
+    "shared_vectors",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -248,11 +248,6 @@ def is_portable(job: Job[Any]) -> TypeGuard[Portable]:
     if isinstance(job, FitJob) and job.task is not None:
         return type(job.task) is PulledTask and job.task.inner is job.model.task
     return isinstance(job, Portable)
-
-
-def pull_of(job: FitJob) -> SentPull | None:
-    """The task of a portable job, for sending; None if it is the model's own."""
-    return job.task.packed() if isinstance(job.task, PulledTask) else None
 
 
 def _cost(job: Portable) -> int:

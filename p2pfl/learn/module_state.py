@@ -19,10 +19,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
-from p2pfl.learn.uncompiled_mode import UncompiledMode
-
-__all__ = ["ModuleState", "Writes", "computed", "memory_of"]
+__all__ = ["ModuleState", "UncompiledMode", "Writes", "computed", "memory_of"]
 
 
 class ModuleState:
@@ -109,6 +108,18 @@ class ModuleState:
         kept = {name: value for name, value in names.items() if name not in but}
         self._restore.append(partial(_put_names, names, kept, but))
         return kept.values()
+
+
+class UncompiledMode(TorchDispatchMode):  # type: ignore[no-untyped-call]  # torch has no types here
+    """A mode that sees each operation of torch, without the import of torch's compiler, which takes seconds.
+
+    While one is active, code must not be compiled by torch.compile.
+    """
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        """By default, torch imports its compiler only to make it skip the class."""
+        return False
 
 
 class Writes(UncompiledMode):

@@ -17,7 +17,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.stores.fields import Fields, Uneven
 from p2pfl.data.tokens import PADDING
 from p2pfl.learn.model import Model
-from p2pfl.learn.uncompiled_mode import UncompiledMode
+from p2pfl.learn.module_state import UncompiledMode
 
 __all__ = ["longest_flops", "sketched_flops", "training_flops"]
 

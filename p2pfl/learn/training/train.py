@@ -21,10 +21,9 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.training.accelerator import Accelerator
 from p2pfl.learn.training.batches import Work, batches, repeated, step_rows
-from p2pfl.learn.training.optimizers import optimizer_of, slots_of, take_step
+from p2pfl.learn.training.optimizers import climb, norm, optimizer_of, slots_of, take_step
 from p2pfl.learn.training.private import Clipper, PrivateSteps, secret_number
 from p2pfl.learn.training.progress import Checkpoints, TrainingProgress
-from p2pfl.learn.training.sam import climb, norm
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -136,7 +135,7 @@ def fit_plainly(work: Fit) -> FitResult:
 
     References: plain SGD as in McMahan et al., AISTATS 2017; `spec.proximal` as in Li et al., "Federated Optimization
     in Heterogeneous Networks", MLSys 2020, https://arxiv.org/abs/1812.06127; momentum and weight decay as in torch;
-    `spec.sam_rho` in sam.py.
+    `spec.sam_rho` in optimizers.py.
     """
     if work.private is not None:
         return _fit_privately(work, work.private)

@@ -19,7 +19,7 @@ from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Compute, FitJob
 from p2pfl.compute.processes import Processes
-from p2pfl.compute.remote import RemoteWorker, orders_of
+from p2pfl.compute.remote import orders_of
 from p2pfl.compute.threads import Threads
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.errors import ConfigError
@@ -420,10 +420,9 @@ async def test_every_compute_takes_the_private_steps(make: Callable[[], Compute]
 def test_workers_on_other_hosts_and_devices_get_the_private_steps() -> None:
     model, shard = made(*USUAL["mlp"])
     job = FitJob(model.initial, model, shard, TrainSpec(), 0, private=PrivateSteps(0.1, 1.0, key(0)))
-    (order,), vectors = orders_of([job], lambda thing, _: int(thing is model))
-    worker = RemoteWorker.__new__(RemoteWorker)
-    worker._known = {0: shard.dataset, 1: model}
-    assert torch.equal(worker._job(order, vectors)().params, job().params)  # type: ignore[union-attr]  # it is a training
+    orders, vectors = orders_of([job], lambda thing, _: int(thing is model))
+    (sent,) = orders.jobs([shard.dataset, model], vectors)
+    assert torch.equal(sent().params, job().params)
 
 
 def test_a_training_continues_from_its_checkpoint_with_the_remaining_steps(

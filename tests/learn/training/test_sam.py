@@ -11,7 +11,7 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.params import bind, flatten
 from p2pfl.learn.specs import ModelSpec, TrainSpec
-from p2pfl.learn.training.sam import climb, norm
+from p2pfl.learn.training.optimizers import climb, norm
 from p2pfl.learn.training.train import fit
 
 

@@ -52,29 +52,29 @@ def suppressed(model: Model, params: Tensor) -> Tensor:
 def usurped(course: Algorithm, server: type[SecretServer]) -> Algorithm:
     """An algorithm that averages, such as FEDAVG, with a cheating server in seat 0."""
 
-    def play(context: SeatContext) -> tuple[object, ...]:
+    def roles_of(context: SeatContext) -> tuple[object, ...]:
         if context.seat:
             return course.play(context)
         secrecy = SecAggContext.of(context, averaging(context.learner))
         clients = context.topology.union.neighbors(0)
         return (server(secrecy, context.learner, context.settings, clients, context.stop, context.journal),)
 
-    return replace(course, play=play)
+    return replace(course, play=roles_of)
 
 
 class _Inconsistent(SecretClients):
     """Sends the model to the first client of a cohort, and to all others one whose updates do not show in the sum."""
 
-    async def _advertise(self, play: SessionState[Aggregator], request: Train) -> None:
-        honest = play.aggregator
-        play.aggregator = Aggregator(honest.session, self.strategy.up.numel, lambda peer, statement, signature: True)
+    async def _advertise(self, state: SessionState[Aggregator], request: Train) -> None:
+        honest = state.aggregator
+        state.aggregator = Aggregator(honest.session, self.strategy.up.numel, lambda peer, statement, signature: True)
         strategy = self._secrecy.strategy
         received = strategy.down.vector(request.params)
         dead = strategy.down.tensors(suppressed(self.learner.model, received))
-        for number, peer in enumerate(play.peers.values()):
+        for number, peer in enumerate(state.peers.values()):
             params = dead if number else request.params
-            keys: Keys = await peer.ask(Enlist(play.nonce, self._secrecy.run, request.round, params))
-            play.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
+            keys: Keys = await peer.ask(Enlist(state.nonce, self._secrecy.run, request.round, params))
+            state.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,18 +105,18 @@ class _DoubleReveal(SecretClients):
     the holders.
     """
 
-    async def _reveal(self, play: SessionState[Aggregator]) -> None:
-        victim = min(play.survivors)
-        owner = play.aggregator.roster.peers[victim]
-        there, lost = play.survivors, [each for each in play.survivors if each != victim]
+    async def _reveal(self, state: SessionState[Aggregator]) -> None:
+        victim = min(state.survivors)
+        owner = state.aggregator.roster.peers[victim]
+        there, lost = state.survivors, [each for each in state.survivors if each != victim]
         own = mask = 0
-        for number, peer in enumerate(play.of(play.aggregator.survivors)):
+        for number, peer in enumerate(state.of(state.aggregator.survivors)):
             for survivors in (there, lost) if number % 2 else (lost, there):
                 with suppress(RemoteError):
-                    request = Reveal(play.nonce, survivors, dict(play.aggregator.confirmations))
+                    request = Reveal(state.nonce, survivors, dict(state.aggregator.confirmations))
                     seeds: Seeds = await peer.ask(request)
                     own, mask = own + (owner in seeds.own), mask + (owner in seeds.mask)
-        play.node.emit(SeedsTaken(own, mask, play.aggregator.roster.plan.threshold))
+        state.node.emit(SeedsTaken(own, mask, state.aggregator.roster.plan.threshold))
         raise AggregationAborted("the shares were used for an attack, not for the sum")
 
 

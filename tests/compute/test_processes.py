@@ -125,7 +125,7 @@ async def test_a_vector_that_jobs_share_is_put_into_shared_memory_once(monkeypat
 
     def counted(arena, vector):
         found = copy(arena, vector)
-        copied.append(found is not vector)
+        copied.append(found is not vector and vector.is_floating_point())  # the others are numbers of rows
         return found
 
     monkeypatch.setattr(SharedMemoryPool, "copy", counted)

@@ -86,7 +86,7 @@ class AdpsgdNode(AsyncGossip):
     async def _behind(self, node: Node) -> None:
         """It skips no rounds, because its messages have none."""
 
-    async def _play(self, node: Node, round: int) -> None:
+    async def _run_round(self, node: Node, round: int) -> None:
         before = self.params
         fitted = await self._training.fit(node, self._learner, before, round)
         if fitted is not None:
@@ -114,7 +114,7 @@ class AdpsgdNode(AsyncGossip):
         if not linked:
             node.emit(UpdateMissing(round + 1, "every neighbour", "none is linked", "lost"))
             return None
-        draw = Random(seed_of(self._learner.seed, "pairs", self._learner.seat, self._played))
+        draw = Random(seed_of(self._learner.seed, "pairs", self._learner.seat, self._rounds_run))
         peer, sent = draw.choice(linked), self.params
         try:
             with self._holding(self._neighbor(peer)):

@@ -56,7 +56,7 @@ def _check(context: SeatContext) -> None:
         check_sums(context)
 
 
-def _play(context: SeatContext) -> tuple[object, ...]:
+def _roles_of(context: SeatContext) -> tuple[object, ...]:
     steps, pairing = _strategy(context)
     neighbors = neighborhood(context.topology, context.seat)
     watch = EquivocationMonitor(context.seat, neighbors, context.journal) if context.settings.signed else None
@@ -72,7 +72,7 @@ DPSGD = Algorithm(
     "dpsgd",
     DpsgdSettings,
     (Mixer, EquivocationMonitor, Pairing),
-    _play,
+    _roles_of,
     everybody,
     "ring",
     connected,

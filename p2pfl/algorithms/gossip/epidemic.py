@@ -69,7 +69,7 @@ class EpidemicNode(AsyncGossip):
         super().__init__(learner, settings, neighbors, stop, journal)
         self._mailbox: defaultdict[int, dict[int, Tensor]] = defaultdict(dict)  # by round and seat
 
-    async def _play(self, node: Node, round: int) -> None:
+    async def _run_round(self, node: Node, round: int) -> None:
         fitted = await self._training.fit(node, self._learner, self.params, round)
         trained = self.params if fitted is None else fitted.params
         heard = await self._exchange(node, round, trained)

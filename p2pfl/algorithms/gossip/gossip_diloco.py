@@ -143,7 +143,7 @@ def _fragments(context: SeatContext) -> Fragments | None:
     return Fragments(context.learner.model, context.settings.fragments, context.compress.up)
 
 
-def _play(context: SeatContext) -> tuple[object, ...]:
+def _roles_of(context: SeatContext) -> tuple[object, ...]:
     settings, fragments = context.settings, _fragments(context)
     if fragments is None:
         return _MIXING.play(context)
@@ -181,7 +181,7 @@ _MIXING = gossip_algorithm(
     "gossip-diloco", GossipDilocoSettings, _steps, compresses=True, traits=Traits(opens=True, requires=_REQUIRES)
 )
 GOSSIP_DILOCO = Algorithm(
-    "gossip-diloco", GossipDilocoSettings, (*_MIXING.roles, Streamer, ChangeExchange), _play, everybody, "ring",
+    "gossip-diloco", GossipDilocoSettings, (*_MIXING.roles, Streamer, ChangeExchange), _roles_of, everybody, "ring",
     connected, compresses=True, traits=_MIXING.traits, streams=_streams,
     check=lambda context: _fragments(context) or _MIXING.check(context),
 )  # fmt: skip

@@ -151,7 +151,7 @@ class Forwarder(AsyncGossip):
         if not self.age:
             self.params = lead.params
 
-    async def _play(self, node: Node, round: int) -> None:
+    async def _run_round(self, node: Node, round: int) -> None:
         until = asyncio.get_running_loop().time() + self._settings.period_seconds
         draw, heard = self._draw("tokens", round), list[Tensor]()
         fitted = None if self.age else await self._update(node, round, 0)

@@ -141,7 +141,7 @@ class PensNode(AsyncGossip):
         super()._restore(state)
         self.tally, self._mail = ComparisonCount.restored(state), Mailbox.restored(state)
 
-    async def _play(self, node: Node, round: int) -> None:
+    async def _run_round(self, node: Node, round: int) -> None:
         fitted = await self._training.fit(node, self._learner, self.params, round)
         trained = self.params if fitted is None else fitted.params
         selects, chosen = round < self._settings.selection_rounds, self.chosen

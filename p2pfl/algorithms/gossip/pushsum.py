@@ -157,7 +157,7 @@ class PushSumNode(OwnPace):
                 self._send(node, group, receiver)  # shares that were in doubt when we stopped
             while self._round < self._stop and not self._leaving:
                 await self._turn(node)
-                await self._play(node, group)
+                await self._run_round(node, group)
             await (self._hand_over(node, group) if self._leaving else self._conclude(node))
             for courier in self._couriers.values():
                 courier.cancel()
@@ -183,11 +183,11 @@ class PushSumNode(OwnPace):
 
     # -- a round ---------------------------------------------------------------------------------------------------
 
-    async def _play(self, node: Node, group: asyncio.TaskGroup) -> None:
+    async def _run_round(self, node: Node, group: asyncio.TaskGroup) -> None:
         round, seat = self._round, self._learner.seat
         self._start(node, round)
         fitted = await self._train(node, round)
-        graph = self._schedule.at(self._played)
+        graph = self._schedule.at(self._rounds_run)
         await self._give(node, group, round, graph.neighbors(seat))
         if self._settings.pace == "rounds":
             await self._gather(node, round, graph.senders(seat))
@@ -226,7 +226,7 @@ class PushSumNode(OwnPace):
             await self._stand(node, round, linked)  # so that nobody waits for our share
             return
         await self._stand(node, round, [other for other in receivers if other in self._links and other not in linked])
-        self.purse.split(self._played, linked)
+        self.purse.split(self._rounds_run, linked)
         for receiver in linked:
             self._send(node, group, receiver)
 
@@ -262,7 +262,7 @@ class PushSumNode(OwnPace):
                 continue
             known, offered = share is offered or self._resumed, share
             try:
-                request = Give(share.round, self._played, share.weight, self._learner.tensors(share.value))
+                request = Give(share.round, self._rounds_run, share.weight, self._learner.tensors(share.value))
                 with self._holding(receiver):
                     outcome = (await peer.ask(request)).outcome
             except LinkError:
@@ -384,7 +384,7 @@ class PushSumNode(OwnPace):
                 for receiver in links(node, self._schedule.union.neighbors(self._learner.seat)):
                     if not self.purse.weight:
                         break
-                    self.purse.hand_over(self._played, receiver)
+                    self.purse.hand_over(self._rounds_run, receiver)
                     self._send(node, group, receiver)
                     await self._settled(node)
         if self.purse.outgoing:
@@ -426,10 +426,10 @@ class PushSumNode(OwnPace):
             self._node.notify_change()
 
 
-def _play(context: SeatContext) -> tuple[object, ...]:
+def _roles_of(context: SeatContext) -> tuple[object, ...]:
     return (PushSumNode(context.learner, context.settings, context.topology, context.stop, context.journal),)
 
 
 _TRAITS = Traits(only_fits=True, server=False, rounds=False, opens=True, invariants=("I12 of weights",))
-PUSHSUM = Algorithm("pushsum", PushsumSettings, (PushSumNode,), _play, everybody, "ring", connected, traits=_TRAITS)
+PUSHSUM = Algorithm("pushsum", PushsumSettings, (PushSumNode,), _roles_of, everybody, "ring", connected, traits=_TRAITS)
 """Works over one-way links, and over links that lose messages. https://arxiv.org/abs/1811.10792"""

@@ -103,7 +103,7 @@ class SwiftNode(AsyncGossip):
         """Never catch up: a slow node keeps what it has learned."""
         return None
 
-    async def _play(self, node: Node, round: int) -> None:
+    async def _run_round(self, node: Node, round: int) -> None:
         before = self.params
         self._post(node, Model(round, await self._learner.encoded(before)))
         fitted = await self._training.fit(node, self._learner, before, round)
@@ -111,7 +111,7 @@ class SwiftNode(AsyncGossip):
         letters = {seat: self._mail[seat] for seat in there}
         passed = await self._screened(node, before, {seat: letter.params for seat, letter in letters.items()})
         letters = {seat: letters[seat]._replace(params=model) for seat, model in passed.items()}
-        averaged = await offload(len(before), self._average, before, self._played, letters)
+        averaged = await offload(len(before), self._average, before, self._rounds_run, letters)
         if fitted is not None:
             await offload(len(before), lambda: averaged.add_(fitted.params).sub_(before))
         self.params = averaged
@@ -147,10 +147,10 @@ class SwiftNode(AsyncGossip):
     def model(self, message: Model, peer: Peer) -> None:
         seat = self._sender(message, peer)
         if (vector := self._sound(message, peer)) is not None:
-            self._mail[seat] = Letter(vector, self._played)
+            self._mail[seat] = Letter(vector, self._rounds_run)
 
 
-def _play(context: SeatContext) -> tuple[object, ...]:
+def _roles_of(context: SeatContext) -> tuple[object, ...]:
     row = topology_weights(context.topology.union, context.seat)
     return (SwiftNode(context.learner, context.settings, row, context.stop, context.journal),)
 
@@ -160,7 +160,7 @@ SWIFT = Algorithm(
     "swift",
     SwiftSettings,
     (SwiftNode,),
-    _play,
+    _roles_of,
     everybody,
     "ring",
     symmetric,

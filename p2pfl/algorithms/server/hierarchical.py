@@ -146,7 +146,7 @@ class Edge:
         self._over.set()
 
 
-def _play(context: SeatContext) -> tuple[object, ...]:
+def _roles_of(context: SeatContext) -> tuple[object, ...]:
     tree: Topology = context.topology.union
     children, parent = tree.children(context.seat), tree.parent(context.seat)
     if parent is not None and not children:
@@ -215,7 +215,7 @@ HIERARCHICAL = Algorithm(
     "hierarchical",
     HierarchicalSettings,
     (Server, Edge, Trainer),
-    _play,
+    _roles_of,
     _leaves,
     "hierarchy",
     _needs,

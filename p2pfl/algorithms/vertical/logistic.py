@@ -383,7 +383,7 @@ class LogisticActiveParty(ActiveParty):
     def _take(self, answers: Mapping[int, Scores]) -> None:
         self._scores |= {seat: array_of(each.scores, np.float64, rows=len(self.rows)) for seat, each in answers.items()}
 
-    async def play_round(self, node: Node, round: int) -> dict[str, float]:
+    async def run_round(self, node: Node, round: int) -> dict[str, float]:
         rows = self.draw(round)
         scores, linear = self._total()[rows], not self.table.classes
         residuals = (scores if linear else sigmoid(scores)) - self.targets[rows]

@@ -127,7 +127,7 @@ class DescribingActiveParty(ActiveParty):
         super().resume(state)
         self.result = str(state["result"]).encode()
 
-    async def play_round(self, node: Node, round: int) -> dict[str, float]:
+    async def run_round(self, node: Node, round: int) -> dict[str, float]:
         columns = [column for own in (await self.survey(node)).values() for column in own]
         names, settings = {column.name for column in columns}, self._settings
         notes = [f"course.cuts has {name!r}, which is no party's column" for name in self._cuts if name not in names]

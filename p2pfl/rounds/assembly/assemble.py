@@ -175,7 +175,7 @@ def server_algorithm(
         found = strategy(context.learner, context.settings)
         return _strategy(context, algorithm, found if isinstance(found, Strategy) else found(context.topology.n - 1))
 
-    def play(context: SeatContext) -> tuple[object, ...]:
+    def roles_of(context: SeatContext) -> tuple[object, ...]:
         found = checked(context)
         return _elected(context) if context.settings.coordinator == "elect" else _cast(context, found, server)
 
@@ -207,7 +207,7 @@ def server_algorithm(
         )
         traits = replace(traits, invariants=(("I1", "I2", "I10") if traits.rounds else ("I1",)) + shared)
     algorithm = Algorithm(
-        name, settings, (server, Trainer), play, clients_of, "star", star_needed, sleepers,
+        name, settings, (server, Trainer), roles_of, clients_of, "star", star_needed, sleepers,
         compresses=fits, others=others, privacy=COORDINATED if fits else (),
         traits=traits, check=check,
     )  # fmt: skip

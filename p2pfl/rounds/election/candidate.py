@@ -189,7 +189,7 @@ class Candidate:
     # -- coordinating ----------------------------------------------------------------------------------------------
 
     async def _lead(self, node: Node) -> None:
-        leading = asyncio.create_task(self._play(node))
+        leading = asyncio.create_task(self._lead(node))
         deposed = asyncio.create_task(self.council.deposed(node))
         try:
             await asyncio.wait((leading, deposed), return_when=asyncio.FIRST_COMPLETED)
@@ -203,7 +203,7 @@ class Candidate:
         self._reason = reason
         self._over.set()
 
-    async def _play(self, node: Node) -> str:
+    async def _lead(self, node: Node) -> str:
         """Coordinate until the course is over, and return the reason.
 
         An empty string means that we no longer coordinate.

@@ -97,7 +97,7 @@ def gossip_algorithm(
         check_robust_gossip(context)
         return keeping(found, context)
 
-    def play(context: SeatContext) -> tuple[object, ...]:
+    def roles_of(context: SeatContext) -> tuple[object, ...]:
         kept = strategy(context)
         return (
             mixer_of(context)(
@@ -109,7 +109,16 @@ def gossip_algorithm(
     if declared.invariants is None:
         declared = replace(declared, invariants=("I10", "I12 in sum") if needs is symmetric else ("I10",))
     algorithm = Algorithm(
-        name, settings, (Mixer,), play, everybody, family, needs, compresses=compresses, traits=declared, check=strategy
+        name,
+        settings,
+        (Mixer,),
+        roles_of,
+        everybody,
+        family,
+        needs,
+        compresses=compresses,
+        traits=declared,
+        check=strategy,
     )
     return algorithm
 

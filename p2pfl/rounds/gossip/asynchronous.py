@@ -70,10 +70,10 @@ class AsyncGossip(OwnPace, ABC):
 
     async def _start_round(self, node: Node, round: int) -> None:
         self._start(node, round)
-        await self._play(node, round)
+        await self._run_round(node, round)
 
     @abstractmethod
-    async def _play(self, node: Node, round: int) -> None:
+    async def _run_round(self, node: Node, round: int) -> None:
         """Run this round (from 0), and end with `_close`. A round may be repeated."""
 
     async def _close(
@@ -139,9 +139,11 @@ def async_gossip_algorithm(
 ) -> Algorithm:
     """Declare an algorithm in which every seat runs `role`."""
 
-    def play(context: SeatContext) -> tuple[object, ...]:
+    def roles_of(context: SeatContext) -> tuple[object, ...]:
         neighbors = context.topology.union.neighbors(context.seat)
         return (role(context.learner, context.settings, neighbors, context.stop, context.journal),)
 
     traits = replace(traits or Traits(), server=False, rounds=False)
-    return Algorithm(name, settings, (role,), play, everybody, family, mutual, traits=traits, check=check_robust_gossip)
+    return Algorithm(
+        name, settings, (role,), roles_of, everybody, family, mutual, traits=traits, check=check_robust_gossip
+    )

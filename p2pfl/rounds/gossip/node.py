@@ -221,7 +221,8 @@ class Gossiping:
 
     def _check_round(self, round: int) -> None:
         """Raise RemoteProtocolError unless the course has the round (from 0) of a received model."""
-        if not 0 <= round < (rounds := self._settings.rounds):
+        rounds = self._settings.rounds
+        if not 0 <= round < rounds:
             raise RemoteProtocolError(f"received a model of round {round + 1}; the course has {rounds} rounds")
 
     async def _begin(self, node: Node) -> Lead | None:

@@ -234,7 +234,7 @@ class OwnPace(Gossiping):
         return self._training.repeats
 
     @property
-    def _played(self) -> int:
+    def _rounds_run(self) -> int:
         """The number of rounds run so far, including repetitions."""
         return self._round + self.repeats
 

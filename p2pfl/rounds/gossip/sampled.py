@@ -484,12 +484,12 @@ def _mean(node: Node, round: int, models: dict[int, Trained]) -> Tensor | None:
 def sampled_gossip_algorithm(name: str, settings: type[SamplingSettings], role: type[Sampled]) -> Algorithm:
     """Declare an algorithm in which a sample of the nodes trains in each round."""
 
-    def play(context: SeatContext) -> tuple[object, ...]:
+    def roles_of(context: SeatContext) -> tuple[object, ...]:
         neighbors = context.topology.union.neighbors(context.seat)
         return (role(context.learner, context.settings, neighbors, context.stop, context.journal),)
 
     traits = Traits(server=False, invariants=("I10", "I12"))
-    return Algorithm(name, settings, (role,), play, everybody, "full", _needs, rotates=True, traits=traits)
+    return Algorithm(name, settings, (role,), roles_of, everybody, "full", _needs, rotates=True, traits=traits)
 
 
 def _needs(topology: Topology) -> str | None:

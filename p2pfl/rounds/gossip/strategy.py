@@ -183,7 +183,7 @@ class Stepping(Gossiping, ABC):
     async def run(self, node: Node) -> None:
         self._node = node
         node.agree(self._learner.schema, *self._steps.parts.schemas)
-        await self._run_rounds(node, self._play)
+        await self._run_rounds(node, self._run_round)
 
     def state(self) -> RoleState:
         return {"params": self.params, "round": self._round, **self._steps.state()}
@@ -195,7 +195,7 @@ class Stepping(Gossiping, ABC):
     def _public(self) -> Tensor:
         return self._steps.public(self.params)
 
-    async def _play(self, node: Node, round: int) -> None:
+    async def _run_round(self, node: Node, round: int) -> None:
         node.emit(RoundStarted(round + 1, 1))
         steps, before = self._steps, self.params
         fitted = await self._training.attempt(node, round, steps.fit(self._learner, before, round))

@@ -228,7 +228,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 
     async def _ask(
         self,
-        play: SessionState[AggregatorT],
+        state: SessionState[AggregatorT],
         requests: Mapping[Peer, Request[ReplyT]],
         take: _Take[ReplyT],
         enough: int = 0,
@@ -237,46 +237,46 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 
         By default it waits for all remaining clients, since each lost one burdens the others.
         """
-        node, own = play.node, play.own
+        node, own = state.node, state.own
         others = {peer: each for peer, each in requests.items() if peer is not own}
-        first = None if own is None or own not in requests else partial(self._ask_own, play, own, requests[own], take)
+        first = None if own is None or own not in requests else partial(self._ask_own, state, own, requests[own], take)
         asking = Replies(node, others, self.patience(node))
-        await self._gather(asking, node, play.round, take, enough or len(requests), first)
+        await self._gather(asking, node, state.round, take, enough or len(requests), first)
 
     async def _ask_own(
-        self, play: SessionState[AggregatorT], own: Peer, request: Request[ReplyT], take: _Take[ReplyT]
+        self, state: SessionState[AggregatorT], own: Peer, request: Request[ReplyT], take: _Take[ReplyT]
     ) -> int:
         """Let the server's own client answer. Returns the number of usable answers."""
         assert self._member is not None, "the server is in the cohort but does not train"
         try:
             await take(own, await self._member.answer(request, own), 0.0)
         except (P2pflError, ValueError) as error:
-            play.node.emit(UpdateMissing.because(play.round + 1, play.node.name, error))
+            state.node.emit(UpdateMissing.because(state.round + 1, state.node.name, error))
             return 0
         return 1
 
-    async def _advertise(self, play: SessionState[AggregatorT], request: Train) -> None:
+    async def _advertise(self, state: SessionState[AggregatorT], request: Train) -> None:
         async def take(peer: Peer, keys: Keys, _: float) -> None:
             if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
                 self._revealing = self._refused = True
                 raise AggregationAborted("it has already helped to reveal a sum from this model")
-            play.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
+            state.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 
-        enlist = Enlist(play.nonce, self._secrecy.run, request.round, request.params)
-        enough = min(self.rules.enough(self.total) // (self.rules.robust.groups or 1), len(play.peers))
-        await self._ask(play, dict.fromkeys(play.peers.values(), enlist), take, enough)
+        enlist = Enlist(state.nonce, self._secrecy.run, request.round, request.params)
+        enough = min(self.rules.enough(self.total) // (self.rules.robust.groups or 1), len(state.peers))
+        await self._ask(state, dict.fromkeys(state.peers.values(), enlist), take, enough)
 
     def _collected(
-        self, play: SessionState[AggregatorT], total: Words, hashes: Mapping[str, bytes], request: Train, members: int
+        self, state: SessionState[AggregatorT], total: Words, hashes: Mapping[str, bytes], request: Train, members: int
     ) -> Collected:
         """The result of a session with `members` clients.
 
         `hashes`: by peer id, the hashes of what each client has sent.
         """
-        secrecy, clients = self._secrecy, play.of(hashes)
-        mean = secrecy.decode(total, members, play.aggregator.session)
+        secrecy, clients = self._secrecy, state.of(hashes)
+        mean = secrecy.decode(total, members, state.aggregator.session)
         if isinstance(encoding := secrecy.terms.encoding, Encoding):
-            self._cuts.rounding(play.node, play.round, encoding, members, mean.weight)
+            self._cuts.rounding(state.node, state.round, encoding, members, mean.weight)
         vector = torch.from_numpy(mean.vector.astype(np.float32)).add_(secrecy.reference(self._received))
         contributions = (Contribution(seat_of(peer), peer.id, hashes[peer.id].hex(), 1.0) for peer in clients)
         return Collected(
@@ -295,60 +295,60 @@ class SecretClients(SummedClients[Aggregator]):
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         session = await self._begin(node, request)
         aggregator = Aggregator(session, self._secrecy.strategy.up.numel, signer_of(node).verifies)
-        play = SessionState(node, aggregator, cohort)
-        await self._advertise(play, request)
-        await self._share(play)
-        await self._mask(play)
+        state = SessionState(node, aggregator, cohort)
+        await self._advertise(state, request)
+        await self._share(state)
+        await self._mask(state)
         if self._secrecy.terms.resilience.active:
-            await self._confirm(play)
-        await self._reveal(play)
-        return await self._add_up(play, request)
+            await self._confirm(state)
+        await self._reveal(state)
+        return await self._add_up(state, request)
 
-    async def _share(self, play: SessionState[Aggregator]) -> None:
+    async def _share(self, state: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, shares: Shares, _: float) -> None:
-            play.aggregator.deal(peer.id, Dealt(shares.commitment, shares.sealed, shares.signature))
+            state.aggregator.deal(peer.id, Dealt(shares.commitment, shares.sealed, shares.signature))
 
-        adverts = play.aggregator.close_list()
-        request = Share(play.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
-        await self._ask(play, dict.fromkeys(play.of(advert.peer for advert in adverts), request), take)
+        adverts = state.aggregator.close_list()
+        request = Share(state.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
+        await self._ask(state, dict.fromkeys(state.of(advert.peer for advert in adverts), request), take)
 
-    async def _mask(self, play: SessionState[Aggregator]) -> None:
+    async def _mask(self, state: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, masked: Masked, _: float) -> None:
             words = self._secrecy.words(masked.words)
-            play.aggregator.add(peer.id, words, await digest(words), masked.signature)
+            state.aggregator.add(peer.id, words, await digest(words), masked.signature)
 
-        sharers = play.aggregator.close_shares()
-        asked = play.of(play.aggregator.roster.chosen(sharers))
-        asks = {peer: Mask(play.nonce, sharers, play.aggregator.sealed_for(peer.id)) for peer in asked}
-        await self._ask(play, asks, take)
-        play.survivors = play.aggregator.close_sum()
+        sharers = state.aggregator.close_shares()
+        asked = state.of(state.aggregator.roster.chosen(sharers))
+        asks = {peer: Mask(state.nonce, sharers, state.aggregator.sealed_for(peer.id)) for peer in asked}
+        await self._ask(state, asks, take)
+        state.survivors = state.aggregator.close_sum()
 
-    async def _confirm(self, play: SessionState[Aggregator]) -> None:
+    async def _confirm(self, state: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, confirmation: Confirmation, _: float) -> None:
-            play.aggregator.confirm(peer.id, confirmation.signature)
+            state.aggregator.confirm(peer.id, confirmation.signature)
 
-        request = Confirm(play.nonce, play.survivors)
-        await self._ask(play, dict.fromkeys(play.of(play.aggregator.survivors), request), take)
+        request = Confirm(state.nonce, state.survivors)
+        await self._ask(state, dict.fromkeys(state.of(state.aggregator.survivors), request), take)
 
-    async def _reveal(self, play: SessionState[Aggregator]) -> None:
+    async def _reveal(self, state: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, seeds: Seeds, _: float) -> None:
-            play.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))
+            state.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))
 
         self._revealing = True
-        asked = play.of(play.aggregator.close_confirmations())
+        asked = state.of(state.aggregator.close_confirmations())
         # the same for all clients, so it is encoded only once
-        request = Reveal(play.nonce, play.survivors, dict(play.aggregator.confirmations))
-        await self._ask(play, dict.fromkeys(asked, request), take)
+        request = Reveal(state.nonce, state.survivors, dict(state.aggregator.confirmations))
+        await self._ask(state, dict.fromkeys(asked, request), take)
 
-    async def _add_up(self, play: SessionState[Aggregator], request: Train) -> Collected:
+    async def _add_up(self, state: SessionState[Aggregator], request: Train) -> Collected:
         """Remove the masks from the sum, and exclude clients that broke the protocol."""
-        aggregator = play.aggregator
+        aggregator = state.aggregator
         try:
             await unhurried(aggregator.unmasking())
         finally:
             for peer_id, what in aggregator.culprits.items():
-                self.missed(play.node, play.round, play.peers[peer_id], AggregationAborted(what), 0.0)
+                self.missed(state.node, state.round, state.peers[peer_id], AggregationAborted(what), 0.0)
         total = aggregator.unmask()
-        for peer in play.of(aggregator.survivors - aggregator.culprits.keys()):
-            self._welcome(play.node, peer, play.round)
-        return self._collected(play, total, aggregator.masked, request, len(aggregator.masked))
+        for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):
+            self._welcome(state.node, peer, state.round)
+        return self._collected(state, total, aggregator.masked, request, len(aggregator.masked))

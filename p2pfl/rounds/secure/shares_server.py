@@ -68,33 +68,33 @@ class AdditiveClients(SummedClients[Adder]):
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
         session, kind = await self._begin(node, request), Adder if self._secrecy.additive else Interpolator
-        play = SessionState(node, kind(session, self._secrecy.size, signer_of(node).verifies), cohort)
-        await self._advertise(play, request)
-        await self._split(play)
-        await self._add(play)
-        for peer in play.of(play.aggregator.added):
+        state = SessionState(node, kind(session, self._secrecy.size, signer_of(node).verifies), cohort)
+        await self._advertise(state, request)
+        await self._split(state)
+        await self._add(state)
+        for peer in state.of(state.aggregator.added):
             self._welcome(node, peer, request.round)
-        await unhurried(play.aggregator.totalling())
-        total = play.aggregator.total()
-        return self._collected(play, total, play.aggregator.added, request, len(play.survivors))
+        await unhurried(state.aggregator.totalling())
+        total = state.aggregator.total()
+        return self._collected(state, total, state.aggregator.added, request, len(state.survivors))
 
-    async def _split(self, play: SessionState[Adder]) -> None:
+    async def _split(self, state: SessionState[Adder]) -> None:
         async def take(peer: Peer, shares: SplitShares, _: float) -> None:
-            play.aggregator.deal(peer.id, shares.sealed.buffers)
+            state.aggregator.deal(peer.id, shares.sealed.buffers)
 
-        adverts = play.aggregator.close_list()
-        request = Split(play.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
-        await self._ask(play, dict.fromkeys(play.of(advert.peer for advert in adverts), request), take)
-        play.survivors = play.aggregator.close_shares()
+        adverts = state.aggregator.close_list()
+        request = Split(state.nonce, [(each.peer, each.keys, each.signature) for each in adverts])
+        await self._ask(state, dict.fromkeys(state.of(advert.peer for advert in adverts), request), take)
+        state.survivors = state.aggregator.close_shares()
 
-    async def _add(self, play: SessionState[Adder]) -> None:
+    async def _add(self, state: SessionState[Adder]) -> None:
         async def take(peer: Peer, masked: Masked, _: float) -> None:
             words = self._secrecy.words(masked.words)
-            play.aggregator.add(peer.id, words, await digest(words), masked.signature)
+            state.aggregator.add(peer.id, words, await digest(words), masked.signature)
 
         asks = {
-            peer: AddShares(play.nonce, play.survivors, packed(play.aggregator.sealed_for(peer.id)))
-            for peer in play.of(play.aggregator.roster.chosen(play.survivors))
+            peer: AddShares(state.nonce, state.survivors, packed(state.aggregator.sealed_for(peer.id)))
+            for peer in state.of(state.aggregator.roster.chosen(state.survivors))
         }
         self._revealing = True
-        await self._ask(play, asks, take)
+        await self._ask(state, asks, take)

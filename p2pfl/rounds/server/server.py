@@ -128,7 +128,7 @@ class Leader:
         if self._learner.parts.halved:
             await self._round_model()
         while not self._reason and self._round < self._stop:
-            await self._play_round(node, self._round)
+            await self._run_round(node, self._round)
         return self._reason
 
     async def _round_model(self) -> None:
@@ -176,7 +176,7 @@ class Leader:
         """Measures how similar the updates of this request are, if the settings ask for that."""
         return self._strategy.diagnosis(request.params) if self._settings.diagnose else None
 
-    async def _play_round(self, node: Node, round: int) -> None:
+    async def _run_round(self, node: Node, round: int) -> None:
         collected = await self._collect(node, round)
         if self._learner.parts.halved:
             await self._round_model()

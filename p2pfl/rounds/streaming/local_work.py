@@ -32,7 +32,7 @@ class LocalWork:
         self._examples = torch.zeros(fragments.count, dtype=torch.int64)  # behind `_fresh`, by fragment
         self._memory = torch.empty(0) if carry and is_mindful(learner.train) else None
 
-    async def play(self, common: Tensor, round: int, sent: FragmentChange | None) -> tuple[FitResult, FragmentChange]:
+    async def train(self, common: Tensor, round: int, sent: FragmentChange | None) -> tuple[FitResult, FragmentChange]:
         """Train in a round, and take out its change. `sent`: that of the round before, which `common` still lacks.
 
         Raises ComputeError if the training fails or diverges; nothing has changed then.

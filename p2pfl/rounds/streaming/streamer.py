@@ -50,7 +50,7 @@ class Streamer(Gossiping):
         if self._round < self._stop:
             fitted = None
             while await self._ready(node):
-                fitted = await self._training.attempt(node, self._round, self._play(node, self._round))
+                fitted = await self._training.attempt(node, self._round, self._train(node, self._round))
                 self._round += 1
                 if self._round < self._stop:
                     await self._close(node, self._round - 1, fitted)
@@ -107,14 +107,14 @@ class Streamer(Gossiping):
         self._round = round
         return True
 
-    async def _play(self, node: Node, round: int) -> FitResult:
+    async def _train(self, node: Node, round: int) -> FitResult:
         """Train, while the changes of the round before are on their way."""
         exchange, name = self._exchange, ChangeId(round, self._learner.seat)
         exchange.announce(node, round, idle=False)
         await self._advance(node, round - 1)
         node.emit(RoundStarted(round + 1, 1))
         sent = exchange.log.changes.get(name._replace(round=round - 1))
-        fitted, change = await self._work.play(self.params, round, sent)
+        fitted, change = await self._work.train(self.params, round, sent)
         await exchange.contribute(node, round, change)
         return fitted
 

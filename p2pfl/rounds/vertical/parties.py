@@ -330,7 +330,7 @@ class ActiveParty(ABC):
             await self._readmit(node)
             node.emit(RoundStarted(self.round + 1, len(self.present) + 1))
             self.work.stock = len(self.draw(self.round)) if rows and self.round + 1 < self._stop else 0
-            metrics = await self.play_round(node, self.round)
+            metrics = await self.run_round(node, self.round)
             self.round += 1
             last = self.round == settings.rounds or bool(self.ended_early())
             await self._durable.commit(node, self.round, self.state(), metrics, final=last)
@@ -344,7 +344,7 @@ class ActiveParty(ABC):
         """Prepare for the first round; the rows are known."""
 
     @abstractmethod
-    async def play_round(self, node: Node, round: int) -> dict[str, float]:
+    async def run_round(self, node: Node, round: int) -> dict[str, float]:
         """Run a round. Returns its metrics."""
 
     @abstractmethod
@@ -588,10 +588,10 @@ def vertical_algorithm(
     `part`: a party's model; None if the parties end with statistics.
     """
 
-    def play(context: SeatContext) -> tuple[object, ...]:
+    def roles_of(context: SeatContext) -> tuple[object, ...]:
         return (passive(context) if context.seat else active(context),)
 
     return Algorithm(
-        name, settings, (active, passive), play, lambda star: range(star.n), "star", _needs_star,
+        name, settings, (active, passive), roles_of, lambda star: range(star.n), "star", _needs_star,
         party_model=part or (lambda _: ModelSpec()), describes=part is None,
     )  # fmt: skip

@@ -141,7 +141,7 @@ class TreeActiveParty(ActiveParty):
         self._grove.clear(later)
         self._gains[:, later] = 0
 
-    async def play_round(self, node: Node, round: int) -> dict[str, float]:
+    async def run_round(self, node: Node, round: int) -> dict[str, float]:
         self._rows = self.draw(round)
         derivatives = self.derivatives()[:, self._rows]
         while True:

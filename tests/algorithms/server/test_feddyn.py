@@ -19,7 +19,7 @@ from tests.algorithms.server.test_scaffold import Normalised, slope
 from tests.rounds.descent import cohort, descend, gradient
 from tests.rounds.kit import Played
 from tests.rounds.quadratics import from_the_optimum
-from tests.rounds.test_durable import UnmaskedAnswer
+from tests.rounds.test_durable import Told
 
 TRAIN = TrainSpec(lr=0.5, batch_size=8, epochs=2)
 
@@ -103,7 +103,7 @@ async def test_a_client_s_memory_survives_a_restart():
         return Outbox(learner, rule, RoundStore(Journal(disk, "run")))
 
     first = opened()
-    await first.update(UnmaskedAnswer(), 0, rule.down.tensors(played.model.initial))
+    await first.update(Told(), 0, rule.down.tensors(played.model.initial))
     assert first.local._gradient.norm() > 0
     assert torch.equal(opened().local._gradient, first.local._gradient)
 

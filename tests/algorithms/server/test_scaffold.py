@@ -19,7 +19,7 @@ from p2pfl.topology.families import build
 from tests.rounds.descent import cohort, descend, gradient
 from tests.rounds.kit import Normalised, Played
 from tests.rounds.quadratics import from_the_optimum
-from tests.rounds.test_durable import UnmaskedAnswer
+from tests.rounds.test_durable import Told
 
 TRAIN = TrainSpec(lr=0.5, batch_size=8, epochs=2)
 
@@ -111,7 +111,7 @@ async def test_a_client_s_control_survives_a_restart():
 
     sent = torch.cat((played.model.initial, torch.zeros(played.model.layout.numel)))
     first = opened()
-    await first.update(UnmaskedAnswer(), 0, rule.down.tensors(sent))
+    await first.update(Told(), 0, rule.down.tensors(sent))
     assert first.local._control.norm() > 0
     assert torch.equal(opened().local._control, first.local._control)
 

@@ -18,7 +18,7 @@ from p2pfl.rounds.server.strategy import Training, averaging
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
-from tests.rounds.test_durable import UnmaskedAnswer
+from tests.rounds.test_durable import Told
 
 
 class Slow:
@@ -50,7 +50,7 @@ class Desk:
         self.learner = Played(FEDAVG, FedAvgSettings(), build("star", 3)).learner(1, self.compute)
         self.params = self.learner.model.initial
         self.disk = SimulatedDisk(Random(0))
-        self.told = UnmaskedAnswer()
+        self.told = Told()
         self.open()
 
     def open(self):

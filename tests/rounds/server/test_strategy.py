@@ -15,7 +15,7 @@ from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training,
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
-from tests.rounds.test_durable import UnmaskedAnswer
+from tests.rounds.test_durable import Told
 
 
 class Counting(Training):
@@ -107,7 +107,7 @@ async def test_the_client_s_half_survives_a_restart_and_counts_a_round_once():
 
     async def update(outbox, round):
         sent = asked.down.tensors(torch.zeros(asked.down.numel))
-        found = await outbox.update(UnmaskedAnswer(), round, sent)
+        found = await outbox.update(Told(), round, sent)
         return asked.up.split(asked.up.vector(found.params))["notes"].tolist()
 
     first = opened()
@@ -124,7 +124,7 @@ async def test_without_a_journal_too_who_remembers_counts_a_round_once():
     asked = rule(learner)
     outbox = Outbox(learner, asked, RoundStore(None))
     sent = asked.down.tensors(torch.zeros(asked.down.numel))
-    one, two = [await outbox.update(UnmaskedAnswer(), 0, sent) for _ in range(2)]
+    one, two = [await outbox.update(Told(), 0, sent) for _ in range(2)]
     assert one is two
     assert outbox.local.rounds == 1
 

@@ -15,7 +15,7 @@ from p2pfl.rounds.messages import MODEL, Update
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.wire.tensor import Tensors, TensorSpec
-from tests.rounds.test_durable import UnmaskedAnswer
+from tests.rounds.test_durable import Told
 
 SCHEMA = (TensorSpec(MODEL, "f32", (2,)),)
 
@@ -29,7 +29,7 @@ def unpack(kept: State) -> Tensors:
 
 
 async def test_an_update_is_made_once_and_outlives_the_process() -> None:
-    disk, made, node = SimulatedDisk(Random(0)), list[int](), UnmaskedAnswer()
+    disk, made, node = SimulatedDisk(Random(0)), list[int](), Told()
 
     async def ask(owed: UpdateCache, round: int) -> Update:
         async def make() -> Update:
@@ -51,7 +51,7 @@ async def test_an_update_is_made_once_and_outlives_the_process() -> None:
 
 
 async def test_the_disk_is_read_once_and_not_in_each_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    disk, read, node = SimulatedDisk(Random(0)), list[str](), UnmaskedAnswer()
+    disk, read, node = SimulatedDisk(Random(0)), list[str](), Told()
     look = disk.read
 
     def noted(name: str) -> bytes | None:

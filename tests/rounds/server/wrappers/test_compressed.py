@@ -28,7 +28,7 @@ from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.topology.families import build
 from p2pfl.wire.tensor import Tensors, schema_bytes
 from tests.rounds.kit import Normalised, Played, dataset
-from tests.rounds.test_durable import UnmaskedAnswer
+from tests.rounds.test_durable import Told
 from tests.sweeps import full
 
 PLAYED = Played(FEDAVG, FedAvgSettings(), build("star", 3))
@@ -197,13 +197,13 @@ async def test_what_is_withheld_survives_a_restart_and_the_bytes_of_an_update_do
         return Outbox(learner(), rule, RoundStore(Journal(disk, "run")))
 
     first = opened()
-    one = (await first.update(UnmaskedAnswer(), 0, sent)).params
+    one = (await first.update(Told(), 0, sent)).params
     again = opened()
-    assert (await again.update(UnmaskedAnswer(), 0, sent)).params == one, "not encoded anew"
+    assert (await again.update(Told(), 0, sent)).params == one, "not encoded anew"
     error = again.local.state()["codec.params.error"]
     assert torch.equal(error, first.local.state()["codec.params.error"]) and error.norm() > 0
-    two = (await again.update(UnmaskedAnswer(), 1, sent)).params
-    assert two == (await first.update(UnmaskedAnswer(), 1, sent)).params != one
+    two = (await again.update(Told(), 1, sent)).params
+    assert two == (await first.update(Told(), 1, sent)).params != one
 
 
 async def test_with_ef21_the_server_knows_the_mean_of_what_it_knows_of_all_clients_whoever_gives():

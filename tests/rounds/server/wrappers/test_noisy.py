@@ -42,7 +42,7 @@ from p2pfl.rounds.server.wrappers.noisy import check_model, noised
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, dataset
-from tests.rounds.test_durable import UnmaskedAnswer
+from tests.rounds.test_durable import Told
 from tests.sweeps import full
 
 CLIP, ROUNDS = 0.5, 3
@@ -244,16 +244,16 @@ async def test_a_client_that_crashes_pays_again_unless_its_update_was_safe() -> 
     def started() -> Outbox:
         return Outbox(at.learner, rule, RoundStore(Journal(disk, "run")))
 
-    first = asyncio.create_task(started().update(UnmaskedAnswer(), 0, asked))
+    first = asyncio.create_task(started().update(Told(), 0, asked))
     await asyncio.sleep(disk.sync_seconds / 2)
     assert len(at.account.ledger.charges) == 1
     disk.crash()
     first.cancel()
     with suppress(asyncio.CancelledError):
         await first
-    second = await started().update(UnmaskedAnswer(), 0, asked)
+    second = await started().update(Told(), 0, asked)
     assert len(at.account.ledger.charges) == 2
-    third = await started().update(UnmaskedAnswer(), 0, asked)
+    third = await started().update(Told(), 0, asked)
     assert torch.equal(rule.up.vector(second.params), rule.up.vector(third.params))
     assert len(at.account.ledger.charges) == 2
 

@@ -147,7 +147,7 @@ class Candidate:
                 looked = node.changes
                 await self._catch_up(node)
                 if self.council.leads:
-                    await self._lead(node)
+                    await self._run_term(node)
                 elif not self._over.is_set():
                     await node.change(looked)
         finally:
@@ -188,7 +188,7 @@ class Candidate:
 
     # -- coordinating ----------------------------------------------------------------------------------------------
 
-    async def _lead(self, node: Node) -> None:
+    async def _run_term(self, node: Node) -> None:
         leading = asyncio.create_task(self._lead(node))
         deposed = asyncio.create_task(self.council.deposed(node))
         try:

@@ -99,9 +99,9 @@ def traits_of(strategy: Strategy, model: Model, declared: Traits | None = None) 
     return replace(
         declared or Traits(),
         difference=strategy.relative,
-        more=not alone,
+        sends_extra_state=not alone,
         whole=up.get(MODEL) == model.layout.numel,
-        alike=strategy.comparable,
+        comparable_updates=strategy.comparable,
     )
 
 

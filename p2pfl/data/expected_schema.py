@@ -4,25 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-
-import torch
-from torch import Tensor
+from typing import TYPE_CHECKING
 
 from p2pfl.data.changes import DataChange, as_other, is_mostly_other
-from p2pfl.data.dataset import Dataset, Store
 from p2pfl.data.names import coded_differently, columns_of, lacking, listed, matches, places_of
-from p2pfl.data.schema import DataSchema, FieldKind, is_withheld
-from p2pfl.data.stores.fields import Fields
-from p2pfl.data.stores.linked import LinkedStore, level_of
-from p2pfl.data.stores.small_graphs import SmallGraphs
+from p2pfl.data.schema import DataSchema, FieldKind, is_withheld, level_of
 from p2pfl.data.withheld import matched
 from p2pfl.errors import ConfigError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from p2pfl.data.dataset import Dataset
 
 __all__ = ["ExpectedSchema", "kind_of", "with_labels"]
 
 _SHOWN = 8  # classes in a setting
 _OFTEN = 10  # rows
-_LENGTH = 8  # of an uneven field in a blank
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,37 +138,9 @@ class ExpectedSchema:
 
         Raises ConfigError if the shape is unknown.
         """
-        kind = self.kind
-        kind.check()
-        length = _LENGTH + (len(kind.classes) == _LENGTH)  # so that the axis of the classes can be told
-        store: Store | None = None
-        if SmallGraphs.describes(kind.fields):
-            store = SmallGraphs.blank(kind.fields)
-        elif kind.fields:
-            store = LinkedStore.blank(kind.fields) if level_of(kind.fields) else Fields.blank(kind.fields, length)
-        x = torch.zeros(2, *kind.shape, dtype=torch.int64 if kind.codes else torch.float32)
-        named = bool(kind.classes or kind.vocabulary)
-        targets = (size or length for size in kind.targets)
-        y = torch.full((2, *targets), kind.level, dtype=torch.int64 if named else torch.float32)
-        rows = torch.arange(2)
-        return Dataset(
-            "no data",
-            x if store is None else rows,
-            y,
-            kind.classes,
-            rows,
-            rows[:0],
-            vocabulary=kind.vocabulary,
-            features=kind.features,
-            sizes=kind.sizes,
-            scaling=kind.scaling,
-            fills=kind.fills,
-            label_scale=kind.label_scale,
-            pooled_rows=kind.rows,
-            dates=kind.dates,
-            store=store,
-            task=kind.task,
-        )
+        from p2pfl.data.stores.blank import blank_of  # noqa: PLC0415 - loads torch
+
+        return blank_of(self.kind)
 
 
 def _columns(dataset: Dataset) -> dict[str, tuple[str, ...] | None]:
@@ -188,7 +158,7 @@ def _shifted_flag(dataset: Dataset, own: str, kind: DataSchema, name: str) -> st
     if not 0 < mean < 2 or (kind.scaling is not None and kind.scaling.divisors[pooled] > 1):
         return ""
     cells, low = dataset.x[:, place], int(mean < 1)
-    cells = cells[torch.from_numpy(~dataset.gaps[place])] if place in dataset.gaps else cells
+    cells = cells[~dataset.gaps[place]] if place in dataset.gaps else cells
     counts = [int((cells == code).sum()) for code in (low, low + 1)]
     return f"{low} and {low + 1}" if sum(counts) == len(cells) and min(counts) >= _OFTEN else ""
 
@@ -216,7 +186,7 @@ def _with_features(dataset: Dataset, kind: DataSchema) -> Dataset:
             rare = [count for count in counts if count < _OFTEN]  # a late site may have new, common values
             require(not is_mostly_other(rare, len(dataset.x)), f"{most}; {mend}")
             changes.append(as_other(name, sum(counts)))
-    order, places_ = torch.tensor(list(moves), dtype=torch.int64), torch.tensor(list(moves.values()), dtype=torch.int64)
+    order, places_ = (dataset.train_indices.new_tensor(list(each)) for each in (moves, moves.values()))
 
     def moved(x: Tensor) -> Tensor:
         return x.new_zeros(len(x), len(kind.features)).index_add_(1, places_, x.index_select(1, order))
@@ -225,7 +195,7 @@ def _with_features(dataset: Dataset, kind: DataSchema) -> Dataset:
     dataset = replace(dataset.with_inputs(moved), features=kind.features, gaps=gaps, notes=(*dataset.notes, *notes))
     dataset = replace(dataset, record=dataset.record.plus(changes))
     for place, rows in gaps.items() if kind.fills else ():
-        dataset.x[torch.from_numpy(rows), place] = kind.fills[place]
+        dataset.x[rows, place] = kind.fills[place]
     return dataset
 
 
@@ -261,4 +231,4 @@ def with_labels(dataset: Dataset, labels: tuple[str, ...]) -> Dataset:
     sentence = f"data.labels is {listed(labels)}, but {dataset.name} has the class {listed(odd)}"
     require(not odd, f"{sentence}; add it there, or correct the data")
     y = dataset.y.long()
-    return replace(dataset, y=torch.tensor(places)[y.clamp(min=0)].where(y >= 0, y), classes=labels)  # y < 0: ignored
+    return replace(dataset, y=y.new_tensor(places)[y.clamp(min=0)].where(y >= 0, y), classes=labels)  # y < 0: ignored

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 from p2pfl.data.scaling import Scaling
 from p2pfl.errors import require
 
-__all__ = ["DataSchema", "FieldKind", "is_withheld", "placeholder"]
+__all__ = ["EDGES", "PAIRS", "DataSchema", "FieldKind", "is_withheld", "level_of", "placeholder"]
 
 _MAX_WEIGHTS = 1 << 28  # of a single layer from the inputs to the classes: 1 GiB
 _MAX_TOKENS = 1 << 22
@@ -128,3 +129,13 @@ class DataSchema:
         require(sound and len({each.name for each in self.fields}) == len(self.fields), "the fields are invalid")
         numbers = sum(math.prod(size or 16 for size in shape) for shape in shapes)
         require(numbers <= _MAX_WEIGHTS, f"examples of {numbers} numbers are above the size limit")
+
+
+EDGES, PAIRS = FieldKind("edge_index", "codes", (2, 0)), FieldKind("edge_label_index", "codes", (2,))
+
+
+def level_of(fields: Sequence[FieldKind]) -> str:
+    """`nodes` or `links` for the fields of a linked store; empty for any others."""
+    if not fields or fields[0].name != "x" or len(fields[0].shape) != 1 or not fields[0].shape[0]:
+        return ""
+    return {(EDGES,): "nodes", (EDGES, PAIRS): "links"}.get(tuple(fields[1:]), "")

@@ -17,12 +17,14 @@ from typing import Literal
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
-    "PARTS", "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec", "calendar_columns",
-    "choose", "is_import_path", "is_leaf_file", "is_table", "names_function",
+    "BUILT_IN_DATA", "PARTS", "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec",
+    "calendar_columns", "choose", "is_import_path", "is_leaf_file", "is_table", "names_function",
 ]  # fmt: skip
 
 TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json", ".dta", ".sav", ".sas7bdat", ".xpt")
 """Endings of files with a row for each example. Each file may be gzipped and end in .gz."""
+BUILT_IN_DATA = ("digits", "breast-cancer", "fashion-mnist", "shakespeare", "polblogs", "bookings")
+"""The values of `data.source` that name public data; sources.py has the reader of each."""
 TASK_NAMES = (
     "classification", "regression", "language", "multilabel", "segmentation", "tagging", "contrastive", "links",
     "spans", "sequences",

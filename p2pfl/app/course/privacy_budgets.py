@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pfl.app.course.config import Config
 from p2pfl.data.dataset import Dataset, Shard
-from p2pfl.data.sources import SOURCES
+from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import require
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.learn.specs import TrainSpec
@@ -115,7 +115,7 @@ def _unsafe_on_hosts(config: Config[Any], dataset: Dataset) -> str:
         "data.train_per_class": data.train_per_class,
     }
     setting = next((name for name, chooses in choosing.items() if chooses), "")
-    if not (setting and (dealt or spec.holdout)) or data.source in SOURCES:
+    if not (setting and (dealt or spec.holdout)) or data.source in BUILT_IN_DATA:
         return ""
     mend = "set partition.scheme to 'own', with a file for each site" if dealt else "leave out partition.holdout"
     return f"privacy.unit is 'example', but with {setting}, the size of this host's part tells of its rows; {mend}"

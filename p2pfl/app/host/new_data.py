@@ -16,8 +16,7 @@ from p2pfl.app.host.site_data import SiteData, terms_of
 from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.terminal.words import counted
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import names_function
+from p2pfl.data.specs import BUILT_IN_DATA, names_function
 from p2pfl.errors import UserError, require
 
 __all__ = ["NewData"]
@@ -57,7 +56,7 @@ class NewData:
         if (
             not setup.is_endless
             or setup.has_external_model
-            or self._source in SOURCES
+            or self._source in BUILT_IN_DATA
             or not len(setup.dataset.train_indices)
         ):
             yield

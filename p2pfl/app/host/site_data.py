@@ -37,8 +37,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.names import matches, name_key
 from p2pfl.data.schema import DataSchema, is_withheld
-from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, calendar_columns, is_table
+from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport, SiteSpec, calendar_columns, is_table
 from p2pfl.data.withheld import Values, unlisted_values, withhold
 from p2pfl.errors import require
 
@@ -107,7 +106,9 @@ class SiteData:
         if tables.with_data and not (blank or self.own_course):
             require(source != NO_FILE, NEEDS_DATA)
             unused = f"--data is given, but seat {seat} has the built-in data {source!r}"
-            require(source not in SOURCES or not self.data.source, f"{unused}; leave it out, or choose another --seat")
+            require(
+                source not in BUILT_IN_DATA or not self.data.source, f"{unused}; leave it out, or choose another --seat"
+            )
         setup = await asyncio.to_thread(prepared)
         if like is not None and like.outline and pools(config, len(holders_of(config)), setup.dataset):
             return replace(setup, config=config)
@@ -141,7 +142,11 @@ class SiteData:
             return self._known(config.data, seat, trains=trains, columns=())
         spec, features = self._own(config_of(config, seat)), () if tables.has_data(seat or 0) else features
         columns: tuple[str, ...] = ()
-        if not self.options.without_data and spec.source not in SOURCES and (features or is_table(Path(spec.source))):
+        if (
+            not self.options.without_data
+            and spec.source not in BUILT_IN_DATA
+            and (features or is_table(Path(spec.source)))
+        ):
             labelled = config.partition.scheme != "columns" or seat == 0
             columns = self._used(spec, features, labelled=labelled and not _is_of_tables(config))
         return self._known(spec, seat, trains=trains, columns=columns)
@@ -153,7 +158,7 @@ class SiteData:
         setup = setup.at(seat)
         dataset, spec = setup.dataset, self._own(setup.config)
         named = self._used(spec, dataset.features, labelled=not setup.parts or seat == 0)
-        columns = () if spec.source in SOURCES else named if dataset.columns or spec.text else None
+        columns = () if spec.source in BUILT_IN_DATA else named if dataset.columns or spec.text else None
         facts = self._known(spec, seat, trains=seat in setup.shards, columns=columns)
         if describes and not setup.parts:
             facts = self._describing(setup, seat, facts)
@@ -213,7 +218,7 @@ class SiteData:
 
     def _withheld(self, setup: Setup, seat: int) -> Values:
         spec, policy = self._own(setup.config), self.options
-        if spec.source in SOURCES:  # public data
+        if spec.source in BUILT_IN_DATA:  # public data
             return {}
         least = math.inf if self._hides_values(setup, seat) else policy.rows
         return unlisted_values(

@@ -10,14 +10,13 @@ import torch
 from torch import Tensor
 
 from p2pfl.data.dataset import Batch, Border, Shard, widened
-from p2pfl.data.schema import FieldKind
+from p2pfl.data.schema import EDGES, PAIRS, FieldKind, level_of
 from p2pfl.data.stores.fields import Uneven
 
-__all__ = ["NO_LINK", "LinkedStore", "both_ways", "level_of"]
+__all__ = ["NO_LINK", "LinkedStore", "both_ways"]
 
 NO_LINK = "(no link)"
 """The name of the class of drawn non-links. It is the first one."""
-_EDGES, _PAIRS = FieldKind("edge_index", "codes", (2, 0)), FieldKind("edge_label_index", "codes", (2,))
 
 
 def both_ways(edges: Tensor) -> Tensor:
@@ -30,13 +29,6 @@ def both_ways(edges: Tensor) -> Tensor:
     one, other = edges[:, edges[0] != edges[1]]
     numbers = torch.unique(torch.cat([one * nodes + other, other * nodes + one]))
     return torch.stack([numbers // nodes, numbers % nodes])
-
-
-def level_of(fields: Sequence[FieldKind]) -> str:
-    """`nodes` or `links` for the fields of a linked store; empty for any others."""
-    if not fields or fields[0].name != "x" or len(fields[0].shape) != 1 or not fields[0].shape[0]:
-        return ""
-    return {(_EDGES,): "nodes", (_EDGES, _PAIRS): "links"}.get(tuple(fields[1:]), "")
 
 
 @dataclass(frozen=True, eq=False)
@@ -67,7 +59,7 @@ class LinkedStore:
     def fields(self) -> tuple[FieldKind, ...]:
         """See `Store`. For nodes without features, the width of `x` is their number, as if they were one-hot."""
         x = FieldKind("x", "codes", (self.nodes,)) if self.nodes else FieldKind("x", "numbers", (self.x.shape[1],))
-        return (x, _EDGES) if self.pairs is None else (x, _EDGES, _PAIRS)
+        return (x, EDGES) if self.pairs is None else (x, EDGES, PAIRS)
 
     def batch(self, shard: Shard, rows: Tensor, seed: int | None) -> Batch:
         """See `Store`."""
@@ -82,7 +74,7 @@ class LinkedStore:
         inputs = {"x": x, "edge_index": edge_index} | ({} if self.degrees is None else {"degrees": self.degrees})
         if self.pairs is None:
             return Batch(inputs, targets, len(rows), places=places, graph=True)
-        return Batch(inputs | {_PAIRS.name: places}, targets, len(rows), graph=True)
+        return Batch(inputs | {PAIRS.name: places}, targets, len(rows), graph=True)
 
     @cached_property
     def _senders(self) -> Uneven:

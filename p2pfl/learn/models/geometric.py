@@ -6,8 +6,7 @@ from collections.abc import Mapping
 
 from torch import nn
 
-from p2pfl.data.schema import DataSchema
-from p2pfl.data.stores.linked import level_of
+from p2pfl.data.schema import DataSchema, level_of
 from p2pfl.data.stores.small_graphs import SmallGraphs
 from p2pfl.errors import require
 from p2pfl.learn.tasks.calling import parameters_of

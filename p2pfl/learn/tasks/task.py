@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pfl.data.dataset import Batch, Dataset, Shard
-from p2pfl.data.schema import DataSchema
+from p2pfl.data.schema import DataSchema, level_of
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.stores.linked import LinkedStore, level_of
+from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError
 from p2pfl.learn.tasks.calling import call

@@ -26,8 +26,7 @@ from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.graphs.linked import propagated, settle
 from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import DataSpec, SiteSpec, names_function
+from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.rounds.open_seats import OpenSeats
 
@@ -177,7 +176,7 @@ def _fit_all(config: Config[Any], datasets: dict[int, Dataset], like: ExpectedSc
 def is_divided(config: Config[Any], data: Any) -> bool:
     """Whether a simulation has a single file for sites that will each have their own."""
     spec = config.data
-    single = "{seat}" not in spec.source and spec.source not in SOURCES and not names_function(spec.source)
+    single = "{seat}" not in spec.source and spec.source not in BUILT_IN_DATA and not names_function(spec.source)
     return single and data is None and not spec.files and spec.prepare == "together"
 
 

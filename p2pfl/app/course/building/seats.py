@@ -12,8 +12,7 @@ from p2pfl.app.course.config import Config, TopologySpec, seat_tables
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import DataSpec, names_function
+from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.rounds.algorithm import Algorithm
@@ -112,7 +111,7 @@ def settled(config: Config[Any], dataset: Dataset, *, blank: bool) -> Config[Any
 def has_source(spec: DataSpec, seat: int) -> bool:
     """Whether the data source of a seat exists on this host."""
     source = source_of_seat(spec, seat)
-    return source in SOURCES or names_function(source) or Path(source).expanduser().exists()
+    return source in BUILT_IN_DATA or names_function(source) or Path(source).expanduser().exists()
 
 
 def hides_figures(config: Config[Any]) -> bool:
@@ -126,7 +125,7 @@ def may_pool(config: Config[Any], sites: int) -> bool:
     data, own = config.data, config.partition.scheme == "own" and not ALGORITHMS[config.course.name].of_tables
     possible = config.privacy.plain and (sites >= MIN_MASKED or not hides_figures(config))
     own = own and not seat_tables(config).with_data
-    return own and possible and data.prepare == "together" and data.source not in SOURCES and not data.ranges
+    return own and possible and data.prepare == "together" and data.source not in BUILT_IN_DATA and not data.ranges
 
 
 def pools(config: Config[Any], sites: int, dataset: Dataset) -> bool:

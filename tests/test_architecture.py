@@ -69,7 +69,7 @@ BANNED = {
 }  # fmt: skip
 
 PURE_CALLS = {  # at import, a module may make values; it may not do anything
-    "ContextVar", "Fraction", "MappingProxyType", "Meta", "ParamSpec", "Path", "Struct", "TypeVar", "dataclass", "formerly",
+    "ContextVar", "Fraction", "MappingProxyType", "Meta", "ParamSpec", "Path", "Struct", "TypeVar", "dataclass",
     "dataclass_transform", "dataclasses.dataclass", "dataclasses.field", "datetime.timedelta", "dict", "field",
     "frozenset", "functools.lru_cache", "len", "logging.getLogger", "lru_cache", "max", "min", "np.dtype", "range",
     "re.compile", "struct.Struct", "threading.Lock", "threading.RLock", "time.get_clock_info", "tuple",
@@ -77,11 +77,14 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
     "Command", "Decision", "HelpPage", "Metric", "Preset", "Versions",  # ours
     "RowExposure", "np.arange", "np.ldexp", "np.sqrt",  # a declaration, and small constants
+    "formerly", "partial", "Setting", "Setting[dict[str, Any]]", "Setting[tuple[str, ...]]",  # declarations
+    "_gossip", "_personal", "_server", "_tables", "_vertical",  # rows of the catalogue
+    "CATALOGUE.items", "_BY_MESSAGE.get", "_BY_RESULT.get",  # views of it
     "FieldKind", "WeakIdKeyDictionary",  # a description, and an empty cache
     "fields", "including", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "learning_algorithm", "table_algorithm", "vertical_algorithm",
-    "AlgorithmEntry", "_Catalogue",  # of names
+    "_Catalogue",  # of names
 }  # fmt: skip
 
 EVASIVE_CLASS = re.compile(

@@ -364,7 +364,7 @@ async def prove(proofs, setup, seats):
 async def test_each_handler_refuses_charges_or_is_listed(name):
     for setup in setups(name):
         terms, needed = terms_of(setup.config), proofs_needed(setup)
-        print(name, terms.sums, terms.noise.mode, terms.setting("evaluate", ""))  # shown if the test fails
+        print(name, terms.sums, terms.noise.mode, terms.settings.evaluate)  # shown if the test fails
         async with begun(setup) as (seats, finish):
             if refusals := {handler: proof for handler, proof in needed.items() if handler in REFUSALS}:
                 await until(lambda: any(server_of(seats, seat) for seat in seats))

@@ -261,7 +261,7 @@ def test_without_min_rows_the_outlier_is_found(name):
 def test_seat_0_gets_values_of_single_rows_only_where_that_is_declared(name, tmp_path, monkeypatch):
     """Seat 0 trains only on columns without an outlier. A reply that has an entry for each row shows these rows."""
     frame, heard, ask = planted().drop(GAP).assign(ill=lambda rows: (rows["days"] > 400) * 1), [], ActiveParty.ask
-    (frame if CATALOGUE[name].result else frame.drop(FAR)).to_csv(tmp_path / "all.csv", index=False)
+    (frame if CATALOGUE[name].result == "relevance" else frame.drop(FAR)).to_csv(tmp_path / "all.csv", index=False)
 
     async def listening(self, node, requests):
         replies = await ask(self, node, requests)

@@ -8,28 +8,16 @@ from typing import Any
 
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility_table import CHECKPOINTS, OWN_DATA, TABLE, VARIED
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values
 
 __all__ = [
     "CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "Conflict", "check_options", "check_seat", "checks_itself",
-    "conflicts", "without_rule",
+    "conflicts",
 ]  # fmt: skip
 
 _TABLES = ("attack", "compress", "compress.down", "course.robust", "model", "nodes", "privacy", "train")
-_NO_RULE = {
-    "pushsum": "its nodes add up shares of mass, and a share that a rule leaves out would be missing from all models",
-    "pens": "it chooses its neighbours by the loss of their models instead",
-    "plexus": "one node averages for all, and no rule binds that node",
-    "teleportation": "one node averages for each position, and no rule binds that node",
-}
-
-
-def without_rule(name: str) -> str:
-    """The refusal of [course.robust] for a gossip algorithm that has no such table."""
-    why = _NO_RULE.get(name, "its steps rely on exact weighted sums of what the neighbours send")
-    able = "dpsgd, gossip-diloco, epidemic, adpsgd, gossip-learning or swift"
-    return f"course.robust is given, which {name} does not support: {why}; leave it out, or take {able}"
 
 
 class _Absent:
@@ -126,7 +114,7 @@ def conflicts(algorithm: Algorithm | None, tables: Mapping[str, Any], traits: Tr
     """
     traits = traits or (None if algorithm is None else algorithm.traits)
     own = () if traits is None else traits.requires
-    name = getattr(tables.get("course"), "name", "") or ("" if algorithm is None else algorithm.name)
+    name = CommonSettings(tables.get("course")).name or ("" if algorithm is None else algorithm.name)
     options = _Options(name, tables, algorithm, traits)
     return [conflict for requirement in (*own, *TABLE) for conflict in options.unmet(requirement)]
 
@@ -138,7 +126,7 @@ def check_options(algorithm: Algorithm, tables: Mapping[str, Any]) -> None:
 
 def checks_itself(context: SeatContext) -> bool:
     """Whether a seat checks its options. Unless something is hidden, seat 0 checks for all, who may be a million."""
-    return not (context.seat and context.privacy.plain and getattr(context.settings, "privacy", "plain") == "plain")
+    return not (context.seat and context.privacy.plain and not CommonSettings(context.settings).has_secure_sums)
 
 
 def check_seat(context: SeatContext, algorithm: Algorithm | None, traits: Traits | None) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from p2pfl.errors import require
 from p2pfl.privacy.encoding import MAX_BITS, Encoding
 from p2pfl.privacy.thresholds import Resilience
+from p2pfl.rounds.common_settings import CommonSettings
 
 __all__ = [
     "ADDITIVE", "CONSISTENT", "FIXED_BOUNDS", "HOOD", "MASKED", "PRIVACY", "SECAGG", "THRESHOLD", "HoodSpec",
@@ -91,24 +92,26 @@ def absence_notes(settings: Any, mode: str, *, is_open: bool = False) -> list[st
 
     `mode`: the mode of the table [privacy].
     """
-    if getattr(settings, "privacy", "plain") not in PRIVACY[1:] or mode == "ddp":
+    course = CommonSettings(settings)
+    if course.privacy not in PRIVACY[1:] or mode == "ddp":
         return []
-    counted = " and exactly the number of its examples" if settings.weights == "examples" else ""
+    counted = " and exactly the number of its examples" if course.weights == "examples" else ""
     changing = (
         "topology.open is true, so the difference between the sums before and after a client joins or leaves can "
         f"reveal nearly its update{counted}"
     )
     return [changing] * is_open + [
-        f"course.{name} is {getattr(settings, name):g}, so some clients miss rounds, and the difference between two "
+        f"course.{name} is {share:g}, so some clients miss rounds, and the difference between two "
         f"sums can reveal nearly the update of such a client{counted}; set it to 1, or privacy.mode to 'ddp'"
-        for name in ("fraction", "quorum")
-        if getattr(settings, name) < 1
+        for name, share in {"fraction": course.fraction, "quorum": course.quorum}.items()
+        if share < 1
     ]
 
 
 def server_notes(settings: Any) -> list[str]:
     """A note for a secure sum whose server is one of its members."""
-    if getattr(settings, "privacy", "plain") not in PRIVACY[1:] or not getattr(settings, "server_trains", False):
+    course = CommonSettings(settings)
+    if course.privacy not in PRIVACY[1:] or not course.server_trains:
         return []
     return [
         "course.server_trains is true, so the hub can subtract its own update from each secure sum; with three sites, "
@@ -121,7 +124,7 @@ def stranger_notes(settings: Any, policies: Collection[str]) -> list[str]:
 
     `policies`: the client's trust policies.
     """
-    if getattr(settings, "privacy", "plain") not in (*PRIVACY[1:], MASKED) or "allow_list" in policies:
+    if CommonSettings(settings).privacy not in (*PRIVACY[1:], MASKED) or "allow_list" in policies:
         return []
     return [
         "course.privacy hides this node's update among those of the other clients, but without an allow list the "

@@ -13,7 +13,6 @@ from p2pfl.app.audit.pictures import audit_page, headline
 from p2pfl.app.audit.protection import audited_protection
 from p2pfl.app.audit.rows import RowAudit, TableAudit
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.config import check_end
 from p2pfl.app.course.options import CourseOptions, parse_options
 from p2pfl.app.course.permission import code_notes
@@ -65,7 +64,7 @@ def audit_command(arguments: list[str]) -> int:
     check_end(options.config)
     setup = prepare(options.config)
     audit: Audit | RowAudit
-    if (setup.algorithm.of_tables or setup.parts) and options.config.course.name in CATALOGUE:
+    if options.config.shape.is_built_in and options.config.shape.flow in ("tables", "columns"):
         require(not options.property, f"--property has no effect on {options.config.course.name}; leave it out")
         audit = (PartyAudit if setup.parts else TableAudit)(
             setup, options.seat, options.rounds or math.inf, options.seconds

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from torch import Tensor
 
-from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.app.course.build import Setup
+from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.cohort import CohortCompute
@@ -22,6 +22,7 @@ from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.errors import require
 from p2pfl.link.memory import MemoryLink
 from p2pfl.node.node import Node
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.gossip.strategy import MixedModel, Stepping
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.server.clients import Collected
@@ -34,8 +35,7 @@ __all__ = ["AUDITED", "Eavesdropper", "Glimpse", "OutOfTime"]
 
 ResultT = TypeVar("ResultT")
 
-_WITH_SERVER = ("fedavg", "fedprox", "fedopt", "fedavgm", "diloco", "scaffold", "feddyn", "fedswa", "ditto")
-AUDITED = (*_WITH_SERVER, "dpsgd", "dfedavgm")
+AUDITED = tuple(name for name, entry in CATALOGUE.items() if entry.audited)
 """The algorithms whose messages begin with a whole model, or with its change."""
 
 
@@ -62,26 +62,26 @@ class Eavesdropper:
 
     def __post_init__(self) -> None:
         config, mend = self.setup.config, "audit the course without it"
-        name = config.course.name
+        name, shape = config.course.name, config.shape
         reads = f"p2pfl audit reads only built-in table and vertical methods, and {', '.join(AUDITED)}; name one"
         require(name in AUDITED, f"course.name is {name!r}, but {reads}")
         unread = {
-            "course.private": getattr(config.course, "private", ()),
-            "course.robust.groups": getattr(config.course, "robust", RobustSpec()).groups,
-            "course.coordinator": getattr(config.course, "coordinator", "fixed") != "fixed",
+            "course.private": shape.settings.private,
+            "course.robust.groups": shape.settings.robust_groups,
+            "course.coordinator": shape.settings.is_elected,
             "topology.open": config.topology.open,
             "a model or data in [nodes]": self.setup.variants is not None,
         }
         for setting, given in unread.items():
             require(not given, f"the course sets {setting}, which p2pfl audit cannot follow; {mend}")
-        others = [seat for seat in self.setup.shards if seat or name not in _WITH_SERVER]
+        others = [seat for seat in self.setup.shards if seat or shape.flow == "peers"]
         choices = f"name one from {min(others)} to {max(others)}"
         require(self.seat in others, f"--seat is {self.seat}, which sends no updates; {choices}")
 
     @property
     def curious(self) -> int:
         """The seat that receives the updates: the server, or the first neighbour that `seat` sends to."""
-        if self.setup.config.course.name in _WITH_SERVER:
+        if self.setup.config.shape.flow == "server":
             return 0
         graph = self.setup.topology.union
         require(bool(graph.neighbors(self.seat)), f"--seat is {self.seat}, which has no neighbour; name another")
@@ -90,12 +90,10 @@ class Eavesdropper:
     @property
     def summed(self) -> bool:
         """Whether the curious node sees only a secure sum."""
-        return bool(getattr(self.setup.config.course, "privacy", "plain") != "plain")
+        return self.setup.config.shape.settings.has_secure_sums
 
     def __str__(self) -> str:
-        return (
-            "the server" if self.setup.config.course.name in _WITH_SERVER else f"the neighbour in seat {self.curious}"
-        )
+        return "the server" if self.setup.config.shape.flow == "server" else f"the neighbour in seat {self.curious}"
 
     def listen(self, rounds: int, check: Callable[[], None]) -> list[Glimpse]:
         """Simulate the first `rounds`, with the noise of the whole course. Returns those with an update of the seat.
@@ -205,7 +203,7 @@ class _CuriousNeighbour(Stepping):
         if self.notes.of.summed and seat in senders:
             got = (mixture.params - own * shared) / (1 - own)
         before = glimpses[-1].after if glimpses else self._learner.model.initial
-        if got is not None and (round or getattr(self._settings, "order", "adapt") == "adapt"):  # else it is untrained
+        if got is not None and (round or CommonSettings(self._settings).order == "adapt"):  # else it is untrained
             glimpses.append(Glimpse(round, before, got[: len(before)].clone()))
         self.notes.check()
         return mixture

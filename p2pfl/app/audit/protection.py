@@ -9,7 +9,6 @@ from p2pfl.app.audit.rows import RowAudit
 
 __all__ = ["AuditedProtection", "audited_protection"]
 
-_OF_PARTIES = ("label_epsilon", "column_epsilon")
 _UNPROVEN = (
     "An attack that fails does not show that the course is safe: better attacks exist, and a node may also cheat."
 )
@@ -26,12 +25,13 @@ class AuditedProtection(NamedTuple):
 def audited_protection(node: Eavesdropper | RowAudit) -> AuditedProtection:
     """The protection of the seat that `node` watches. Its epsilon is that of all rounds of the course."""
     config, budgets = node.setup.config, node.setup.budgets
-    spec, summed = config.privacy, getattr(config.course, "privacy", "plain") != "plain"
+    spec, course = config.privacy, config.shape.settings
     if node.setup.parts:
-        noises = [f"course.{name} = {value:g}" for name in _OF_PARTIES if (value := getattr(config.course, name, 0))]
+        epsilons = {"course.label_epsilon": course.label_epsilon, "course.column_epsilon": course.column_epsilon}
+        noises = [f"{name} = {value:g}" for name, value in epsilons.items() if value]
         return AuditedProtection(f"With {' and '.join(noises) or 'no epsilon'}", _UNPROVEN)
     if budgets is None:
-        name = "With a secure sum and no noise" if summed else "Without noise or a secure sum"
+        name = "With a secure sum and no noise" if course.has_secure_sums else "Without noise or a secure sum"
         return AuditedProtection(name, f"{_UNPROVEN} Only an epsilon limits all of them, and this course has none.")
     plan = budgets.plan(node.seat)
     epsilon = spec.epsilon or plan.total.epsilon(plan.delta)
@@ -51,4 +51,6 @@ def audited_protection(node: Eavesdropper | RowAudit) -> AuditedProtection:
         )
     else:
         limit = f"This epsilon limits what any attack learns about {'one' if spec.per_example else 'a'} {unit}."
-    return AuditedProtection(f"With {'a secure sum and ' if summed else ''}{noise}", f"{limit} {_UNPROVEN}")
+    return AuditedProtection(
+        f"With {'a secure sum and ' if course.has_secure_sums else ''}{noise}", f"{limit} {_UNPROVEN}"
+    )

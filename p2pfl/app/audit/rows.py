@@ -93,7 +93,7 @@ class TableAudit(RowAudit):
         if isinstance(self._method, NoisyMethod):
             guesses = noisy_guesses(self.heard, self._method, one)
         else:
-            guesses = guesses_of(self.heard, getattr(self.setup.config.course, "by", ""))
+            guesses = guesses_of(self.heard, self.setup.config.shape.settings.by)
         found: list[dict[int, Guess]] = [{}, {}]
         end, tables = time.monotonic() + self.seconds, list(self.setup.tables.values())
         for row, guess in checked(takewhile(lambda _: time.monotonic() < end, guesses), tables):

@@ -6,30 +6,51 @@ Each is imported at its first use, as all together take half a second. Their nam
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
+from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
 from p2pfl.learn.import_path import load_instance
 
 if TYPE_CHECKING:
     from p2pfl.rounds.algorithm import Algorithm
 
-__all__ = ["ALGORITHMS", "CATALOGUE", "FLOWER", "AlgorithmEntry", "entry_of", "has_label", "kind_of"]
+__all__ = [
+    "ALGORITHMS", "CATALOGUE", "DEFAULT_ALGORITHM", "FLOWER", "AlgorithmEntry", "Family", "Result",
+    "entry_of", "has_label",
+]  # fmt: skip
+
+Family = Literal["server", "personal", "gossip", "vertical", "tables", "own"]
+Result = Literal[
+    "model", "personal models",  # of a training on whole rows
+    "linear parts", "tree parts", "relevance",  # of parties with different columns
+    "trees", "coefficients", "hazards", "curves", "clusters", "summary",  # of a method on tables
+    "unknown",
+]  # fmt: skip
 
 
 class AlgorithmEntry(NamedTuple):
     """The facts about an algorithm that are needed without importing it. A site's privacy decisions rely on them."""
 
-    kind: Literal["server", "personal", "gossip", "vertical", "tables", "own"]
+    kind: Family
     module: str  # in p2pfl/algorithms/<kind>; it has the algorithm as a constant in capitals
+    result: Result = "model"
     receivers: Literal["usual", "edge", "all"] = "usual"
     """The receivers of an update. `usual`: by its kind, the server, the neighbours or the other parties. `edge`: the
     server above it in a tree. `all`: with some settings, every node."""
+    sends: Literal["update", "nothing", "embeddings", "generators"] = "update"
+    """`embeddings` and `generators` tell of single rows, and leave besides the update."""
     tunes: bool = False  # whether clients try the training settings of course.over, and always send metrics
     mixes: bool = True  # in gossip: whether its settings derive from MixingSettings
     defended: bool = False  # in gossip: whether its settings derive from DefendedSettings
-    result: str = ""
-    """Of a method on tables: its subclass of `MethodResult`, as "module:Class" in p2pfl/learn/columns."""
+    no_rule: str = "its steps rely on exact weighted sums of what the neighbours send"
+    """In gossip: why it has no table [course.robust], if it has none."""
+    audited: bool = False  # whether its messages begin with a whole model or its change, which `p2pfl audit` can read
+    noisy: bool = False  # of a method on tables: whether it has a variant with differential privacy
+    corrects: bool = False  # whether it adds a term to every gradient
+    counts_steps: bool = False  # whether it calculates with the learning rate and the number of local steps
+    no_own_code: str = ""
+    """Why it cannot train with a site's own code; empty if it can."""
 
     @property
     def bases(self) -> tuple[str, ...]:
@@ -38,80 +59,117 @@ class AlgorithmEntry(NamedTuple):
         others = {"gossip": gossip, "vertical": ("VerticalSettings",), "tables": ("TableSettings",), "own": ()}
         return others.get(self.kind, ("FedAvgSettings",))
 
+    @property
+    def has_label(self) -> bool:
+        """Whether it reads `data.label`. A user's own may."""
+        return self.result not in ("clusters", "summary")
+
+
+_BATCHES = "it chooses each batch, and changes the weights between batches"
+_FREEZES = "it freezes some layers during a part of the training"
+_PUBLIC = "it runs the model on public examples"
+_LOSS = "it replaces the loss of the model"
+_MEASURES = "it measures the loss on its examples in the middle of a round"
+_server = partial(AlgorithmEntry, "server")
+_personal = partial(AlgorithmEntry, "personal", result="personal models")
+_gossip = partial(AlgorithmEntry, "gossip")
+_vertical = partial(AlgorithmEntry, "vertical", no_own_code="its parties train one model together, step by step")
+_tables = partial(
+    AlgorithmEntry, "tables", no_own_code="it computes on the tables of the sites, and has no local training"
+)
 
 CATALOGUE: Mapping[str, AlgorithmEntry] = {
-    "fedavg": AlgorithmEntry("server", "fedavg"),
-    "hierarchical": AlgorithmEntry("server", "hierarchical", receivers="edge"),
-    "fedbuff": AlgorithmEntry("server", "fedbuff"),
-    "fedasync": AlgorithmEntry("server", "fedbuff"),
-    "fedprox": AlgorithmEntry("server", "fedprox"),
-    "scaffold": AlgorithmEntry("server", "scaffold"),
-    "feddyn": AlgorithmEntry("server", "feddyn"),
-    "fedopt": AlgorithmEntry("server", "fedopt"),
-    "fedavgm": AlgorithmEntry("server", "fedopt"),
-    "diloco": AlgorithmEntry("server", "diloco"),
-    "fednova": AlgorithmEntry("server", "fednova"),
-    "qfedavg": AlgorithmEntry("server", "qfedavg"),
-    "fedswa": AlgorithmEntry("server", "fedswa"),
-    "entropysgd": AlgorithmEntry("server", "entropysgd"),
-    "flit": AlgorithmEntry("server", "flit"),
-    "fedsage": AlgorithmEntry("server", "fedsage", receivers="all"),
-    "fedex": AlgorithmEntry("server", "fedex", tunes=True),
-    "pfedhpo": AlgorithmEntry("server", "pfedhpo", tunes=True),
-    "feddf": AlgorithmEntry("server", "feddf"),
-    "fedgc": AlgorithmEntry("server", "fedgc"),
-    "fedbn": AlgorithmEntry("personal", "fedper"),
-    "fedper": AlgorithmEntry("personal", "fedper"),
-    "lgfedavg": AlgorithmEntry("personal", "fedper"),
-    "ditto": AlgorithmEntry("personal", "ditto"),
-    "fedrep": AlgorithmEntry("personal", "fedrep"),
-    "fedbabu": AlgorithmEntry("personal", "fedbabu"),
-    "perfedavg": AlgorithmEntry("personal", "perfedavg"),
-    "ifca": AlgorithmEntry("personal", "ifca"),
-    "gcfl": AlgorithmEntry("personal", "gcfl"),
-    "atc": AlgorithmEntry("personal", "atc"),
-    "fedem": AlgorithmEntry("personal", "fedem"),
-    "fedproto": AlgorithmEntry("personal", "fedproto"),
-    "fedmd": AlgorithmEntry("personal", "fedmd"),
-    "pfedme": AlgorithmEntry("personal", "pfedme"),
-    "apfl": AlgorithmEntry("personal", "apfl"),
-    "fts": AlgorithmEntry("personal", "fts", receivers="all", tunes=True),
-    "local": AlgorithmEntry("personal", "baselines"),
-    "pooled": AlgorithmEntry("personal", "baselines"),
-    "dpsgd": AlgorithmEntry("gossip", "dpsgd"),
-    "adpsgd": AlgorithmEntry("gossip", "adpsgd", mixes=False, defended=True),
-    "pushsum": AlgorithmEntry("gossip", "pushsum", mixes=False),
-    "d2": AlgorithmEntry("gossip", "d2"),
-    "led": AlgorithmEntry("gossip", "led"),
-    "gradtrack": AlgorithmEntry("gossip", "gradtrack"),
-    "qgm": AlgorithmEntry("gossip", "qgm"),
-    "dfedavgm": AlgorithmEntry("gossip", "dfedavgm"),
-    "gossip-diloco": AlgorithmEntry("gossip", "gossip_diloco", receivers="all"),
-    "epidemic": AlgorithmEntry("gossip", "epidemic", mixes=False, defended=True),
-    "gossip-learning": AlgorithmEntry("gossip", "gossip_learning", mixes=False, defended=True),
-    "pens": AlgorithmEntry("gossip", "pens", mixes=False),
-    "swift": AlgorithmEntry("gossip", "swift", mixes=False, defended=True),
-    "relaysgd": AlgorithmEntry("gossip", "relaysgd"),
-    "plexus": AlgorithmEntry("gossip", "plexus", mixes=False),
-    "teleportation": AlgorithmEntry("gossip", "teleportation", mixes=False),
-    "choco": AlgorithmEntry("gossip", "choco"),
-    "powergossip": AlgorithmEntry("gossip", "powergossip"),
-    "jwins": AlgorithmEntry("gossip", "jwins"),
-    "deepsqueeze": AlgorithmEntry("gossip", "deepsqueeze"),
-    "vertical-logistic": AlgorithmEntry("vertical", "logistic"),
-    "vertical-boost": AlgorithmEntry("vertical", "boosting"),
-    "vertical-forest": AlgorithmEntry("vertical", "forest"),
-    "vertical-statistics": AlgorithmEntry("vertical", "statistics", result="relevance:Relevance"),
-    "boost": AlgorithmEntry("tables", "boost", result="tree_model:TreeEnsemble"),
-    "forest": AlgorithmEntry("tables", "forest", result="tree_model:TreeEnsemble"),
-    "glm": AlgorithmEntry("tables", "glm", result="regression.estimates:GlmResult"),
-    "cox": AlgorithmEntry("tables", "cox", result="regression.estimates:CoxResult"),
-    "kaplan-meier": AlgorithmEntry("tables", "kaplan_meier", result="regression.survival:SurvivalResult"),
-    "kmeans": AlgorithmEntry("tables", "kmeans", result="clusters:Clusters"),
-    "statistics": AlgorithmEntry("tables", "statistics", result="described:DescribedColumns"),
+    "fedavg": _server("fedavg", audited=True),
+    "hierarchical": _server("hierarchical", receivers="edge"),
+    "fedbuff": _server("fedbuff"),
+    "fedasync": _server("fedbuff"),
+    "fedprox": _server("fedprox", audited=True, corrects=True),
+    "scaffold": _server("scaffold", audited=True, corrects=True, counts_steps=True),
+    "feddyn": _server("feddyn", audited=True, corrects=True),
+    "fedopt": _server("fedopt", audited=True),
+    "fedavgm": _server("fedopt", audited=True),
+    "diloco": _server("diloco", audited=True),
+    "fednova": _server("fednova", counts_steps=True),
+    "qfedavg": _server("qfedavg", no_own_code=_MEASURES),
+    "fedswa": _server("fedswa", audited=True),
+    "entropysgd": _server("entropysgd", no_own_code=_BATCHES),
+    "flit": _server("flit", no_own_code=_LOSS),
+    "fedsage": _server(
+        "fedsage", receivers="all", sends="generators", no_own_code="it adds generated nodes to the graph of a site"
+    ),
+    "fedex": _server("fedex", tunes=True, no_own_code=_MEASURES),
+    "pfedhpo": _server("pfedhpo", tunes=True, no_own_code=_MEASURES),
+    "feddf": _server("feddf", no_own_code=_PUBLIC),
+    "fedgc": _server(
+        "fedgc",
+        sends="embeddings",
+        no_own_code="it adds a term to the loss, and needs the projections of single examples",
+    ),
+    "fedbn": _personal("fedper", no_own_code="it looks for normalisation layers in the module (fedper can name them)"),
+    "fedper": _personal("fedper"),
+    "lgfedavg": _personal("fedper"),
+    "ditto": _personal("ditto", audited=True, corrects=True),
+    "fedrep": _personal("fedrep", no_own_code=_FREEZES),
+    "fedbabu": _personal("fedbabu", no_own_code=_FREEZES),
+    "perfedavg": _personal("perfedavg", no_own_code=_BATCHES),
+    "ifca": _personal("ifca", no_own_code="it draws several first models from the module"),
+    "gcfl": _personal("gcfl", no_own_code="it measures a gradient after the training"),
+    "atc": _personal("atc", no_own_code="it chooses the loss of each round, and calls further methods of the model"),
+    "fedem": _personal("fedem", no_own_code=_LOSS),
+    "fedproto": _personal("fedproto", no_own_code=_LOSS),
+    "fedmd": _personal("fedmd", no_own_code=_PUBLIC),
+    "pfedme": _personal("pfedme", no_own_code=_BATCHES),
+    "apfl": _personal("apfl", no_own_code=_BATCHES),
+    "fts": _personal("fts", receivers="all", tunes=True, no_own_code=_MEASURES),
+    "local": _personal("baselines", sends="nothing"),
+    "pooled": _personal("baselines", result="model", no_own_code="it trains on the examples of all sites"),
+    "dpsgd": _gossip("dpsgd", audited=True),
+    "adpsgd": _gossip("adpsgd", mixes=False, defended=True),
+    "pushsum": _gossip(
+        "pushsum",
+        mixes=False,
+        no_rule="its nodes add up shares of mass, and a share that a rule leaves out would be missing from all models",
+    ),
+    "d2": _gossip("d2"),
+    "led": _gossip("led", corrects=True, counts_steps=True),
+    "gradtrack": _gossip("gradtrack"),
+    "qgm": _gossip("qgm", corrects=True, counts_steps=True),
+    "dfedavgm": _gossip("dfedavgm", audited=True),
+    "gossip-diloco": _gossip("gossip_diloco", receivers="all"),
+    "epidemic": _gossip("epidemic", mixes=False, defended=True),
+    "gossip-learning": _gossip("gossip_learning", mixes=False, defended=True),
+    "pens": _gossip(
+        "pens",
+        mixes=False,
+        no_rule="it chooses its neighbours by the loss of their models instead",
+        no_own_code=_MEASURES,
+    ),
+    "swift": _gossip("swift", mixes=False, defended=True),
+    "relaysgd": _gossip("relaysgd"),
+    "plexus": _gossip("plexus", mixes=False, no_rule="one node averages for all, and no rule binds that node"),
+    "teleportation": _gossip(
+        "teleportation", mixes=False, no_rule="one node averages for each position, and no rule binds that node"
+    ),
+    "choco": _gossip("choco"),
+    "powergossip": _gossip("powergossip"),
+    "jwins": _gossip("jwins"),
+    "deepsqueeze": _gossip("deepsqueeze"),
+    "vertical-logistic": _vertical("logistic", "linear parts"),
+    "vertical-boost": _vertical("boosting", "tree parts"),
+    "vertical-forest": _vertical("forest", "tree parts"),
+    "vertical-statistics": _vertical("statistics", "relevance", no_own_code="it trains no model"),
+    "boost": _tables("boost", "trees", noisy=True),
+    "forest": _tables("forest", "trees"),
+    "glm": _tables("glm", "coefficients", noisy=True),
+    "cox": _tables("cox", "hazards"),
+    "kaplan-meier": _tables("kaplan_meier", "curves", noisy=True),
+    "kmeans": _tables("kmeans", "clusters", noisy=True),
+    "statistics": _tables("statistics", "summary", noisy=True),
 }
 
 
+DEFAULT_ALGORITHM = "fedavg"
+"""The algorithm of a course that names none."""
 FLOWER = "flower"
 """The name in the course of a whole Flower app. Its ServerApp is the algorithm."""
 
@@ -122,16 +180,8 @@ def entry_of(name: str) -> AlgorithmEntry:
 
 
 def has_label(name: str) -> bool:
-    """Whether an algorithm reads `data.label`. A user's own may."""
-    return name not in ("kmeans", "statistics")
-
-
-def kind_of(settings: Mapping[str, Any]) -> str:
-    """The kind of the algorithm with this table [course]. A user's method on tables is known by its settings."""
-    name = settings.get("name")
-    kind = entry_of(name).kind if isinstance(name, str) else "own"
-    of_tables = {"min_rows", "privacy", "server_trains"} <= settings.keys() and "fraction" not in settings
-    return "tables" if kind == "own" and of_tables else kind
+    """Whether an algorithm reads `data.label`."""
+    return entry_of(name).has_label
 
 
 class _Catalogue(Mapping[str, "Algorithm"]):

@@ -25,6 +25,7 @@ from p2pfl.app.course.references import (
     run_folder_of,
 )
 from p2pfl.app.course.run_files import host_trains
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.terminal.options import Hidden
 from p2pfl.attacks.spec import AttackSpec
 from p2pfl.crypto.identity import is_peer_id
@@ -34,7 +35,8 @@ from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, SeatTables, TrainSpecs, check_host_train, model_table
 from p2pfl.privacy.spec import COORDINATED, PrivacySpec
-from p2pfl.rounds.compatibility import CHECKPOINTS, OWN_DATA, VARIED, Conflict, conflicts, without_rule
+from p2pfl.rounds.common_settings import CommonSettings
+from p2pfl.rounds.compatibility import CHECKPOINTS, OWN_DATA, VARIED, Conflict, conflicts
 from p2pfl.rounds.endless import ENDLESS
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.availability import AvailabilitySpec
@@ -123,6 +125,11 @@ class Config(Generic[SettingsT]):
     def __post_init__(self) -> None:
         require(0 <= self.seed < 1 << 63, f"seed is {self.seed}; it must lie between 0 and {(1 << 63) - 1}")
 
+    @property
+    def shape(self) -> CourseShape:
+        """The description of this course, for code that works with any algorithm."""
+        return CourseShape(self)
+
 
 def seat_tables(config: Config[Any]) -> SeatTables:
     """The tables of [nodes] that give seats their own data or model."""
@@ -155,7 +162,7 @@ def with_host_trains(config: Config[Any], trains: Mapping[int, HostTrain]) -> Co
     if not nodes:
         return config
     for node in nodes.values():
-        check_host_train(node.train, getattr(config.course, "hosts_may_set", ()))
+        check_host_train(node.train, config.shape.settings.hosts_may_set)
     config = dataclasses.replace(config, course=dataclasses.replace(config.course, hosts_may_set=()), nodes=nodes)
     check_config(config)
     return config
@@ -234,12 +241,13 @@ def _as_table_of(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
     only about training, but not those that would keep sites out of a sum. So does vertical-statistics with the file of
     a vertical training; it does not leave out noise that the file promises to the parties.
     """
-    before = table.get("name")
-    if name == "vertical-statistics" and isinstance(before, str) and entry_of(before).kind == "vertical":
+    given = CommonSettings(table)
+    before = given.name
+    if entry_of(name).result == "relevance" and entry_of(before).kind == "vertical":
         old, new = ({each.name for each in dataclasses.fields(ALGORITHMS[key].settings)} for key in (before, name))
-        unused = (old - new | {"select"}) - ({"column_epsilon"} if table.get("column_epsilon") else set())
+        unused = (old - new | {"select"}) - ({"column_epsilon"} if given.column_epsilon else set())
         return {key: value for key, value in table.items() if key not in unused} | {"name": name}
-    if entry_of(name).kind != "tables" or not isinstance(before, str) or entry_of(before).kind in ("tables", "own"):
+    if entry_of(name).kind != "tables" or entry_of(before).kind in ("tables", "own"):
         return {**table, "name": name}
     of_training = {each.name for each in dataclasses.fields(ALGORITHMS[before].settings)} - _ABOUT_SITES
     kept = {key: value for key, value in table.items() if key not in of_training}
@@ -330,7 +338,10 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
     tables = reader.tables(_with_profile(given), typing.get_type_hints(Config) | {"course": ALGORITHMS[name].settings})
     has_rule = any(each.name == "robust" for each in dataclasses.fields(ALGORITHMS[name].settings))
     if "course.robust" in reader.mistakes and entry_of(name).kind == "gossip" and not has_rule:
-        reader.mistakes["course.robust"] = without_rule(name)
+        reader.mistakes["course.robust"] = (
+            f"course.robust is given, which {name} does not support: {entry_of(name).no_rule}; leave it out, or take "
+            "dpsgd, gossip-diloco, epidemic, adpsgd, gossip-learning or swift"
+        )
     try:
         config = Config(**{"course": ALGORITHMS[name].settings(), **tables})
         _check_nodes(config)
@@ -372,6 +383,9 @@ def _conflicts(config: Config[Any], *, checkpoints: bool = False) -> list[Confli
     tables = {each.name: getattr(config, each.name) for each in dataclasses.fields(config)} | {CHECKPOINTS: checkpoints}
     trains = TrainSpecs.of(config.train, config.nodes, config.metrics.groups).different
     algorithm = ALGORITHMS[config.course.name]
+    if config.topology.open and algorithm.traits is not None and not algorithm.traits.server:
+        sentence = f"topology.open is true, but the settings of {config.course.name} do not show that it has no server"
+        require(config.shape.is_hubless, f"{sentence}; derive them from MixingSettings")
     varied = [_with_table(config, config.nodes[name]) for name in seat_tables(config).varied]
     of_nodes = {VARIED: bool(varied), OWN_DATA: bool(seat_tables(config).with_data)}
     others: list[dict[str, Any]] = [{"train": train} for train in trains]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import orjson
 
-from p2pfl.app.course.catalogue import CATALOGUE, entry_of
+from p2pfl.app.course.catalogue import CATALOGUE, Result, entry_of
 from p2pfl.app.terminal.words import counted
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.columns.shown import Bars, ShownResult, TextTable, worded
@@ -30,6 +30,16 @@ __all__ = [
 ]  # fmt: skip
 
 _OWN = "result"  # the entry of report.json for a user's own method
+_CLASSES: Mapping[Result, str] = {
+    "trees": "tree_model:TreeEnsemble",
+    "coefficients": "regression.estimates:GlmResult",
+    "hazards": "regression.estimates:CoxResult",
+    "curves": "regression.survival:SurvivalResult",
+    "clusters": "clusters:Clusters",
+    "summary": "described:DescribedColumns",
+    "relevance": "relevance:Relevance",
+}
+"""The subclasses of `MethodResult` in p2pfl/learn/columns."""
 _MAX_ENTRIES, _MAX_CHARACTERS = 200, 100  # of such a result, and of each of its cells
 
 
@@ -45,7 +55,7 @@ def result_figures(name: str, result: bytes) -> dict[str, object]:
 
 def method_of(figures: Mapping[str, Any]) -> str:
     """The entry of a report.json that has the result of a method on tables; empty if there is none."""
-    names = (name for name in figures if name == _OWN or entry_of(name).kind == "tables" or entry_of(name).result)
+    names = (name for name in figures if name == _OWN or entry_of(name).result in _CLASSES)
     return next(names, "") if "result_hash" in figures else ""
 
 
@@ -61,7 +71,7 @@ def reading_result(name: str) -> Iterator[None]:
 def result_of(figures: Mapping[str, Any]) -> MethodResult | None:
     """The result in the contents of a report.json; None unless its method has a class for it. Raises ConfigError."""
     name = method_of(figures)
-    module, _, kind = entry_of(name).result.partition(":")
+    module, _, kind = _CLASSES.get(entry_of(name).result, "").partition(":")
     if not module:
         return None
     declared: type[MethodResult] = getattr(import_module(f"p2pfl.learn.columns.{module}"), kind)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from p2pfl.app.course.catalogue import FLOWER
 from p2pfl.app.site.terms import Terms
 from p2pfl.privacy.policy import Policy
 from p2pfl.wire.reveals import Reveals
@@ -42,7 +41,7 @@ def _of_columns(terms: Terms) -> str:
 
 
 def _row_bins(terms: Terms) -> str:
-    return ("with noise" if terms.setting("column_epsilon", 0.0) else "without noise") if terms.sends_bins else ""
+    return ("with noise" if terms.settings.column_epsilon else "without noise") if terms.sends_bins else ""
 
 
 def _chosen_splits(terms: Terms) -> str:
@@ -50,7 +49,7 @@ def _chosen_splits(terms: Terms) -> str:
 
 
 def _describes(terms: Terms) -> str:
-    return "yes" if terms.algorithm == "vertical-statistics" else ""
+    return "yes" if terms.result == "relevance" else ""
 
 
 def _row_values(terms: Terms) -> str:
@@ -58,8 +57,8 @@ def _row_values(terms: Terms) -> str:
 
 
 def _surveyed(terms: Terms) -> str:
-    select: Mapping[str, float] = terms.setting("select", {}) if _of_columns(terms) else {}
-    return "once" if _describes(terms) else "once, to select columns" * any(map(select.get, ("iv", "correlation")))
+    selects = _of_columns(terms) and (terms.settings.select_iv or terms.settings.select_correlation)
+    return "once" if _describes(terms) else "once, to select columns" * bool(selects)
 
 
 def _open(terms: Terms) -> str:
@@ -93,7 +92,7 @@ def _means(terms: Terms) -> str:
         shared = data.standardise == "auto" or (data.standardise is True and bool(data.smiles))
         alone = shared and not data.ranges and terms.noise.plain and not terms.sums
         return _of_rows(terms) and ("only for ratings and graphs" if terms.pools else "rounded") * alone
-    told = terms.setting("prepare", "alone", "data") == "together" and data.standardise is not False
+    told = terms.prepare == "together" and data.standardise is not False
     return "yes" if told and terms.noise.plain and _of_rows(terms) else ""
 
 
@@ -106,12 +105,12 @@ def _metrics(terms: Terms) -> str:
 
 
 def _host_train(terms: Terms) -> str:
-    return "when it joins" if terms.hosts_may_set else ""
+    return "when it joins" if terms.settings.hosts_may_set else ""
 
 
 def _profile(terms: Terms) -> str:
     hidden = terms.sums or not terms.noise.plain
-    return "" if hidden else " and ".join(name for name in ("examples", "speed") if name in terms.asked)
+    return "" if hidden else " and ".join(name for name in ("examples", "speed") if name in terms.settings.ask)
 
 
 def _held_out(terms: Terms) -> str:
@@ -119,7 +118,7 @@ def _held_out(terms: Terms) -> str:
 
 
 def _digests(terms: Terms) -> str:
-    certified = terms.setting("coordinator", "") == "elect" or terms.setting("signed", False)
+    certified = terms.settings.is_elected or terms.settings.signed
     return "yes" if certified else ""
 
 
@@ -137,7 +136,7 @@ def _neighbours(terms: Terms) -> str:
 
 
 def _generators(terms: Terms) -> str:
-    return "in the first rounds" if terms.algorithm == "fedsage" else ""
+    return "in the first rounds" if terms.entry.sends == "generators" else ""
 
 
 def _plain_sums(terms: Terms) -> str:
@@ -151,15 +150,15 @@ def _category_names(terms: Terms) -> str:
 
 
 def _embeddings(terms: Terms) -> str:
-    return f"of {terms.setting('projections', 0)} rows in each round" if terms.algorithm == "fedgc" else ""
+    return f"of {terms.settings.projections} rows in each round" if terms.entry.sends == "embeddings" else ""
 
 
 def _summaries(terms: Terms) -> str:
-    return "yes" if terms.algorithm == "atc" and terms.setting("contrast", 0) else ""
+    return "yes" if terms.family == "personal" and terms.settings.contrast else ""
 
 
 def _app(terms: Terms) -> str:
-    return "yes" if terms.algorithm == FLOWER else ""
+    return "yes" if terms.is_flower_app else ""
 
 
 def _own_statistics(terms: Terms) -> str:

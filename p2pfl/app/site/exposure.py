@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from p2pfl.app.course.catalogue import CATALOGUE, Result
 from p2pfl.app.site.terms import Terms
 
 __all__ = ["DECLARED", "OTHER_PARTS", "RowExposure", "exposure_notes", "exposures", "method_exposure"]
@@ -61,51 +62,56 @@ _RANGES = (
     "seat 0 learns the range in which each value of single rows lies, which for a column with few values is the value"
 )
 _SPLITS = RowExposure("totals", f"{_RANGES}; the other parties learn which rows mostly have the same label")
-DECLARED: Mapping[str, RowExposure] = {
-    "boost": _TREES,
-    "forest": _TREES,
-    "statistics": RowExposure(
+_BY_RESULT: Mapping[Result, RowExposure] = {
+    "trees": _TREES,
+    "summary": RowExposure(
         "totals",
         "whoever adds the sums sees values of single rows, such as the extremes, in spite of masks; it can work out "
         "the numbers of a row that is the only one to have or to lack a value",
         _NOISE,
     ),
-    "kaplan-meier": RowExposure(
+    "curves": RowExposure(
         "totals",
         "whoever adds the sums sees single rows, in spite of masks: their time, their group, and whether they had the "
         "event",
         _NOISE,
     ),
-    "kmeans": RowExposure(
+    "clusters": RowExposure(
         "totals",
         "whoever adds the sums sees single rows, in spite of masks: those that are alone in a cluster, or alone in "
         "changing it; the other sites can work out the latter from the centres",
         _NOISE,
     ),
-    "glm": _RARE_PAIRS,
-    "cox": _RARE_PAIRS,
-    "vertical-logistic": RowExposure(
+    "coefficients": _RARE_PAIRS,
+    "hazards": _RARE_PAIRS,
+    "linear parts": RowExposure(
         "totals",
         "seat 0 gets scores of single rows, each made of the row's values at another party; a score can come close to "
         "one of them, and with course.columns_per_score below 2, seat 0 can work out all of them",
         spares_hub=True,
     ),
-    "vertical-boost": _SPLITS,
-    "vertical-forest": _SPLITS,
-    "vertical-statistics": RowExposure(
+    "tree parts": _SPLITS,
+    "relevance": RowExposure(
         "cheating", "seat 0 gets counts by bin and label, and can read values of single rows if it cheats"
     ),
-    "fedgc": RowExposure(
+}
+_BY_MESSAGE = {
+    "embeddings": RowExposure(
         "totals",
         "the server and all other clients get embeddings of single rows, and can test which rows they are of",
         "for fedavg",
     ),
-    "fedsage": RowExposure(
+    "generators": RowExposure(
         "totals",
         "the server and all clients get embeddings of single rows, and can send a generator whose gradient shows their "
         "features",
         "for fedavg",
     ),
+}
+DECLARED: Mapping[str, RowExposure] = {
+    name: exposure
+    for name, entry in CATALOGUE.items()
+    if (exposure := _BY_RESULT.get(entry.result) or _BY_MESSAGE.get(entry.sends))
 }
 """The methods that send other numbers about rows than a trained model, by name."""
 
@@ -142,8 +148,8 @@ def method_exposure(terms: Terms) -> RowExposure | None:
         return DECLARED.get(terms.algorithm)
     if terms.is_noisy:
         return None
-    common = terms.algorithm == "cox" and terms.setting("baseline", "") == "common"
-    spares_hub = not terms.all_add and terms.algorithm != "kmeans"
+    common = terms.result == "hazards" and terms.settings.baseline == "common"
+    spares_hub = not terms.all_add and terms.result != "clusters"
     return replace(_COMMON_BASELINE if common else DECLARED.get(terms.algorithm, _UNKNOWN), spares_hub=spares_hub)
 
 

@@ -8,7 +8,6 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct
 
-from p2pfl.app.course.catalogue import FLOWER, entry_of
 from p2pfl.app.site.exposure import DECLARED, method_exposure
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
@@ -40,41 +39,39 @@ Viewpoint = Literal["server", "edge", "client", "gossip", "none"]
 """The role of the node that reports. `none`: it has no course yet."""
 
 
-def _of_all(name: str) -> PrivacyAnswer:
+def _of_all(terms: Terms) -> PrivacyAnswer:
     """The answer for an algorithm that can pass an update on to all nodes."""
-    if name == "fts":
+    if terms.entry.tunes:
         return PrivacyAnswer("The server and all clients", "They get no model, but learn which settings suit its data.")
     return PrivacyAnswer("Its neighbours, or all nodes", f"With compression or fragments, all get it. {_GUESSED}")
 
 
 def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
     """The answer for a course, given as nested tables, at a node with this role."""
-    course, noise = config.get("course", {}), config.get("privacy", {})
-    name, sums, mode = course.get("name", ""), course.get("privacy", "plain"), noise.get("mode", "plain")
+    terms = Terms(config)
     if view == "none":
         return PrivacyAnswer()
-    if ":" in name or name == FLOWER:
-        code = "runs a Flower app" if name == FLOWER else "has an algorithm of its own"
+    if ":" in terms.algorithm or terms.is_flower_app:
+        code = "runs a Flower app" if terms.is_flower_app else "has an algorithm of its own"
         return PrivacyAnswer(detail=f"The course {code}, whose code decides what is sent.")
-    if entry_of(name).kind == "tables" or name in DECLARED:
-        return _declared(Terms(config))
-    if entry_of(name).receivers == "all":
-        return _of_all(name)
-    who = _receiver(course, view)
-    if noise.get("deterministic_noise"):  # anybody can subtract it
-        mode = "plain"
-    if sums in _SUMS and (setting := _undermining(config)):
+    if terms.algorithm in DECLARED:
+        return _declared(terms)
+    if terms.entry.receivers == "all":
+        return _of_all(terms)
+    who = _receiver(terms, view)
+    mode = "plain" if terms.has_known_noise else terms.noise_mode
+    if terms.sums in _SUMS and (setting := _undermining(terms)):
         return PrivacyAnswer(
             f"{who}, in effect", f"It gets only sums, but with {setting} a sum can show single records."
         )
-    if sums in _SUMS:
-        detail = _sums_seen(course, who)
+    if terms.sums in _SUMS:
+        detail = _sums_seen(terms, who)
         if mode != "ddp":
             detail += " Sums of several rounds can still reveal one."
         return PrivacyAnswer("Nobody directly", detail)
     if mode in ("ldp", "decor"):
-        limit = "" if mode == "ldp" else f", as long as each keeps to the protocol and {_colluders(noise)}"
-        unit = "each example" if noise.get("unit") == "example" else "a node"
+        limit = "" if mode == "ldp" else f", as long as each keeps to the protocol and {_colluders(terms.colluders)}"
+        unit = "each example" if terms.noise_unit == "example" else "a node"
         return PrivacyAnswer(f"{who}, with noise", f"Epsilon limits what others learn about {unit}{limit}.")
     more = "Noise is added only afterwards, to the sum." if mode == "cdp" else "Secure aggregation would hide it."
     return PrivacyAnswer(who, f"{_GUESSED} {more}")
@@ -88,7 +85,7 @@ def _declared(terms: Terms) -> PrivacyAnswer:
     if terms.family != "vertical":
         return PrivacyAnswer("The server and all clients", f"{as_sentence(exposure.sentence)} {_GUESSED}")
     who = "Seat 0" if exposure.spares_hub or terms.sends_bins or not exposure.is_honest else "The other parties"
-    noise = " The ranges have noise." * bool(terms.sends_bins and terms.setting("column_epsilon", 0.0))
+    noise = " The ranges have noise." * bool(terms.sends_bins and terms.settings.column_epsilon)
     return PrivacyAnswer(f"{who}, in part", as_sentence(exposure.sentence) + noise)
 
 
@@ -108,18 +105,17 @@ def as_sentence(note: str) -> str:
     return f"{note[:1].upper()}{note[1:]}."
 
 
-def _sums_seen(course: Mapping[str, Any], who: str) -> str:
+def _sums_seen(terms: Terms, who: str) -> str:
     """Describe what the receiver of secure sums learns."""
-    trains = course.get("server_trains") is True
-    seen = _SUMS[course["privacy"]].format(who=who, least=3 - trains, colluders=_colluders(course.get("secagg", {})))
+    trains = terms.settings.server_trains
+    seen = _SUMS[terms.sums].format(who=who, least=3 - trains, colluders=_colluders(terms.settings.secagg_colluders))
     own = " It trains too and knows its own update: with three sites, it knows the sum of the other two."
     return seen + own * trains
 
 
-def _undermining(config: Mapping[str, Any]) -> str:
+def _undermining(terms: Terms) -> str:
     """The setting with which a secure sum hides little; empty if there is none."""
     try:
-        terms = Terms(config)
         if terms.is_noisy:
             return ""
         return terms.inequality or ("so small batches" if terms.rows_behind() < MIN_ROWS else "")
@@ -127,18 +123,17 @@ def _undermining(config: Mapping[str, Any]) -> str:
         return "settings that this version cannot read"
 
 
-def _receiver(course: Mapping[str, Any], view: Viewpoint) -> str:
+def _receiver(terms: Terms, view: Viewpoint) -> str:
     if view == "gossip":
         return "Its neighbours"
-    if course.get("coordinator") == "elect":
+    if terms.settings.is_elected:
         return "Any elected server"
-    if entry_of(course.get("name", "")).receivers == "edge":
+    if terms.entry.receivers == "edge":
         return "The server above it"
     return "The server" if view == "client" else "This host"
 
 
-def _colluders(table: Mapping[str, Any]) -> str:
-    most = table.get("colluders", 1)
+def _colluders(most: int) -> str:
     return "no nodes work together" if most <= 1 else f"at most {most} nodes work together"
 
 

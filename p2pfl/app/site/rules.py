@@ -118,7 +118,7 @@ def protection_of(terms: Terms) -> str:
         f"course.privacy is {terms.sums!r}": bool(terms.sums),
         f"privacy.mode is {terms.noise.mode!r}": not terms.noise.plain,
         f"course.name is {terms.algorithm!r}": terms.family in ("personal", "gossip", "vertical", "tables"),
-        "course.private is set": bool(terms.tables["course"].get("private")),
+        "course.private is set": bool(terms.settings.private),
     }
     return next((words for words, is_set in promised.items() if is_set), "")
 
@@ -173,7 +173,7 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
                 f"{_NO_TORCH if site.without_torch else fix}, or remove the rule",
             )
         return
-    sums = terms.setting("rounds", 0) + terms.pools + bool(terms.pooling)
+    sums = terms.settings.rounds + terms.pools + bool(terms.pooling)
     if 0 < policy.sessions_per_hour < sums:
         yield Breach(
             "sessions_per_hour",
@@ -206,7 +206,7 @@ def _table_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
             f"the policy has {rule}, but course.privacy is 'plain', so whoever adds would see this site's sums; ask "
             'the hub for course.privacy = "masked" with at least three sites, or remove the rule',
         )
-    floors, with_adder = policy.floors, terms.all_add or (terms.server_trains and site.seat != 0)
+    floors, with_adder = policy.floors, terms.all_add or (terms.settings.server_trains and site.seat != 0)
     hidden = terms.cohort - (with_adder and not floors.counts_server)
     if terms.sums and hidden < floors.min_cohort:
         rule = policy.sum_rules[0] if policy.sum_rules and not policy.min_cohort else "min_cohort"
@@ -215,12 +215,12 @@ def _table_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
             f"{rule} needs {floors.min_cohort} sites in a sum, but whoever adds would know the sum of {hidden}; ask "
             "the hub for more sites, or change the rule",
         )
-    sums = terms.setting("rounds", 0)
+    sums = terms.settings.rounds
     if not terms.noise.plain:  # a sum for each tree, and four more; no other method has more than twelve
-        sums = sums + 4 if terms.algorithm == "boost" else 12
-    elif terms.algorithm in ("boost", "forest"):  # a sum for each level, five to prepare, and two for the metrics
-        sums = sums * (terms.setting("depth", 1) or 8) + 7
-    elif terms.algorithm == "statistics":  # its first round has two
+        sums = sums + 4 if terms.result == "trees" else 12
+    elif terms.result == "trees":  # a sum for each level, five to prepare, and two for the metrics
+        sums = sums * (terms.settings.depth or 8) + 7
+    elif terms.result == "summary":  # its first round has two
         sums += 1
     if terms.sums and 0 < policy.sessions_per_hour < sums:
         yield Breach(
@@ -232,7 +232,7 @@ def _table_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
 
 def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     """The size and the threshold of a sum. A hub that trains knows its own update and holds a share."""
-    floors, with_hub = policy.floors, terms.server_trains and site.seat != 0
+    floors, with_hub = policy.floors, terms.settings.server_trains and site.seat != 0
     if terms.is_open and terms.cohort - (with_hub and not floors.counts_server) < floors.min_cohort:
         yield Breach(
             "min_cohort",
@@ -354,7 +354,7 @@ def _counts(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str, str]]:
     """The rows behind each thing that leaves, with words for the thing and for a way to get more."""
     more = "bring more rows"
     if terms.family == "vertical":
-        yield terms.setting("min_rows", 0), "course.min_rows lets a column single out", "ask the hub to raise it"
+        yield terms.settings.min_rows, "course.min_rows lets a column single out", "ask the hub to raise it"
         if terms.sends_bins and site.seat != 0:
             yield 1, "course.send is 'bins', so seat 0 gets bin numbers that each describe", "ask the hub to remove it"
         return
@@ -364,7 +364,7 @@ def _counts(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str, str]]:
     if site.trains:
         rows = site.behind_update(terms) + site.repeats
         fix = "ask the hub for a larger train.batch_size or more train.steps" if rows != site.rows else more
-        if terms.hosts_may_set and rows != site.rows:
+        if terms.settings.hosts_may_set and rows != site.rows:
             fix = f"train on more with the --train options that the course allows, or {fix}"
         yield rows - site.repeats, "an update of this site can be made of", fix
     if site.trains and terms.sends_metrics and site.measured_rows is not None:

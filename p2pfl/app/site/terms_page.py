@@ -16,7 +16,6 @@ from p2pfl.app.site.readers import as_sentence, who_can_read
 from p2pfl.app.site.rules import Breach, SiteFacts
 from p2pfl.app.site.terms import Terms
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.endless import ENDLESS
 from p2pfl.text import one_line
 from p2pfl.topology.file import toml_value
 from p2pfl.wire.reveals import Reveals
@@ -56,8 +55,8 @@ def terms_page(
 
 
 def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
-    rounds = terms.setting("rounds", 0)
-    length = "without an end, and with new data as they arrive" if rounds == ENDLESS else f"in up to {rounds} rounds"
+    rounds = terms.settings.rounds
+    length = "without an end, and with new data as they arrive" if terms.is_endless else f"in up to {rounds} rounds"
     nodes = "Any number of" if terms.is_open else terms.seats
     yield f"{nodes} nodes take part, {length}, with the method {terms.algorithm}."
     yield f"The course has the hash {agreed_hash(terms.tables)[:8]}. These terms are of {date.today()}."
@@ -85,7 +84,7 @@ def _course(terms: Terms, site: SiteFacts) -> Iterator[str]:
 
 def _of_tables(terms: Terms, site: SiteFacts) -> Iterator[str]:
     yield "In each round, a site sends counts and sums over its rows. They are called its update."
-    hidden = ", in which counts below min_rows are hidden" * (terms.algorithm == "statistics" and terms.noise.plain)
+    hidden = ", in which counts below min_rows are hidden" * (terms.result == "summary" and terms.noise.plain)
     yield f"Every node that takes part gets the result{hidden}."
     if not site.trains:
         yield "This site has no rows in the course. It adds the sums of others."
@@ -99,7 +98,7 @@ def _of_tables(terms: Terms, site: SiteFacts) -> Iterator[str]:
 
 
 def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
-    anybody = terms.all_add or terms.family in ("gossip", "own") or terms.setting("coordinator", "") == "elect"
+    anybody = terms.all_add or terms.family in ("gossip", "own") or terms.settings.is_elected
     serves = anybody or not site.trains or _is_server(terms, site)
     parts = {"node": True, "trainer": site.trains, "server": serves, "first": site.describes, "hub": site.is_hub}
     passed_on = {Reveals.COURSE, Reveals.FIRST_MODEL} if terms.is_hubless else set()  # to newcomers, by every node
@@ -121,7 +120,7 @@ def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
 
 def _is_server(terms: Terms, site: SiteFacts) -> bool:
     """Whether this site is a server that trains."""
-    return terms.server_trains and site.seat == 0
+    return terms.settings.server_trains and site.seat == 0
 
 
 def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]) -> Iterator[str]:

@@ -188,7 +188,7 @@ class StatusBoard:
             members=self._table.members(),
             turnover=self._table.turnover(),
             spectral_gap=tracker.spectral_gap,
-            metric=tracker.curve.metric or expected_metric(facts.tables),
+            metric=tracker.curve.metric or expected_metric(facts.shape),
             curve=[*tracker.curve.points],
             result=tracker.result,
             privacy=self._privacy(),

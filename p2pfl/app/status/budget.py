@@ -103,9 +103,9 @@ def budget_answer(facts: CourseFacts, budget: BudgetStatus | None) -> PrivacyAns
     if facts.view == "none":
         return PrivacyAnswer()
     if account is None or budget is None:
-        if epsilon := facts.setting("label_epsilon", 0):
+        if epsilon := facts.shape.settings.label_epsilon:
             return PrivacyAnswer(f"{epsilon:g} for each label", "Columns get no noise. Earlier runs are not counted.")
-        plain = facts.tables.get("privacy", {}).get("mode", "plain") == "plain"
+        plain = facts.shape.noise_mode == "plain"
         return (
             PrivacyAnswer("None: p2pfl adds no noise") if plain else PrivacyAnswer(detail="Other nodes add the noise.")
         )

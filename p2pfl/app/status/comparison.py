@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from p2pfl.app.course.catalogue import entry_of
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.summaries import Result, check_metric, common_metric
 from p2pfl.app.runs.verdict_lines import training_rows_note, verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern
@@ -182,8 +183,9 @@ def _agree(results: Sequence[Result], *keys: str) -> bool:
 def _about(results: Sequence[Result]) -> str:
     if not all(result.config for result in results):
         return ""
-    sources = dict.fromkeys(str(result.config.get("data", {}).get("source")).rpartition("/")[2] for result in results)
-    sizes = {result.config.get("topology", {}).get("n") for result in results}
+    shapes = [CourseShape(result.config) for result in results]
+    sources = dict.fromkeys(shape.source.rpartition("/")[2] for shape in shapes)
+    sizes = {shape.topology_n for shape in shapes}
     nodes = f", {counted(n, 'node')}" if len(sizes) == 1 and (n := sizes.pop()) else ""
     data = "the same data and seed" if _agree(results, "seed") else "the same data, different seeds"
     return f"{' and '.join(sources)}{nodes}, {data if _agree(results, 'data', 'partition') else 'different data'}"

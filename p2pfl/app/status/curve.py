@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
 
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.status.status import CurvePoint
 
 __all__ = ["MetricCurve", "expected_metric", "metric_title"]
@@ -14,10 +14,9 @@ _PREFERRED = ("accuracy", "client_accuracy", "rmse", "client_rmse", "loss", "cli
 _MAX_POINTS = 400
 
 
-def expected_metric(tables: Mapping[str, Any]) -> str:
+def expected_metric(shape: CourseShape) -> str:
     """The metric that the curve of a course will show, for its title before the first value."""
-    rates = tables.get("model", {}).get("name") == "matrix-factorization"
-    return "rmse" if rates or tables.get("data", {}).get("task") == "regression" else "accuracy"
+    return "rmse" if shape.model_name == "matrix-factorization" or shape.task == "regression" else "accuracy"
 
 
 def metric_title(metric: str) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.catalogue import FLOWER, entry_of, kind_of
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.readers import Viewpoint
 from p2pfl.rounds.endless import planned_rounds
 
@@ -45,31 +45,32 @@ class CourseFacts:
     @classmethod
     def of_client(cls, tables: Mapping[str, Any], seat: int) -> CourseFacts:
         """The facts at a client of seat 0 that does not build the course. It does not read topology files."""
-        seats = 0 if tables["topology"]["file"] or tables["topology"].get("open") else int(tables["topology"]["n"])
-        rounds, learners = int(tables["course"]["rounds"]), max(0, seats - (not tables["course"].get("server_trains")))
+        shape = CourseShape(tables)
+        seats = 0 if shape.topology_file or shape.is_open else shape.topology_n
         return cls(
             tables=tables,
             seat=seat,
             seats=seats,
-            learners=learners,
+            learners=max(0, seats - (not shape.settings.server_trains)),
             view="client",
             above=0,
-            rounds=planned_rounds(rounds),
+            rounds=planned_rounds(shape.settings.rounds),
         )
 
-    def setting(self, name: str, default: Any) -> Any:
-        """A value of the table [course]."""
-        return self.tables.get("course", {}).get(name, default)
+    @property
+    def shape(self) -> CourseShape:
+        """The description of the course."""
+        return CourseShape(self.tables)
 
     @property
     def is_open(self) -> bool:
         """Whether nodes come and go. `seats` and `learners` are then 0, and `below` has only those that are here."""
-        return bool(self.tables.get("topology", {}).get("open"))
+        return self.shape.is_open
 
     @property
     def of_tables(self) -> bool:
         """Whether the nodes add up sums over their tables, and train nothing."""
-        return kind_of(self.tables.get("course", {})) == "tables"
+        return self.shape.flow == "tables"
 
     @property
     def noun(self) -> str:
@@ -79,8 +80,8 @@ class CourseFacts:
     @property
     def only_models(self) -> bool:
         """Whether the algorithm is known to send only models and metrics. The user's own may send anything."""
-        name: str = self.setting("name", "")
-        return ":" not in name and name != FLOWER and entry_of(name).kind not in ("vertical", "tables")
+        shape = self.shape
+        return ":" not in shape.algorithm and not shape.is_flower_app and shape.flow in ("server", "peers")
 
     @property
     def partners(self) -> Sequence[int]:

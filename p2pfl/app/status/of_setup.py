@@ -28,14 +28,14 @@ def facts_of(setup: Setup, seat: int, roles: Iterable[object]) -> CourseFacts:
         rules=settings.rules if isinstance(settings, FedAvgSettings) else None,
         account=None if setup.budgets is None else setup.budgets.accounts.get(seat),
     )
-    if facts.setting("coordinator", "") == "elect":
+    if facts.shape.settings.is_elected:
         facts.view = "client"  # until one is elected
     elif len(setup.algorithm.learners(graph)) == graph.n and not setup.parts:
         facts.view, facts.below = "gossip", () if facts.is_open else graph.senders(seat)
         for role in roles:
             facts.mixing_weights = getattr(role, "mixing_weights", facts.mixing_weights)
             facts.in_step &= getattr(role, "in_step", True)
-    elif edge_rounds := facts.setting("edge_rounds", 0):
+    elif edge_rounds := facts.shape.settings.edge_rounds:
         facts.above, facts.below = graph.parent(seat), graph.children(seat)
         facts.view = "server" if facts.above is None else "edge" if facts.below else "client"
         facts.rounds *= edge_rounds ** max(0, graph.distances(0)[seat] - 1)

@@ -158,7 +158,7 @@ class RoundTracker:
                 self.histories[self.facts.seat].note(round, came=True)
                 self._close()
             case ResultKnown(result):
-                shown = shown_result(result_figures(self.facts.setting("name", ""), result))
+                shown = shown_result(result_figures(self.facts.shape.algorithm, result))
                 self.result = None if shown is None else drawn(shown)
             case CourseEnded(rounds, reason):
                 self.round, self.reason = rounds, reason

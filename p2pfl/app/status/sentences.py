@@ -89,7 +89,7 @@ def _starting(
 
 def _going(status: NodeStatus, facts: CourseFacts) -> str:
     """The current round. A node that is not asked in every round knows only the latest of its own."""
-    sampled = status.view == "client" and (facts.setting("fraction", 1) < 1 or not facts.in_step)
+    sampled = status.view == "client" and (facts.shape.settings.fraction < 1 or not facts.in_step)
     if (sampled and _between_rounds(status)) or (facts.rotates and not status.simulated):
         return f"Last asked in round {round_of(status.round, status.rounds)}. "
     return f"Round {round_of(status.round, status.rounds)} is going on. "
@@ -147,9 +147,9 @@ def _need(status: NodeStatus, facts: CourseFacts) -> str:
     if status.needed is None or _between_rounds(status):
         return f"{round} is over. The next one begins when enough nodes are back."
     has = f"{round} has {counted(status.here, facts.noun)} and needs {status.needed:,}"
-    if (lacking := max(1, facts.setting("min_clients", 0)) - status.here) > 0:
+    if (lacking := max(1, facts.shape.settings.min_clients) - status.here) > 0:
         return f"{has}. It cannot go on before {counted(lacking, 'node')} {_are(lacking)} back."
-    return f"{has}. It waits up to {facts.setting('rejoin_seconds', 0):g} s for a node that is cut off."
+    return f"{has}. It waits up to {facts.shape.settings.rejoin_seconds:g} s for a node that is cut off."
 
 
 def _round_text(status: NodeStatus, facts: CourseFacts) -> str:
@@ -178,7 +178,7 @@ def _curve_title(status: NodeStatus, facts: CourseFacts) -> str:
 
 
 def _curve_note(status: NodeStatus, facts: CourseFacts) -> str:
-    where, every = facts.setting("evaluate", "none"), facts.setting("evaluate_every", 1)
+    where, every = facts.shape.settings.evaluate, facts.shape.settings.evaluate_every
     if where == "none" or (facts.above is not None and where == "server") or status.round > every + 1:
         return "This node has measured nothing"
     return f"The first value comes after round {min(every, facts.rounds or every)}"

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.drawings import drawn
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.summaries import Result
@@ -92,8 +93,8 @@ def _rebuilt(result: Result) -> NodeStatus:
     config, figures, simulated = result.config, result.figures, not is_of_hosts(result.path)
     seat = None if simulated else object_of(result.path / "run.json").get("seat")
     view = _viewpoint(result.course, seat)
-    topology = config.get("topology", {})
-    nodes = None if topology.get("open") and not simulated else topology.get("n")
+    shape = CourseShape(config)
+    nodes = shape.topology_n if config and (simulated or not shape.is_open) else None
     what = f"{result.course or 'a course'}{f' with {nodes:,} nodes' if nodes else ''}"
     sent = figures.get("bytes_sent")
     left = PrivacyAnswer(detail=f"This run kept no record of it.{f' It sent {size(sent)} in all.' if sent else ''}")
@@ -104,8 +105,8 @@ def _rebuilt(result: Result) -> NodeStatus:
         seat=seat,
         view=view,
         simulated=simulated,
-        metric=expected_metric(config),
-        rounds=planned_rounds(config.get("course", {}).get("rounds") or 0) or None,
+        metric=expected_metric(shape),
+        rounds=planned_rounds(shape.settings.rounds) or None,
         machine=MachineStatus(sent_bytes=sent, received_bytes=figures.get("bytes_received")),
         privacy=PrivacyStatus(
             left=PrivacyAnswer("Nothing: this is a simulation") if simulated else left,
@@ -122,14 +123,14 @@ def _viewpoint(algorithm: str, seat: int | None) -> Viewpoint:
 
 
 def _spent(result: Result) -> tuple[PrivacyAnswer, BudgetStatus | None]:
-    noise, report = result.config.get("privacy", {}), result.figures.get("privacy", {})
-    if noise.get("mode") == "plain":
+    shape, report = CourseShape(result.config), result.figures.get("privacy", {})
+    if "privacy" in result.config and shape.noise_mode == "plain":
         return PrivacyAnswer("None: no noise is added"), None
     if report.get("epsilon") is None:
         return PrivacyAnswer(detail="The folder has no report of it."), None
     if not report.get("valid"):
         return PrivacyAnswer("No guarantee", "The noise follows from the seed, so others can subtract it."), None
-    epsilon, limit = report["epsilon"], noise.get("epsilon_max") or noise.get("epsilon")
+    epsilon, limit = report["epsilon"], shape.epsilon_max or shape.epsilon_goal
     detail = f"At delta {report['delta']:.3g}, for {report['unit']}, against {report['view']}."
     if not limit:
         return PrivacyAnswer(f"{epsilon:.3g}", detail), None

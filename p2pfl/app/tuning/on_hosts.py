@@ -17,6 +17,7 @@ from p2pfl.app.tuning.space import Choices, Space
 from p2pfl.app.tuning.worker import TrialFailed, TrialPlayed
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import rows_of
+from p2pfl.rounds.common_settings import value_at
 from p2pfl.sim.report import Round
 
 __all__ = ["HubSearch", "announced", "check_course"]
@@ -25,7 +26,7 @@ __all__ = ["HubSearch", "announced", "check_course"]
 def check_course(config: Config[Any], options: NodeOptions, space: Space) -> None:
     """Raise ConfigError if the hub of this course cannot run trials, or cannot compare them."""
     terms = Terms(to_mapping(config))
-    evaluate = terms.setting("evaluate", "none")
+    evaluate = terms.settings.evaluate
     refusals = {
         "a hub; omit --peers": options.peers,
         "a fixed port, at which sites find the next trial; give one with --listen": any(
@@ -37,13 +38,13 @@ def check_course(config: Config[Any], options: NodeOptions, space: Space) -> Non
             terms.family not in ("server", "personal")
         ),
         "the metrics of the server; omit --seat, and set course.coordinator to 'fixed'": (
-            options.seat or terms.setting("coordinator", "fixed") != "fixed"
+            options.seat or terms.settings.coordinator != "fixed"
         ),
         "runs that end, with the same sites; omit topology.open and course.endless": (
-            terms.is_open or terms.setting("endless", False)
+            terms.is_open or terms.is_endless
         ),
         "all sites to train with the values of a trial; take them out of course.hosts_may_set": any(
-            f"train.{name}" in space for name in terms.hosts_may_set
+            f"train.{name}" in space for name in terms.settings.hosts_may_set
         ),
         "metrics; set course.evaluate to 'clients', and partition.holdout to 0.2": (
             evaluate == "none" or (evaluate == "server" and options.without_data)
@@ -61,7 +62,7 @@ def announced(space: Space, trials: int, config: Config[Any], min_rows: int) -> 
     tables, settings = to_mapping(config), []
     for name, some in space.items():
         table, _, field = name.partition(".")
-        usual = getattr(getattr(config, table, None), field, None)
+        usual = value_at(config, table, field)
         values = some.values if isinstance(some, Choices) else (some.low, some.high)
         is_number = _are_numbers((usual, *values))
         listed = tuple(map(float, values)) if is_number else ()

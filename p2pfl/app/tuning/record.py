@@ -25,6 +25,7 @@ from p2pfl.atomic import lock_file, whole_file
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import Lines, object_of, rows_of
 from p2pfl.journal.owned import close_to_others, make_owned_folder, write_owned
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 
@@ -59,7 +60,7 @@ def judge(rounds: Sequence[Round], goal: Goal, course: Any) -> tuple[float | Non
     """
     since = rounds[-1].round - course.evaluate_every
     measured = [(goal.merit(done.metrics), done) for done in rounds]
-    if getattr(course, "keep", "last") == "best":
+    if CommonSettings(course).keep == "best":
         return max(measured, key=lambda pair: -math.inf if pair[0] is None else pair[0])
     recent = (pair for pair in reversed(measured) if pair[0] is not None and pair[1].round > since)
     return next(recent, (None, rounds[-1]))

@@ -185,9 +185,10 @@ def test_report_and_status_need_no_torch(boosted, tmp_path):
 import sys, pathlib
 from p2pfl.app.commands.report import report_command
 from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.app.runs.method_results import _CLASSES
 from p2pfl.app.status.stored import stored_status
 for entry in (entry for entry in CATALOGUE.values() if entry.kind == "tables"):
-    __import__("p2pfl.learn.columns." + entry.result.split(":")[0])
+    __import__("p2pfl.learn.columns." + _CLASSES[entry.result].split(":")[0])
 report_command([sys.argv[1], "--html", sys.argv[2]])
 assert stored_status(pathlib.Path(sys.argv[1])).result.figures and "torch" not in sys.modules
 """

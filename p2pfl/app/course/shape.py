@@ -1,0 +1,214 @@
+"""The one description of a course: how it flows, who takes part, where its model comes from, and what it ends with.
+
+Each site derives it itself. It imports neither torch nor the algorithm, so its tables may come from any peer.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Literal, TypeVar
+
+import msgspec
+
+from p2pfl.app.course.catalogue import CATALOGUE, FLOWER, AlgorithmEntry, Family, Result, entry_of
+from p2pfl.data.specs import DataSpec, PartitionSpec
+from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
+from p2pfl.privacy.spec import PrivacySpec
+from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
+from p2pfl.rounds.endless import ENDLESS
+from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY, SecAggSpec
+from p2pfl.topology.file import loads
+
+__all__ = ["OWN_MODEL", "CourseShape", "Flow", "Membership", "ModelSource"]
+
+SpecT = TypeVar("SpecT")
+
+Flow = Literal["server", "peers", "columns", "tables"]
+"""Updates go to a server or to neighbours; parties have different columns; or sites add up sums over their tables."""
+Membership = Literal["fixed", "open", "hubless"]
+"""`open`: nodes come and go, and the hub gives them seats. `hubless`: they claim seats, and each admits newcomers."""
+ModelSource = Literal["course", "sites", "none"]
+"""p2pfl builds the model that the course names; the sites' own code brings it; or the method has no weights."""
+
+OWN_MODEL = "own"
+"""The value of `model.name` with which the sites' code brings the model and the data."""
+_FLOWS: dict[Family, Flow] = {"gossip": "peers", "vertical": "columns", "tables": "tables"}
+_SIGNATURES: dict[Flow, tuple[str, ...]] = {
+    "server": ("fraction",),
+    "tables": ("min_rows", "privacy", "server_trains"),
+    "columns": ("key_bits", "label_epsilon"),
+    "peers": ("evaluators",),
+}
+"""The settings by which the flow of a user's algorithm is known. It inherits them from one of the shared classes."""
+
+
+@dataclass(frozen=True)
+class CourseShape:
+    """A typed view of a course. Single settings never raise, so they also serve for the stored course of any release.
+
+    The properties that return a whole table raise ConfigError and msgspec.ValidationError for an invalid one.
+
+    >>> shape = CourseShape({"course": {"name": "dpsgd", "rounds": 5}, "topology": {"open": True}})
+    >>> shape.flow, shape.membership, shape.model_source, shape.result, shape.settings.rounds
+    ('peers', 'hubless', 'course', 'model', 5)
+    """
+
+    tables: Any
+    """The course as nested tables, or as a `Config`."""
+
+    algorithm = Setting("", "course.name")
+    seed = Setting(0)
+    is_open = Setting(False, "topology.open")
+    least = Setting(2, "topology.least")
+    topology_family = Setting("", "topology.family")
+    topology_file = Setting("", "topology.file")
+    topology_text = Setting("", "topology.text")
+    topology_n = Setting(9, "topology.n")
+    source = Setting("", "data.source")
+    task = Setting("", "data.task")
+    prepare = Setting("alone", "data.prepare")
+    scheme = Setting("iid", "partition.scheme")
+    model_name = Setting("", "model.name")
+    model_start = Setting("", "model.start")
+    wire = Setting("float32", "model.wire")
+    noise_mode = Setting("plain", "privacy.mode")
+    noise_unit = Setting("node", "privacy.unit")
+    has_known_noise = Setting(False, "privacy.deterministic_noise")  # anybody can subtract it
+    colluders = Setting(1, "privacy.colluders")
+    epsilon_goal = Setting(0.0, "privacy.epsilon")
+    epsilon_max = Setting(0.0, "privacy.epsilon_max")
+    attack = Setting("", "attack.name")
+    own_metrics = Setting[tuple[str, ...]]((), "metrics.own")
+    pools_metrics = Setting(False, "metrics.pooled")
+    groups = Setting[dict[str, Any]]({}, "metrics.groups")
+
+    @property
+    def settings(self) -> CommonSettings:
+        """The table [course]."""
+        return CommonSettings(value_at(self.tables, "course"))
+
+    @property
+    def entry(self) -> AlgorithmEntry:
+        """The facts about the algorithm. Unknown code has the strictest."""
+        return entry_of(self.algorithm)
+
+    @property
+    def is_built_in(self) -> bool:
+        """Whether p2pfl has the algorithm, and so knows what it sends."""
+        return self.algorithm in CATALOGUE
+
+    @property
+    def is_flower_app(self) -> bool:
+        """Whether a whole Flower app takes the place of the algorithm."""
+        return self.algorithm == FLOWER
+
+    @cached_property
+    def flow(self) -> Flow:
+        """Who sends what to whom."""
+        if self.is_built_in:
+            return _FLOWS.get(self.entry.kind, "server")
+        for flow, names in _SIGNATURES.items():
+            if all(value_at(self.tables, "course", name) is not None for name in names):
+                return flow
+        return "server"
+
+    @property
+    def family(self) -> Family:
+        """The family whose protection a site may count on. Unknown code that trains has none, whatever its flow."""
+        return "tables" if self.flow == "tables" else self.entry.kind
+
+    @property
+    def membership(self) -> Membership:
+        """Who gives a node its seat, and until when."""
+        return "fixed" if not self.is_open else "hubless" if self.flow == "peers" else "open"
+
+    @property
+    def is_hubless(self) -> bool:
+        """Whether the course is open and among peers."""
+        return self.membership == "hubless"
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the course goes on until its nodes are stopped."""
+        return self.settings.rounds == ENDLESS
+
+    @property
+    def model_source(self) -> ModelSource:
+        """Where the model comes from."""
+        if self.flow == "tables" or self.result == "relevance":
+            return "none"
+        return "sites" if self.model_name == OWN_MODEL or self.is_flower_app else "course"
+
+    @property
+    def result(self) -> Result:
+        """The kind of result."""
+        if not self.is_built_in:
+            return "unknown" if self.flow in ("tables", "columns") else "model"
+        return self.entry.result
+
+    @property
+    def has_personal_models(self) -> bool:
+        """Whether the sites end with different models, by the algorithm or by `course.private`."""
+        return self.result == "personal models" or bool(self.settings.private)
+
+    @property
+    def corrects_gradients(self) -> bool:
+        """Whether a term is added to every gradient."""
+        return self.entry.corrects or entry_of(self.settings.personal).corrects
+
+    @property
+    def sums(self) -> str:
+        """The kind of secure sum; empty if there is none."""
+        mode = self.settings.privacy
+        return mode if mode in (*PRIVACY[1:], HOOD, MASKED) else ""
+
+    @property
+    def all_add(self) -> bool:
+        """Whether the sites of a method on tables are peers, each of which adds the sums."""
+        return self.flow == "tables" and self.topology_family == "full"
+
+    @cached_property
+    def seats(self) -> int:
+        """The number of nodes."""
+        return loads(self.topology_text).schedule.n if self.topology_text else self.topology_n
+
+    @cached_property
+    def noise(self) -> PrivacySpec:
+        """The table [privacy]."""
+        return self._table(PrivacySpec, "privacy")
+
+    @cached_property
+    def data(self) -> DataSpec:
+        """The table [data]."""
+        return self._table(DataSpec, "data")
+
+    @cached_property
+    def partition(self) -> PartitionSpec:
+        """The table [partition]."""
+        return self._table(PartitionSpec, "partition")
+
+    @cached_property
+    def secagg(self) -> SecAggSpec:
+        """The table [course.secagg] of a course with a server."""
+        return self._table(SecAggSpec, "course", "secagg")
+
+    @cached_property
+    def nodes(self) -> dict[str, NodeSpec]:
+        """The tables of [nodes]."""
+        return msgspec.convert(value_at(self.tables, "nodes") or {}, dict[str, NodeSpec])
+
+    @property
+    def has_seat_variants(self) -> bool:
+        """Whether [nodes] gives seats their own data or model."""
+        return any(node.data or node.model for node in self.nodes.values())
+
+    @cached_property
+    def trains(self) -> TrainSpecs:
+        """The training settings by seat."""
+        return TrainSpecs.of(self._table(TrainSpec, "train"), self.nodes, self.groups)
+
+    def _table(self, kind: type[SpecT], *path: str) -> SpecT:
+        table = value_at(self.tables, *path)
+        return table if isinstance(table, kind) else msgspec.convert({} if table is None else table, kind)

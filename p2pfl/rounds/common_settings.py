@@ -1,0 +1,156 @@
+"""Typed access to the table [course] of any algorithm, for code that works with all of them. It needs no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Generic, Protocol, TypeVar, cast
+
+import msgspec
+
+__all__ = ["CommonSettings", "Setting", "value_at"]
+
+ValueT = TypeVar("ValueT")
+
+
+def value_at(source: Any, *path: str) -> Any:
+    """The value in nested tables or in nested settings objects; None if they have none.
+
+    >>> value_at({"secagg": {"bits": 16}}, "secagg", "bits"), value_at({"secagg": 16}, "secagg", "bits")
+    (16, None)
+    """
+    for name in path:
+        source = source.get(name) if isinstance(source, Mapping) else getattr(source, name, None)
+    return source
+
+
+class _View(Protocol):
+    @property
+    def tables(self) -> Any:
+        """Nested tables, or the settings objects that were made from them."""
+
+
+class Setting(Generic[ValueT]):
+    """One setting of a view. It has its default where it is missing or has another type.
+
+    A user's algorithm may give a name another meaning, and a peer may send anything. `path`: the setting's place, such
+    as `robust.groups`; by default, the name of the attribute.
+    """
+
+    def __init__(self, default: ValueT, path: str = "") -> None:
+        self._default, self._path = default, path.split(".") if path else []
+        self._kinds = (int, float) if isinstance(default, float) else type(default)
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._path = self._path or [name]
+
+    def __get__(self, view: _View | None, owner: type) -> ValueT:
+        value = None if view is None else value_at(view.tables, *self._path)
+        value = tuple(value) if isinstance(value, list) else value
+        return cast("ValueT", value) if isinstance(value, self._kinds) else self._default
+
+
+@dataclass(frozen=True, slots=True)
+class CommonSettings:
+    """The settings that matter outside of their algorithm. Each default is what holds for an algorithm without it.
+
+    The settings classes describe them.
+
+    >>> settings = CommonSettings({"name": "fedprox", "fraction": 0.5, "quorum": "most"})
+    >>> settings.fraction, settings.quorum, settings.robust_groups
+    (0.5, 1.0, 0)
+    """
+
+    tables: Any
+    """The table [course], or the algorithm's settings object."""
+
+    name = Setting("")
+    rounds = Setting(0)
+    rejoin_seconds = Setting(0.0)
+    privacy = Setting("plain")
+    server_trains = Setting(False)
+    hosts_may_set = Setting[tuple[str, ...]](())
+    robust_groups = Setting(0, "robust.groups")
+    secagg_adversaries = Setting(0.0, "secagg.adversaries")
+    secagg_colluders = Setting(0, "secagg.colluders")
+    secagg_window = Setting(0, "secagg.window")
+
+    # Evaluation and stopping
+    evaluate = Setting("none")
+    evaluate_every = Setting(1)
+    patience = Setting(0)
+    keep = Setting("last")
+    best_by = Setting("")
+    best_is = Setting("auto")
+    target_accuracy = Setting(0.0)
+
+    # Personal models
+    private = Setting[tuple[str, ...]](())
+    personal = Setting("none")
+    finetune_epochs = Setting(0)
+
+    # With a server
+    coordinator = Setting("fixed")
+    fraction = Setting(1.0)
+    over_selection = Setting(0.0)
+    quorum = Setting(1.0)
+    min_clients = Setting(0)
+    weights = Setting("examples")
+    ask = Setting[tuple[str, ...]](())
+    stragglers = Setting(0.0)
+    edge_rounds = Setting(0)
+    over = Setting[dict[str, Any]]({})
+    projections = Setting(0)
+    contrast = Setting(0.0)
+
+    # Among peers
+    order = Setting("adapt")
+    pace = Setting("rounds")
+    finish = Setting("own")
+    signed = Setting(False)
+
+    # Methods on tables
+    min_rows = Setting(0)
+    sites = Setting(False)
+    site_intercepts = Setting(False)
+    baseline = Setting("site")
+    by = Setting("")
+    weight = Setting("")
+    offset = Setting("")
+    depth = Setting(0)
+    holdout = Setting(0.0)
+
+    # Parties with different columns
+    send = Setting("sums")
+    key_bits = Setting(0)
+    short_noise = Setting(False)
+    rows_per_column = Setting(0)
+    columns_per_score = Setting(0)
+    column_epsilon = Setting(0.0)
+    label_epsilon = Setting(0.0)
+    select_iv = Setting(0.0, "select.iv")
+    select_correlation = Setting(0.0, "select.correlation")
+
+    # Derived by a settings object, so a table has none of these
+    takes_plain_mean = Setting(True, "robust.plain")
+    has_idle_rule = Setting(False, "robust.is_idle")
+    has_finale = Setting(False)
+    trains_personally = Setting(False)
+    exposed = Setting("")
+    exposed_selection = Setting[tuple[str, ...]](())
+    uncompressed = Setting("")
+
+    @property
+    def has_secure_sums(self) -> bool:
+        """Whether updates or sums are hidden among those of others."""
+        return self.privacy != "plain"
+
+    @property
+    def kept_tensors(self) -> bytes:
+        """The settings that say which tensors stay at a site, to compare. A user's algorithm may give them any type."""
+        return msgspec.json.encode([value_at(self.tables, name) or None for name in ("private", "layers")])
+
+    @property
+    def is_elected(self) -> bool:
+        """Whether the nodes elect their server."""
+        return self.coordinator == "elect"

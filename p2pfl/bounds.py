@@ -55,12 +55,13 @@ def one_of(*choices: str, default: str | None = None, **options: Any) -> str:
 
 
 def check_bounds(settings: object, table: str) -> None:
-    """Raise ConfigError unless all fields keep their bounds. `table`: the name of the settings in a course file."""
+    """Raise ConfigError unless all fields keep their bounds. `table`: their table in a course file; `--`: options."""
     for name, bounds in _declared(type(settings)).items():  # type: ignore[arg-type]  # a class has a hash
         if (value := getattr(settings, name)) not in bounds:
+            shown = f"--{name.replace('_', '-')}" if table == "--" else f"{table}.{name}"
             if isinstance(bounds, tuple):
-                choose(f"{table}.{name}", value, bounds)
-            raise ConfigError(f"{table}.{name} is {value}; it must {bounds}")
+                choose(shown, value, bounds)
+            raise ConfigError(f"{shown} is {value}; it must {bounds}")
 
 
 def choose(name: str, value: str, choices: Collection[str]) -> None:

@@ -21,6 +21,7 @@ from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat
 from p2pfl.app.terminal.parser import last_value, parse, wants_help
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
 
 __all__ = ["FlowerHostOptions", "FlowerJoinOptions", "FlowerSimulateOptions", "flower_command"]
@@ -58,11 +59,11 @@ class FlowerSimulateOptions:
 class FlowerHostOptions:
     """Run the ServerApp of a Flower app, and show the sites how to join. APP is the folder with its pyproject.toml."""
 
-    nodes: int = 2
+    nodes: int = bounded(2, least=1)
     """The number of clients."""
     min_nodes: int | None = None
     """Start the ServerApp when so many clients have joined; by default all."""
-    rejoin_seconds: float = 60.0
+    rejoin_seconds: float = bounded(60.0, least=0)
     """The time that a message waits for a client without a link. Then the ServerApp gets an error as the reply."""
     run_config: tuple[str, ...] = ()
     """Settings for the app, such as num-server-rounds=5. They replace those in its pyproject.toml. The sites take over
@@ -110,29 +111,28 @@ def _simulate(words: list[str], rest: list[str]) -> int:
 def _host(words: list[str], rest: list[str]) -> int:
     usual = FlowerHostOptions(node=ProcessOptions(**hub_options()))
     page = HelpPage("nodes min-nodes run-config listen advertise name verbose json", _USAGES["host"])
-    options: FlowerHostOptions = parse(FlowerHostOptions, rest, "p2pfl flower host", usual, page)
-    nodes, patience = options.nodes, options.rejoin_seconds
+    options = parse(FlowerHostOptions, rest, "p2pfl flower host", usual, page)
+    check_bounds(options, "--")
+    nodes = options.nodes
     least = nodes if options.min_nodes is None else options.min_nodes
-    require(nodes >= 1, f"--nodes is {nodes}; it must be at least 1")
     require(1 <= least <= nodes, f"--min-nodes is {least}; it must be between 1 and --nodes, which is {nodes}")
-    require(patience >= 0, f"--rejoin-seconds is {patience}; it must not be negative")
     require(bool(options.node.listen), "--listen is empty; give an address, such as 0.0.0.0:7700")
     require(options.node.network_key is not None, "--network-key is missing; name a file, or omit the option")
     require(not options.node.seat, f"--seat is {options.node.seat}, but the hub of a Flower app has seat 0; omit it")
     project = FlowerProject.read(Path(words[0]), options.run_config)
     if not last_value("--network-key", rest):
         hub_key()
-    return run_program(options.node, lambda node: AppHub(node, project, Quorum(nodes, least, patience)))
+    return run_program(options.node, lambda node: AppHub(node, project, Quorum(nodes, least, options.rejoin_seconds)))
 
 
 def _join(words: list[str], rest: list[str]) -> int:
     page = HelpPage("run-config node-config name policy dry-run fresh verbose json", _USAGES["join"])
-    if wants_help(rest):
-        parse(FlowerJoinOptions, rest, "p2pfl flower join", FlowerJoinOptions(), page)
+    if wants_help(rest):  # before an invitation is stored
+        parse(FlowerJoinOptions, rest, "p2pfl flower join", page=page)
     *invitation, folder = words
     require(not is_invitation(folder), f"APP is missing; write {_USAGES['join']}")
     site = SiteOptions(**read_policy(last_value("--policy", rest)), **invited(" ".join(invitation)))
-    options: FlowerJoinOptions = parse(FlowerJoinOptions, rest, "p2pfl flower join", FlowerJoinOptions(node=site), page)
+    options = parse(FlowerJoinOptions, rest, "p2pfl flower join", FlowerJoinOptions(node=site), page)
     require(not options.node.track, "--track needs metrics, which only the hub of a Flower app has; omit it")
     project = FlowerProject.read(Path(folder), options.run_config)
     node_config = read_settings("--node-config", options.node_config)

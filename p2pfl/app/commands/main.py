@@ -72,7 +72,7 @@ _GROUPS = {
     },
     "sites and links": {
         "invite": Command("commands.invite:invite_command", forms={
-            "[--name SITE] [--expires 7d]": "print an invitation: for anyone, or for one site",
+            "[--name SITE]": "print an invitation: for anyone, or for one site",
             "--list": "list the invitations and removals",
         }),
         "remove": Command("commands.invite:remove_command", {"SITE": "put a site out of the course, at all nodes"}),
@@ -106,10 +106,10 @@ _GROUPS = {
             "FILE.csv": "write a table of made-up patients, to try things with",
         }),
         "data": Command("commands.preview:data_command", torch=True, forms={
-            "show COURSE.toml [--to PICTURE]": "how the data are partitioned among the clients",
+            "show COURSE.toml": "how the data are partitioned among the clients",
         }),
         "topology": Command("commands.topology:topology_command", forms={
-            "show FILE [--to PICTURE]": "table, spectral gap and drawing of a topology",
+            "show FILE": "table, spectral gap and drawing of a topology",
             "list": "all built-in topologies and topology families",
         }),
         "check": Command("commands.preview:check_command", torch=True, forms={

@@ -12,8 +12,6 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from torch import Tensor
-
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.model_notes import training_notes
 from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes, topology_notes
@@ -24,7 +22,6 @@ from p2pfl.app.course.permission import code_notes
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT, REPORT
 from p2pfl.app.course.seal import is_sealed
-from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.app.runs.divergence import LossHistory, diverging
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.method_results import outcome_line, print_hash_note, print_result
@@ -45,9 +42,8 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import command_line, counted, measured, measured_by_group
-from p2pfl.app.verdict.judge import Judge
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.compute.job import Compute
-from p2pfl.compute.processes import Processes
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arithmetic import make_reproducible
@@ -99,12 +95,12 @@ class SimulateOptions(CourseOptions):
     """Name of the run folder; by default course, hash and date."""
     compute: ComputeOptions = field(default_factory=ComputeOptions)
     world: WorldOptions = field(default_factory=WorldOptions)
-    checkpoint_every: int = 0
+    checkpoint_every: int = bounded(0, least=0)
     """Write a checkpoint after every so many rounds; 0: never. All nodes pause at a checkpoint."""
     resume: bool = False
     """Resume a run from its last checkpoint. Give its run folder instead of the course file. With a higher
     --course.rounds, a run that has ended goes on."""
-    keep_every: int = 0
+    keep_every: int = bounded(0, least=0)
     """Keep the model after every so many rounds, in the folder models of the run; 0: only the last one."""
     profile: bool = False
     """Show how much time training, messages and other work took. This makes the run about 3% slower."""
@@ -117,7 +113,7 @@ class SimulateOptions(CourseOptions):
     """The address of that page; by default a free port for this host only."""
     live_token: Path | None = None
     """A file with the token that other hosts need for that page; it is created if it does not exist."""
-    live_round_seconds: float = 3.0
+    live_round_seconds: float = bounded(3.0, least=0, most=3600)
     """With --live, a round takes at least so many real seconds; 0: full speed. The result stays the same."""
     verbose: bool = False
     """Print more details, and a table of the rounds."""
@@ -131,14 +127,10 @@ class SimulateOptions(CourseOptions):
     """After the run, repeat it without each site, and measure on all rows of that site."""
 
     def __post_init__(self) -> None:
-        sentence = f"--checkpoint-every is {self.checkpoint_every}; it must not be negative"
-        require(self.checkpoint_every >= 0, sentence)
-        require(self.keep_every >= 0, f"--keep-every is {self.keep_every}; it must not be negative")
+        check_bounds(self, "--")
         require(self.folds == 0 or self.folds > 1, f"--folds is {self.folds}; give 2 or more, such as 5")
         require(not (self.folds and self.leave_site_out), "--folds and --leave-site-out are both given; choose one")
         check_trackers(self.track)
-        pace = f"--live-round-seconds is {self.live_round_seconds}; it must be between 0 and 3600"
-        require(0 <= self.live_round_seconds <= 3600, pace)
         unused = "--live-listen and --live-token have no effect without --live; add it"
         require(self.live or (self.live_listen == ":0" and self.live_token is None), unused)
         remote = f"--live-listen is {self.live_listen}, but other hosts need a token; add --live-token FILE"
@@ -228,7 +220,7 @@ def _check(options: SimulateOptions, setup: Setup) -> None:
 
 @contextmanager
 def _started(compute: Compute, setup: Setup) -> Iterator[None]:
-    if isinstance(compute, Processes):  # forks, so it comes before any threads
+    if hasattr(compute, "start"):  # processes are forked, which must come before any threads
         variants = [setup] if setup.variants is None else setup.variants.different
         compute.start([thing for each in variants for thing in (each.model, each.dataset)])
     try:
@@ -268,6 +260,8 @@ def _table_verdict(options: SimulateOptions, setup: Setup, results: dict[str, An
 def _verdict(
     options: SimulateOptions, setup: Setup, compute: Compute, outcome: Outcome, losses: LossHistory
 ) -> dict[str, Any]:
+    from p2pfl.app.verdict.judge import Judge  # noqa: PLC0415 - loads torch
+
     losses.add(done.metrics for done in outcome.rounds)
     last, config = _last_metrics(outcome), options.config
     sign = losses.divergence(attacked=bool(config.attack.name), plain=config.privacy.plain)
@@ -331,6 +325,8 @@ def _live(options: SimulateOptions, display: Display) -> Iterator[LiveSimulation
 
 def _keep_models(display: Display, folder: RunFolder, setup: Setup, outcome: Outcome) -> None:
     """Write the final model, and those of the seats that end with a model of their own, for `p2pfl predict`."""
+    from p2pfl.app.inference.trained_model import inputs_of  # noqa: PLC0415 - loads torch
+
     folder.inputs(inputs_of(setup))
     folder.model(setup.layout, outcome.params.numpy())
     folder.adapter(setup.model.module)
@@ -345,6 +341,8 @@ def _keep_models(display: Display, folder: RunFolder, setup: Setup, outcome: Out
 
 def _can_go_on(setup: Setup, end: Checkpoint) -> bool:
     """Whether a finished run stores its last state, so that it can be prolonged."""
+    from torch import Tensor  # noqa: PLC0415 - a method on tables runs without it
+
     size = sum(
         4 * value.numel()
         for states in end.roles.values()
@@ -465,7 +463,7 @@ def _show_end(display: Display, outcome: Outcome, results: dict[str, Any], folde
     if display.verbose:
         _show_rounds(display, outcome.rounds)
     found = spreads(outcome.rounds[-1].metrics if outcome.rounds else {})
-    if any("std" in figures for figures in found.values()):
+    if any("std" in spread for spread in found.values()):
         display.table(spread_table(found))
     display.line(
         f"{outcome.virtual_seconds:.2f} virtual seconds in {results['seconds']:.2f} real ones, "

@@ -18,6 +18,7 @@ from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.search import SearchPlan
 from p2pfl.app.tuning.space import Guide, Point, Space, draws, grid
 from p2pfl.app.tuning.tpe import GaussianProcessGuide, Tpe
+from p2pfl.bounds import bounded, check_bounds, one_of
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import require
 from p2pfl.learn.specs import BY_CLIENTS
@@ -25,7 +26,6 @@ from p2pfl.rounds.stopping import BETTER, Goal
 
 __all__ = ["PAUSING", "TuneOptions", "plan", "warnings_of"]
 
-_SCHEDULERS = ("random", "grid", "tpe", "gp", "forest", "halving", "hyperband", "bohb")
 PAUSING = ("halving", "hyperband", "bohb")
 """The schedulers that compare trials before their end."""
 _GUIDES: Mapping[str, Callable[[Space, int], Guide]] = {
@@ -51,25 +51,25 @@ class TuneOptions(CourseOptions):
     """Values to try for one of the settings below: a range such as `train.lr=0.001..1`, or a list such as
     `train.batch_size=8,16,32`. If the ends of a range differ by a factor of 10 or more, values are drawn on a
     logarithmic scale."""
-    scheduler: str = "random"
+    scheduler: str = one_of("random", "grid", "tpe", "gp", "forest", *PAUSING)
     """`random`: random values, each trial runs to its end; `grid`: every combination of listed values; `tpe`: from the
     eleventh trial on, values near the best so far (needs Optuna); `gp`, `forest`: likewise, by a Gaussian process
     (needs Optuna and SciPy) or a random forest (needs scikit-learn); `halving`: all trials run for a few rounds, the
     best one in `eta` continues for `eta` times as many rounds, and so on; `hyperband`: several such searches, from many
     short trials to few long ones; `bohb`: `hyperband` with values from `tpe`."""
-    trials: int = 0
+    trials: int = bounded(0, least=0)
     """Number of trials for `random`, `tpe`, `gp`, `forest` and `halving`; 0: 20."""
-    rounds: int = 0
+    rounds: int = bounded(0, least=0)
     """Rounds before the first comparison of `halving`, `hyperband` and `bohb`; 0: chosen so that the best trials reach
     course.rounds."""
-    eta: int = 3
+    eta: int = bounded(3, least=2)
     """For `halving`, `hyperband` and `bohb`: one in `eta` trials continues, for `eta` times as many rounds."""
     world: WorldOptions = field(default_factory=WorldOptions)
-    workers: int = 1
+    workers: int = bounded(1, least=1)
     """Number of trials that run at the same time, each in its own process."""
     metric: str = ""
     """The metric that trials are compared by, any that rounds report; empty: course.best_by."""
-    best: str = "auto"
+    best: str = one_of(*BETTER)
     """Whether the `highest` or the `lowest` value is best; `auto`: as in course.best_is, or else the lowest for a
     loss or an error."""
     runs: Path = Path("runs")
@@ -80,12 +80,7 @@ class TuneOptions(CourseOptions):
     """Print a line for each trial, also beside the progress bar."""
 
     def __post_init__(self) -> None:
-        one_of = f"--scheduler is {self.scheduler!r}; it must be one of {', '.join(_SCHEDULERS)}"
-        require(self.scheduler in _SCHEDULERS, one_of)
-        require(self.best in BETTER, f"--best is {self.best!r}; it must be one of {', '.join(BETTER)}")
-        for name, least in (("trials", 0), ("rounds", 0), ("eta", 2), ("workers", 1)):
-            value = getattr(self, name)
-            require(value >= least, f"--{name} is {value}; it must be at least {least}")
+        check_bounds(self, "--")
         counted = self.trials and self.scheduler in ("grid", "hyperband", "bohb")
         require(
             not counted,

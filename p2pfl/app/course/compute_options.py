@@ -5,12 +5,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from p2pfl.compute.inline import Inline
+from p2pfl.compute.job import Compute
+from p2pfl.compute.threads import Threads
 from p2pfl.errors import require, unknown
-
-if TYPE_CHECKING:
-    from p2pfl.compute.job import Compute
 
 __all__ = ["COMPUTES", "ComputeOptions", "device_figures", "device_lines", "make_compute"]
 
@@ -73,11 +73,11 @@ def _on_cpu(name: str, workers: int) -> Compute:
         from p2pfl.compute.processes import Processes
 
         return Processes(workers)
-    from p2pfl.compute.cohort import CohortCompute
-    from p2pfl.compute.inline import Inline
-    from p2pfl.compute.threads import Threads
+    if name == "cohort":
+        from p2pfl.compute.cohort import CohortCompute
 
-    return Threads(workers or 1) if name == "threads" else CohortCompute() if name == "cohort" else Inline()
+        return CohortCompute()
+    return Threads(workers or 1) if name == "threads" else Inline()
 
 
 def device_figures(compute: Compute, seconds: float) -> dict[str, object]:

@@ -17,6 +17,7 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat, Hidden, Repeated
 from p2pfl.app.terminal.parser import last_value, parse
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.training.per_seat import OF_HOSTS, check_host_train
@@ -64,13 +65,13 @@ class NodeOptions(SiteOptions):
     """Nodes that will not return, for example because their key is lost. Give the first characters of their peer ids.
     On the hub, this frees their seats for others. After the first round, course.min_clients then
     does not wait for free seats."""
-    keep_every: int = 0
+    keep_every: int = bounded(0, least=0)
     """Keep the model after every so many rounds, in the folder models of the run; 0: only the last one. A server has
     one, and so have the nodes of gossip courses."""
     checkpoint_seconds: float | None = None
     """Save a long training every so many seconds, so that a node that was killed continues it; 0: never. The result
     stays the same. By default train.checkpoint_seconds. Not possible with train.function or --compute ray."""
-    restarts: int = field(default=0, kw_only=True)
+    restarts: int = bounded(0, least=0, kw_only=True)
     """Start the node again, up to so many times, if it is killed, for example for lack of memory. This is faster than
     a new command, because torch stays loaded in a parent process. Linux only."""
     compare_alone: Literal["auto", "always", "never"] = field(default="auto", kw_only=True)
@@ -84,8 +85,7 @@ class NodeOptions(SiteOptions):
     def __post_init__(self) -> None:
         SiteOptions.__post_init__(self)
         require(self.network_key is not None or not self.invite, "--invite needs a network key; add --network-key FILE")
-        require(self.keep_every >= 0, f"--keep-every is {self.keep_every}; it must not be negative")
-        require(self.restarts >= 0, f"--restarts is {self.restarts}; it must not be negative")
+        check_bounds(self, "--")
         anew = "with --fresh, each restart would begin a new run; begin it without --restarts, and resume it with them"
         require(not (self.restarts and self.fresh), anew)
         often = f"--checkpoint-seconds is {self.checkpoint_seconds}; it must not be negative"
@@ -96,8 +96,16 @@ class NodeOptions(SiteOptions):
             require(all(pair.partition("=")), sentence)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartOptions:
+    """The option that decides whether a node is Hosting or Joining."""
+
+    course: str = ""
+    """The course file. Without it, the node asks a peer for the course; with it, each setting is an option too."""
+
+
 @dataclass(frozen=True, slots=True)
-class Hosting:
+class Hosting(StartOptions):
     """Run a node that has the course file. Without --peers, it is the hub and gives seats to the others."""
 
     config: Flat[Config[Any]]
@@ -173,7 +181,7 @@ class LocalTrain:
 
 
 @dataclass(frozen=True, slots=True)
-class Joining:
+class Joining(StartOptions):
     """Run a node that asks a peer for the course. With --course FILE, every field of the file is an option too."""
 
     node: Flat[NodeOptions] = field(default_factory=NodeOptions)
@@ -204,35 +212,21 @@ NODE = Preset(
 
 def host_command(arguments: list[str], preset: Preset = NODE) -> tuple[NodeOptions, Config[Any] | None, LocalData]:
     """Parse the command line into the node's options, its own course if given, and its data. Raises ConfigError."""
-    rest, named = _without_course(arguments)
-    course = preset.course if named is None else named
-    node = NodeOptions(**read_policy(last_value("--policy", rest)), **preset.values)
+    named = last_value("--course", arguments)
+    course = named or preset.course
+    node = NodeOptions(**read_policy(last_value("--policy", arguments)), **preset.values)
     if course is None:
-        joining = parse(Joining, rest, preset.program, Joining(node), preset.page)
+        joining = parse(Joining, arguments, preset.program, Joining(node), preset.page)
         if not joining.node.peers:
             raise ConfigError("give --course FILE to start a course, or --peers ADDRESS to join one")
         return joining.node, None, replace(joining.data, start=joining.model.start, train=joining.train.given())
-    program = preset.program if named is None else f"{preset.program} --course {named}"
-    hosting = parse_course(Hosting, Path(course), rest, program, preset.page, node=node)
+    program = f"{preset.program} --course {named}" if named else preset.program
+    hosting = parse_course(Hosting, Path(course), arguments, program, preset.page, node=node)
     finds_port = Terms(to_mapping(hosting.config)).is_hubless and not hosting.node.dial_only
     if not (hosting.node.listen or hosting.node.peers or finds_port):
         raise ConfigError(
             "this node has neither --listen nor --peers, so it could never connect; give one, such as --listen :7700"
         )
-    unnamed = hosting.config.data == DataSpec() and "data" not in written_tables(Path(course))
-    node = replace(hosting.node, tuning=hosting.tuning)
-    return node, hosting.config, LocalData(unnamed=unnamed and not any(a.startswith("--data") for a in rest))
-
-
-def _without_course(arguments: list[str]) -> tuple[list[str], str | None]:
-    rest, course, given = [], None, iter(arguments)
-    for argument in given:
-        if argument == "--course":
-            course = next(given, None)
-            if course is None:
-                raise ConfigError("--course needs a file, such as --course examples/digits.toml")
-        elif argument.startswith("--course="):
-            course = argument.removeprefix("--course=")
-        else:
-            rest.append(argument)
-    return rest, course
+    is_typed = any(each.startswith("--data") for each in arguments)
+    unnamed = hosting.config.data == DataSpec() and "data" not in written_tables(Path(course)) and not is_typed
+    return replace(hosting.node, tuning=hosting.tuning), hosting.config, LocalData(unnamed=unnamed)

@@ -94,7 +94,7 @@ MISTAKES = {
     ("simulate", DIGITS, "--train.optimizer", "Adamm"): "did you mean 'Adam'",
     ("simulate", DIGITS, "--runs", "/proc/none"): "cannot be written",
     ("node",): "give --course FILE to start a course, or --peers ADDRESS to join one",
-    ("node", "--course"): "--course needs a file",
+    ("node", "--course"): "--course TEXT",
     ("node", "--course", DIGITS): "neither --listen nor --peers",
     ("node", "--course", DIGITS, "--listen", ":x"): "",
     ("node", "--course", DIGITS, "--listen", "0.0.0.0:0"): "",

@@ -29,7 +29,7 @@ def test_who_has_the_course_can_change_every_field_of_it(course: list[str]) -> N
     ("arguments", "words"),
     [
         ([], "give --course FILE to start a course, or --peers ADDRESS to join one"),
-        (["--course"], "--course needs a file"),
+        (["--course"], "--course TEXT"),
         (["--course", DIGITS], "this node has neither --listen nor --peers"),
         (["--course", "nowhere.toml", "--listen", ":0"], "there is no course file nowhere.toml"),
         (["--peer", "hub:7700"], "did you mean --peers?"),

@@ -20,6 +20,7 @@ from p2pfl.app.terminal.console import Display, table
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import Flat
 from p2pfl.app.terminal.parser import parse
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.crypto.identity import Identity, short_id
 from p2pfl.errors import IdentityError, require
 from p2pfl.link.address import parse_address
@@ -51,9 +52,9 @@ class DoctorOptions:
     """The course file that all nodes should have. By default, the one that most of them have."""
     code: tuple[str, ...] = ()
     """The algorithm that a course file outside the working folder may have, such as ./mine.py:MyAlgorithm."""
-    seconds: float = 15.0
+    seconds: float = bounded(15.0, least=1)
     """Most seconds to spend on one peer."""
-    megabytes: float = 8.0
+    megabytes: float = bounded(8.0, above=0, most=1000)
     """Most megabytes to send in each direction to measure the bandwidth."""
     json: bool = False
     """One JSON object per peer on stdout instead of text."""
@@ -64,8 +65,7 @@ class DoctorOptions:
         require(bool(self.peers), "--peers is missing; name the nodes to test, such as --peers hub:7700")
         for address in (*self.peers, *filter(None, (self.listen,))):
             parse_address(address)
-        require(self.seconds >= 1, f"--seconds is {self.seconds:g}; it must be at least 1")
-        require(0 < self.megabytes <= 1000, f"--megabytes is {self.megabytes:g}; it must be over 0 and at most 1000")
+        check_bounds(self, "--")
 
 
 def doctor_command(arguments: list[str]) -> int:

@@ -17,7 +17,7 @@ import pytest
 ROOT = Path(__file__).parents[1]
 
 LAYERS = (
-    ("atomic", "errors", "renamed", "text"),
+    ("atomic", "bounds", "errors", "renamed", "text"),
     ("wire", "crypto", "topology"),
     ("link", "data"),
     ("node", "learn", "aggregators", "privacy", "compute", "journal"),
@@ -81,7 +81,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "_gossip", "_personal", "_server", "_tables", "_vertical",  # rows of the catalogue
     "CATALOGUE.items", "_BY_MESSAGE.get", "_BY_RESULT.get",  # views of it
     "FieldKind", "WeakIdKeyDictionary",  # a description, and an empty cache
-    "fields", "including", "only",  # make values
+    "bounded", "fields", "including", "one_of", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "learning_algorithm", "table_algorithm", "vertical_algorithm",
     "_Catalogue",  # of names

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from p2pfl.data.names import name_key
@@ -19,56 +19,65 @@ _LIMITS = ("epsilon_max", "example_epsilon_max")
 
 @dataclass(frozen=True, kw_only=True)
 class Policy:
-    """The rules of a site. Each is a key of policy.toml, an option, and a keyword of `p2pfl.join`."""
+    """The rules of a site. Each is a key of policy.toml, an option, and a keyword of `p2pfl.join`.
 
-    require: Literal["secure-sum", "noise"] | None = None
+    A rule is a field here, and a check in app/site/rules.py. Its docstring explains it to users. Its metadata have an
+    `example` for policy.toml, and may say that the rule is `usual`, so that a new file sets it, or that it is
+    `of_data`, so that it cannot be checked in full without the site's data.
+    """
+
+    require: Literal["secure-sum", "noise"] | None = field(
+        default=None, metadata={"example": "secure-sum", "usual": True}
+    )
     """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over at least three
-    sites besides the hub. `noise`: they leave only with differential privacy."""
-    min_rows: int | None = None
+    sites besides the hub. `noise`: they leave only with differential privacy; set epsilon_max or example_epsilon_max
+    too. Without this rule, whoever collects the updates can see those of this site."""
+    min_rows: int | None = field(default=None, metadata={"example": MIN_ROWS, "usual": True, "of_data": True})
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
     data.person, it counts persons. The default is 10. Every policy file sets it. Without a file or this option, a
     course without a secure sum only causes a warning."""
-    person: str = ""
-    """The column of this site's table that names the person of each row. A course that does not have it as data.person
-    is refused."""
-    single_rows: bool = False
+    person: str = field(default="", metadata={"example": "patient_id"})
+    """The column of this site's table that names the person of each row. min_rows and epsilon then count persons, and
+    the column never leaves. A course that does not have it as data.person is refused."""
+    single_rows: bool = field(default=False, metadata={"example": True})
     """Accept a course whose totals can show single rows, such as `boost` without noise. Otherwise a site with `require`
     or `min_rows` refuses it, and any other site asks on a terminal."""
-    columns: tuple[str, ...] = ()
-    """The columns of this site's table that may be used. All others are left out. Empty: all may be used."""
-    values: tuple[str, ...] = ()
+    columns: tuple[str, ...] = field(default=(), metadata={"example": ("age", "pressure", "diagnosis")})
+    """The columns of this site's table that may be used. All others are left out. Without this rule,
+    all may be used."""
+    values: tuple[str, ...] = field(default=(), metadata={"example": ("diagnosis=ill", "sex=*"), "of_data": True})
     """Values of categories and classes that may leave this site although the course does not list them, as
     COLUMN=VALUE, or COLUMN=* for all of a column. Others leave only if min_rows rows share them, and never in a course
     with noise."""
-    code: tuple[str, ...] = ()
+    code: tuple[str, ...] = field(default=(), metadata={"example": ("my_model:Net",)})
     """Names in a peer's course that this host may run, open or download: import paths such as my_model:Net, and names
     or folders of pretrained models. The code itself always comes from this host."""
-    seeds: Literal["auto", "secret", "course"] = "auto"
+    seeds: Literal["auto", "secret", "course"] = field(default="auto", metadata={"example": "secret"})
     """The seeds of training code. `secret`: only this site knows them, which noise of the code's own needs. `course`:
     they follow from the course, so a run equals its simulation. `auto`: secret for p2pfl.join, --fit and --flower,
     unless train.function names the same code."""
-    unequal_sums: bool = False
+    unequal_sums: bool = field(default=False, metadata={"example": True})
     """Accept a secure sum whose members the course makes train differently. Such a sum can be nearly the update of
     one site."""
-    site_statistics: bool = False
+    site_statistics: bool = field(default=False, metadata={"example": True})
     """Accept `statistics` with course.sites, and `glm` with course.site_intercepts. Both show this site's own counts
     and means."""
-    min_cohort: int | None = None
+    min_cohort: int | None = field(default=None, metadata={"example": 5})
     """Updates go only into secure sums of at least so many sites. A course without secure sums is refused. Unless this
     is set, a sum needs 3. A hub that trains counts as one of them only for a site that has no rule about sums."""
-    min_threshold: float | None = None
+    min_threshold: float | None = field(default=None, metadata={"example": 0.6})
     """More than this share of the other sites must collude to reveal an update. A course without secure sums is
     refused. Unless this is set, the share is 0.5."""
-    sessions_per_hour: int = 0
+    sessions_per_hour: int = field(default=0, metadata={"example": 100})
     """This site's data go into at most so many secure sums per hour, over all runs. A course without secure sums is
     refused. 0: no limit."""
-    epsilon_max: float = 0.0
+    epsilon_max: float = field(default=0.0, metadata={"example": 8.0, "of_data": True})
     """The limit for the epsilon of this site's data, over all runs. A course without noise is refused. So is one that
     protects only single examples, unless example_epsilon_max is set too. 0: only the course's own limit."""
-    example_epsilon_max: float = 0.0
+    example_epsilon_max: float = field(default=0.0, metadata={"example": 8.0, "of_data": True})
     """The limit for the epsilon of each example of this site, over all runs with privacy.unit = "example". Other
     courses are refused, unless epsilon_max is set too and allows them. 0: only the course's own limit."""
-    epsilon_delta: float = DELTA
+    epsilon_delta: float = field(default=DELTA, metadata={"example": DELTA})
     """The delta at which both limits hold, whatever delta the course has."""
 
     def __post_init__(self) -> None:

@@ -20,7 +20,7 @@ from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.catalogue import ALGORITHMS, entry_of, has_label
 from p2pfl.app.course.config import Config, from_mapping, to_mapping
 from p2pfl.app.site.exposure import method_exposure
-from p2pfl.app.site.policy_file import POLICY, TEMPLATE
+from p2pfl.app.site.policy_file import POLICY, policy_template
 from p2pfl.app.site.rules import drowning
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.help import HelpPage
@@ -446,7 +446,7 @@ def _write_policy(folder: Path) -> int:
     file = folder / POLICY
     require(not file.exists(), f"{file} exists already; edit it, or name another folder")
     folder.mkdir(parents=True, exist_ok=True)
-    file.write_text(TEMPLATE, encoding="utf-8")
+    file.write_text(policy_template(), encoding="utf-8")
     check = "p2pfl join INVITATION --data FILE --dry-run"
     sys.stdout.write(f"{file} is written. It requires a secure sum. Edit it, then check a course:\n\n    {check}\n")
     return 0

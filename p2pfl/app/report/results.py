@@ -15,10 +15,10 @@ from p2pfl.app.runs.summaries import Result
 from p2pfl.app.status.svg_charts import ChartLine, chart
 from p2pfl.learn.columns.shown import ShownResult, worded
 from p2pfl.learn.evaluation.totals import Quality
+from p2pfl.learn.metrics.definitions import title_of
 
 __all__ = ["curves", "headline", "measurements", "method_parts", "quality_in"]
 
-_ACRONYMS = ("auc", "f1", "mae", "rmse")
 _MAX_CLASSES = 12  # of a confusion matrix that fits a page
 
 
@@ -65,7 +65,7 @@ def measurements(quality: Quality, classes: Sequence[str]) -> Iterator[str]:
 def _name(metric: str, quality: Quality, classes: Sequence[str]) -> str:
     if metric == "rare_recall" and quality.rare is not None and quality.rare < len(classes):
         return f"recall of {classes[quality.rare]}"
-    return metric.upper() if metric in _ACRONYMS else metric
+    return title_of(metric)
 
 
 def _confusion(counts: Sequence[Sequence[int]] | None, classes: Sequence[str]) -> str:

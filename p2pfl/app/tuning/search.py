@@ -18,6 +18,7 @@ from p2pfl.app.tuning.space import Guide, Point
 from p2pfl.app.tuning.worker import Answer, TrialFailed, TrialJob, TrialWorker
 from p2pfl.errors import CourseError, require
 from p2pfl.journal.owned import write_owned
+from p2pfl.learn.metrics.definitions import metrics_for
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import USUAL, Goal
 
@@ -118,7 +119,7 @@ class TrialSearch:
         assert not isinstance(answer, int), "the trial has ended"
         merit, done = judge(answer.rounds, self.goal, self.variants.config(settings).course)
         told, by = sorted({name for done in answer.rounds for name in done.metrics}), self.goal.by
-        infinite = by.endswith(("loss", "rmse", "mae", "perplexity"))  # maybe: rounds report finite metrics only
+        infinite = by.endswith(("loss", "perplexity", *metrics_for("numbers")))  # maybe: rounds report finite ones only
         unknown = bool(by) and by not in told and not infinite
         require(not unknown, f"--metric is {by!r}, which no round reports; choose one of {', '.join(told)}")
         failure = "" if merit is not None else f"{by or 'the metric'} was not a number after the last round"

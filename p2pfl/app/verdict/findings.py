@@ -17,6 +17,7 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.learn.evaluation.intervals import lead_of
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality
+from p2pfl.learn.metrics.definitions import title_of
 
 __all__ = ["FEW_ROWS", "FORCE", "MAX_SITES", "Comparison", "SiteGain", "Verdict", "split_of"]
 
@@ -24,7 +25,6 @@ MAX_SITES = 20  # that are trained alone, unless the user asks for more
 FEW_ROWS = 100
 FORCE = "--compare-alone always does it"
 
-_NAMES = {"auc": "AUC", "rmse": "RMSE", "mae": "MAE", "f1": "F1"}
 _OUTCOMES = {1: "gains", -1: "does better alone", 0: "shows no clear difference"}
 _MERGED = (
     "the metrics are approximate: a site's policy forbids totals of single rows, so rows of similar scores were "
@@ -99,12 +99,13 @@ class Verdict:
         if quality is None:
             yield f"none, because {self.scope}"
             return
-        names = _NAMES if quality.rare is None else _NAMES | {"rare_recall": f"recall of {_rare(quality, classes)}"}
+        names = {name: title_of(name) for name in quality.metrics}
+        names |= {} if quality.rare is None else {"rare_recall": f"recall of {_rare(quality, classes)}"}
         guessed = {name: f" (guessing {_number(value)})" for name, value in quality.guessing.items()}
         if quality.interval is not None:
             low, high = map(_number, quality.interval)
             guessed[quality.by] = f" (95 % interval {low} to {high}; {guessed[quality.by].removeprefix(' (')}"
-        values = [f"{names.get(name, name)} {_number(v)}{guessed.get(name, '')}" for name, v in quality.metrics.items()]
+        values = [f"{names[name]} {_number(v)}{guessed.get(name, '')}" for name, v in quality.metrics.items()]
         kind = "training row" if self.on_training_rows else "held-out row"
         rows = f"{counted(quality.rows, kind)} {self.scope}".rstrip()
         yield f"{', '.join(values) or 'no usable predictions'} on {rows}{f' ({self.split})' * bool(self.split)}"
@@ -123,7 +124,7 @@ class Verdict:
             yield f"{who} {_OUTCOMES[site.lead]}: {_both(site.by, site.together, site.alone)}, on {rows}"
         if pooled is not None and math.isfinite(pooled) and self.quality is not None:
             by = self.quality.by
-            yield f"a model trained on all rows in one place has {_NAMES.get(by, by)} {_number(pooled)}"
+            yield f"a model trained on all rows in one place has {title_of(by)} {_number(pooled)}"
         if self.comparison.skipped:
             yield f"not compared with training alone: {self.comparison.skipped}"
 
@@ -166,7 +167,7 @@ def _summary(sites: Sequence[SiteGain]) -> str:
 
 
 def _both(by: str, together: float, alone: float) -> str:
-    return f"{_NAMES.get(by, by)} {_number(together)} together and {_number(alone)} alone"
+    return f"{title_of(by)} {_number(together)} together and {_number(alone)} alone"
 
 
 def _rare(quality: Quality, classes: Sequence[str]) -> str:

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 __all__ = [
     "BINS", "METRICS", "Floats", "Metric", "bin_chances", "class_counts", "direction_of", "error_sums", "f1_parts",
-    "histograms", "log_odds", "metrics_for", "placements", "score_bins", "tally",
+    "histograms", "log_odds", "metrics_for", "placements", "score_bins", "tally", "title_of",
 ]  # fmt: skip
 
 Floats = NDArray[np.float64]
@@ -45,6 +45,8 @@ class Metric:
     """The metric of such totals; NaN if it is not defined for them."""
     exact: Callable[[Floats, Targets], float] | None = None
     """The metric of rows that are all here, if the totals only approximate it."""
+    title: str = ""
+    """How a sentence spells it, if not by its name."""
 
     def of(self, outputs: Floats, targets: Targets) -> float:
         """The value for these rows; NaN if there are none, or if an output is not finite."""
@@ -97,12 +99,13 @@ def histograms(logits: Floats, y: Targets) -> Floats:
     return np.array([tally(score_bins(odds), y == each) for each, odds in log_odds(logits).items()])
 
 
-def placements(good: Floats, bad: Floats) -> tuple[Floats, Floats]:
+def placements(good: Floats, bad: Floats, total: Callable[[Floats], float] = np.sum) -> tuple[Floats, Floats]:
     """The share of its pairs that are in the right order, for a row with the class and one without it at each place.
 
-    A pair has one row of each kind. Equal scores count half. The mean of either over its rows is the AUC.
+    A pair has one row of each kind. Equal scores count half. The mean of either over its rows is the AUC. `total`
+    adds up counts; with noise they are no whole numbers, and hosts need a sum that is the same on all processors.
     """
-    return (bad.cumsum() - bad / 2) / bad.sum(), 1 - (good.cumsum() - good / 2) / good.sum()
+    return (bad.cumsum() - bad / 2) / total(bad), 1 - (good.cumsum() - good / 2) / total(good)
 
 
 def _area(tallies: Iterable[Floats]) -> float:
@@ -132,14 +135,14 @@ _YES_OR_NO: Any = ("classes", "labels")
 METRICS: Mapping[str, Metric] = {
     metric.name: metric
     for metric in (
-        Metric("auc", "highest", _YES_OR_NO, histograms, _area, _area_by_ranks),
+        Metric("auc", "highest", _YES_OR_NO, histograms, _area, _area_by_ranks, title="AUC"),
         Metric("accuracy", "highest", ("classes",), class_counts, lambda n: float(n[2].sum() / n[0].sum())),
         Metric("calibration", "lowest", ("classes",), _confidence_gaps, lambda n: float(np.abs(n[1:]).sum() / n[0])),
         Metric("precision", "highest", _YES_OR_NO, class_counts, lambda n: _over_classes(n, n[2], n[1])),
         Metric("recall", "highest", _YES_OR_NO, class_counts, lambda n: _over_classes(n, n[2], n[0])),
-        Metric("f1", "highest", _YES_OR_NO, class_counts, lambda n: _over_classes(n, *f1_parts(*n))),
-        Metric("rmse", "lowest", ("numbers",), error_sums, lambda sums: math.sqrt(max(0.0, sums[2] / sums[0]))),
-        Metric("mae", "lowest", ("numbers",), error_sums, lambda sums: float(sums[1] / sums[0])),
+        Metric("f1", "highest", _YES_OR_NO, class_counts, lambda n: _over_classes(n, *f1_parts(*n)), title="F1"),
+        Metric("rmse", "lowest", ("numbers",), error_sums, lambda n: math.sqrt(max(0.0, n[2] / n[0])), title="RMSE"),
+        Metric("mae", "lowest", ("numbers",), error_sums, lambda n: float(n[1] / n[0]), title="MAE"),
     )
 }
 """A new metric is a row here. Hosts pool it if its totals are among those that they send; see evaluation/totals.py."""
@@ -154,6 +157,11 @@ _OTHERS = {
 def metrics_for(*targets: str) -> tuple[str, ...]:
     """The names that `metrics.own` can have for these kinds of targets. Accuracy is measured in any case."""
     return tuple(sorted(name for name, each in METRICS.items() if name != "accuracy" and {*targets} & {*each.applies}))
+
+
+def title_of(name: str) -> str:
+    """The name of a metric, as a sentence spells it."""
+    return name if name not in METRICS else METRICS[name].title or name
 
 
 def direction_of(name: str) -> str:

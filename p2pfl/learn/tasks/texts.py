@@ -16,6 +16,7 @@ from p2pfl.data.dataset import Batch, Shard
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError
+from p2pfl.learn.metrics.definitions import f1_parts
 from p2pfl.learn.tasks.many import TaggingTask
 from p2pfl.learn.tasks.task import Task, WrappedTask
 
@@ -56,7 +57,7 @@ class SpansTask(Task):
         before = torch.arange(outputs.shape[1], device=start.device) < start[:, None]
         end = outputs[..., 1].masked_fill(before, -torch.inf).argmax(1)
         common = (end.minimum(last) - start.maximum(first) + 1).clamp(min=0)
-        f1 = 2 * common / (end - start + last - first + 2)
+        f1 = torch.div(*f1_parts(last - first + 1, end - start + 1, common))
         return {"accuracy": ((start == first) & (end == last)).sum(), "span_f1": f1.sum()}
 
 

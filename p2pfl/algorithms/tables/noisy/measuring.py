@@ -19,6 +19,7 @@ from p2pfl.learn.columns.regression.tails import NORMAL_95
 from p2pfl.learn.columns.site_table import Numbers
 from p2pfl.learn.columns.tree_model import TreeEnsemble
 from p2pfl.learn.evaluation.totals import Quality
+from p2pfl.learn.metrics.definitions import placements
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, RowTerms, SumNoise
 from p2pfl.rounds.sums.noisy import NoisyQuestion
 
@@ -130,7 +131,7 @@ def _of_ranks(total: NoisyTotal) -> Quality | None:
     negatives, positives = math.fsum(without), math.fsum(within)
     if min(negatives, positives) < max(1.0, deviation * math.sqrt(len(within))):
         return None
-    below, above = (np.cumsum(without) - without / 2) / negatives, 1 - (np.cumsum(within) - within / 2) / positives
+    below, above = placements(within, without, math.fsum)
     auc = math.fsum(within * below) / positives
     variance = math.fsum(
         math.fsum((np.maximum(counts, 0) + deviation * deviation) * np.square((ranks - auc) / size))

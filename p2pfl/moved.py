@@ -14,7 +14,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
 from typing import Any, cast
 
-__all__ = ["MOVED", "MovedFinder", "moves", "new_place"]
+__all__ = ["MOVED", "MovedFinder", "moved_attribute", "moves", "new_place"]
 
 MOVED = {
     # Modules
@@ -216,7 +216,7 @@ def _old_packages() -> set[str]:
     return {module[:end] for module in _old_modules() for end, letter in enumerate(module) if letter == "."}
 
 
-def _moved_attribute(module: str, name: str) -> Any:
+def moved_attribute(module: str, name: str) -> Any:
     """The `__getattr__` of a module that has moved, or that names have left."""
     new_module, new_name = new_place(module, name)
     if name == "__all__" and new_module != module:  # for `from module import *`
@@ -237,7 +237,7 @@ class _Loader:
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         spec.loader = self._source or self  # tools that read a module's files ask its loader
         module = ModuleType(spec.name)
-        vars(module)["__getattr__"] = partial(_moved_attribute, spec.name)
+        vars(module)["__getattr__"] = partial(moved_attribute, spec.name)
         return module
 
     def exec_module(self, module: ModuleType) -> None:

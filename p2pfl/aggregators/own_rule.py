@@ -13,18 +13,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import Any, Self, TypeVar
-
-import torch
-from torch import Tensor
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.import_path import failure_of, load_callable, taken
 
-__all__ = ["OwnRule", "attempt", "needs"]
+if TYPE_CHECKING:
+    from torch import Tensor
 
-RuleT = TypeVar("RuleT", bound=Callable[..., Tensor])
+__all__ = ["OwnRule", "needs"]
+
+RuleT = TypeVar("RuleT", bound=Callable[..., "Tensor"])
 
 _NEEDS = "p2pfl_needs"  # the attribute that `needs` sets
 _TRIED = 5  # numbers in each update of a trial
@@ -33,6 +32,7 @@ _TRIED = 5  # numbers in each update of a trial
 def needs(fewest: Callable[[int], int]) -> Callable[[RuleT], RuleT]:
     """Declare how many updates a rule needs to withstand `f` malicious ones. Without this, it is 2 f + 1.
 
+    >>> from torch import Tensor
     >>> @needs(lambda f: 4 * f + 3)
     ... def cautious(rows: Tensor, f: int) -> Tensor:
     ...     return rows.sort(dim=0).values[2 * f : len(rows) - 2 * f].mean(dim=0)
@@ -74,6 +74,13 @@ class OwnRule:
         require(isinstance(many, int), f"course.robust.rule {self.path!r} needs {many!r} updates; give a whole number")
         return max(1, int(many))
 
+    def attempt(self, many: int, f: int, radius: float) -> None:
+        """Apply the rule to random updates, so that a mistake in it is found before the course. Raises ConfigError."""
+        import torch  # noqa: PLC0415 - every course file is read with this module
+
+        rows = torch.randn(many, _TRIED, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+        self(rows if self.by_rows else rows @ rows.T, f, radius, 0)
+
     def __call__(self, given: Tensor, f: int, radius: float, seed: int) -> Tensor:
         """Apply the rule to rows or products. Returns the combined update, or the weights, in float64.
 
@@ -85,8 +92,8 @@ class OwnRule:
         except Exception as error:
             raise ConfigError(f"course.robust.rule {self.path!r} failed: {failure_of(error)}") from error
         shape = (given.shape[1],)  # of both: n = n for products
-        if not isinstance(found, Tensor) or found.shape != shape:
-            what = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, Tensor) else type(found).__name__
+        if not isinstance(found, type(given)) or found.shape != shape:
+            what = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, type(given)) else type(found).__name__
             wanted = "as long as one update" if self.by_rows else "with one weight for each update"
             raise ConfigError(
                 f"course.robust.rule {self.path!r} returned {what} for {len(given)} updates; it must return a tensor "
@@ -94,10 +101,3 @@ class OwnRule:
             )
         require(bool(found.isfinite().all()), f"course.robust.rule {self.path!r} returned NaN or infinite numbers")
         return found.double()
-
-
-@lru_cache(maxsize=16)  # each of many seats may ask
-def attempt(rule: OwnRule, many: int, f: int, radius: float) -> None:
-    """Apply a rule to random updates, so that a mistake in it is found before the course. Raises ConfigError."""
-    rows = torch.randn(many, _TRIED, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
-    rule(rows if rule.by_rows else rows @ rows.T, f, radius, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from p2pfl.aggregators.own_rule import OwnRule, attempt
+from p2pfl.aggregators.own_rule import OwnRule
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
 
@@ -115,4 +115,4 @@ class RobustSpec:
             "course.robust.byzantine, or choose another rule",
         )
         if own is not None:
-            attempt(own, fewest, self.byzantine, self.radius)
+            own.attempt(fewest, self.byzantine, self.radius)

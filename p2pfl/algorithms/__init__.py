@@ -1,22 +1,29 @@
-"""The algorithms of p2pfl, one paper a file, and everything that a file with an algorithm of your own imports."""
+"""The algorithms of p2pfl, one paper a file, and everything that a file with an algorithm of your own imports.
+
+The names for algorithms that train a model load torch, so each is imported at its first use.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.algorithms.tables.functions import FinalResult, sum_algorithm
 from p2pfl.learn.columns.site_table import SiteTable
+from p2pfl.moved import moved_attribute
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import server_algorithm
-from p2pfl.rounds.gossip.assemble import gossip_algorithm
-from p2pfl.rounds.gossip.settings import MixingSettings
-from p2pfl.rounds.gossip.strategy import Adapt
-from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, only
-from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Averaging, Seatwise, Strategy, Trained, Training
 from p2pfl.rounds.sums.method import TableSettings
+
+if TYPE_CHECKING:
+    from p2pfl.rounds.assembly.assemble import server_algorithm
+    from p2pfl.rounds.gossip.assemble import gossip_algorithm
+    from p2pfl.rounds.gossip.settings import MixingSettings
+    from p2pfl.rounds.gossip.strategy import Adapt
+    from p2pfl.rounds.learner import Learner
+    from p2pfl.rounds.server.settings import FedAvgSettings
+    from p2pfl.rounds.server.strategy import Averaging, Seatwise, Strategy, Trained, Training
 
 __all__ = [
     "SET", "UNSET", "Adapt", "Algorithm", "Averaging", "FedAvgSettings", "FinalResult", "Learner", "MixingSettings",
@@ -24,9 +31,29 @@ __all__ = [
     "Training", "Traits", "as_tensor", "gossip_algorithm", "only", "server_algorithm", "starred", "sum_algorithm",
 ]  # fmt: skip
 
+_HOMES = {
+    "rounds.assembly.assemble": "server_algorithm",
+    "rounds.gossip.assemble": "gossip_algorithm",
+    "rounds.gossip.settings": "MixingSettings",
+    "rounds.gossip.strategy": "Adapt",
+    "rounds.learner": "Learner",
+    "rounds.server.settings": "FedAvgSettings",
+    "rounds.server.strategy": "Averaging Seatwise Strategy Trained Training",
+}
+
+if not TYPE_CHECKING:  # a type checker would conclude that every name exists
+
+    def __getattr__(name: str) -> Any:
+        for module, names in _HOMES.items():
+            if name in names.split():
+                return getattr(import_module(f"p2pfl.{module}"), name)
+        return moved_attribute(__name__, name)
+
 
 def starred(
     name: str, settings: type[FedAvgSettings], rule: Callable[[Learner, Any], Strategy], **options: Any
 ) -> Algorithm:
     """`server_algorithm` with the name and the parameters that it had in 0.2.0."""
+    from p2pfl.rounds.assembly.assemble import server_algorithm  # noqa: PLC0415 - loads torch
+
     return server_algorithm(name, settings, rule, **options)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from p2pfl.compute.job import Compute, Job
+if TYPE_CHECKING:
+    from p2pfl.compute.job import Compute, Job
 
 __all__ = ["ComputeDecorator"]
 

@@ -11,7 +11,8 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from p2pfl.compute.job import Job, alone
+from p2pfl.compute.inline import alone
+from p2pfl.compute.job import Job
 from p2pfl.compute.remote import (
     Answer,
     DeviceShare,

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, TypeVar, cast
 
-from p2pfl.compute.job import Job, outcome, portable
+from p2pfl.compute.inline import outcome, portable
+from p2pfl.compute.job import Job
 from p2pfl.learn.training.backends import Tiers, fit_all
 from p2pfl.learn.training.train import Fit
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from p2pfl.compute.job import Job, alone, outcome
+if TYPE_CHECKING:
+    from p2pfl.compute.job import Compute, Job
 
-__all__ = ["Inline"]
+__all__ = ["Inline", "alone", "outcome", "portable"]
 
 ResultT = TypeVar("ResultT")
 
@@ -37,3 +38,28 @@ class Inline:
 
     def __repr__(self) -> str:
         return "<Inline>"
+
+
+def outcome(job: Job[ResultT]) -> ResultT | Exception:
+    """Run a job here and now. Gives its result or its error."""
+    try:
+        return job()
+    except Exception as error:  # noqa: BLE001 - passed on to the caller that awaits the job
+        return portable(error)
+
+
+def portable(error: Exception) -> Exception:
+    """Convert an error for a future, which cannot have a StopIteration. Coroutines convert it in the same way."""
+    if not isinstance(error, StopIteration):
+        return error
+    stopped = RuntimeError("the job raised StopIteration")
+    stopped.__cause__ = error
+    return stopped
+
+
+async def alone(compute: Compute, job: Job[ResultT]) -> ResultT:
+    """Implement `run` with `run_all`, for a single job."""
+    (found,) = await compute.run_all((job,))
+    if isinstance(found, Exception):
+        raise found
+    return found

@@ -21,10 +21,7 @@ from p2pfl.learn.training.placement import evaluate_there
 from p2pfl.learn.training.private import PrivateSteps, clipped_sum
 from p2pfl.learn.training.train import Fit, FitResult
 
-__all__ = [
-    "CipherJob", "ClippedSumJob", "Compute", "EvaluateJob", "FeaturesJob", "FitJob", "Job", "OutputsJob", "alone",
-    "outcome", "portable",
-]  # fmt: skip
+__all__ = ["CipherJob", "ClippedSumJob", "Compute", "EvaluateJob", "FeaturesJob", "FitJob", "Job", "OutputsJob"]
 
 ResultT_co = TypeVar("ResultT_co", covariant=True)
 ResultT = TypeVar("ResultT")
@@ -198,28 +195,3 @@ class Compute(Protocol):
 
     async def close(self) -> None:
         """Accept no more jobs, and release the workers after the accepted jobs. May be called several times."""
-
-
-def outcome(job: Job[ResultT]) -> ResultT | Exception:
-    """Run a job here and now. Gives its result or its error."""
-    try:
-        return job()
-    except Exception as error:  # noqa: BLE001 - passed on to the caller that awaits the job
-        return portable(error)
-
-
-def portable(error: Exception) -> Exception:
-    """Convert an error for a future, which cannot have a StopIteration. Coroutines convert it in the same way."""
-    if not isinstance(error, StopIteration):
-        return error
-    stopped = RuntimeError("the job raised StopIteration")
-    stopped.__cause__ = error
-    return stopped
-
-
-async def alone(compute: Compute, job: Job[ResultT]) -> ResultT:
-    """Implement `run` with `run_all`, for a single job."""
-    (found,) = await compute.run_all((job,))
-    if isinstance(found, Exception):
-        raise found
-    return found

@@ -14,7 +14,8 @@ from torch import Tensor
 
 from p2pfl.compute.fork_safety import PolarsSearch, can_fork
 from p2pfl.compute.forked import Forked, JobBatch, Known
-from p2pfl.compute.job import Job, alone
+from p2pfl.compute.inline import alone
+from p2pfl.compute.job import Job
 from p2pfl.compute.shared_memory import SharedMemoryPool
 from p2pfl.compute.spawned import DeviceProcesses, Unsendable
 from p2pfl.compute.worker_pool import Portable, WorkerPool, shared_vectors

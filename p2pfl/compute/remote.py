@@ -20,7 +20,8 @@ from torch import Tensor
 from torch.utils.dlpack import from_dlpack
 
 from p2pfl.compute.accelerated import assigned
-from p2pfl.compute.job import EvaluateJob, FeaturesJob, FitJob, Job, outcome
+from p2pfl.compute.inline import outcome
+from p2pfl.compute.job import EvaluateJob, FeaturesJob, FitJob, Job
 from p2pfl.compute.worker_pool import JobFailure, Outcome, Portable, SentFeatures
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.shift import Shift

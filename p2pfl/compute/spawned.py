@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pfl.compute.daemons import Daemons, allow_children, spawning
-from p2pfl.compute.job import Job, alone
+from p2pfl.compute.inline import alone
+from p2pfl.compute.job import Job
 from p2pfl.compute.remote import (
     DeviceShare,
     RemoteWorker,

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from p2pfl.compute.daemons import Daemons
-from p2pfl.compute.job import Job, alone, outcome
+from p2pfl.compute.inline import alone, outcome
+
+if TYPE_CHECKING:
+    from p2pfl.compute.job import Job
 
 __all__ = ["Threads"]
 

@@ -16,7 +16,8 @@ import msgspec
 from safetensors.torch import load, save
 from torch import Tensor
 
-from p2pfl.compute.job import CipherJob, EvaluateJob, FeaturesJob, FitJob, Job, outcome
+from p2pfl.compute.inline import outcome
+from p2pfl.compute.job import CipherJob, EvaluateJob, FeaturesJob, FitJob, Job
 from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.evaluation.outputs import Outputs

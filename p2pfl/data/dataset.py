@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 
 from p2pfl.data.changes import DataRecord
+from p2pfl.data.dealing import largest_remainder
 from p2pfl.data.described import ColumnRead
 from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.data.on_disk import changed
@@ -22,7 +23,7 @@ from p2pfl.data.shift import Shift
 from p2pfl.data.transforms import ColumnChange
 from p2pfl.errors import ConfigError
 
-__all__ = ["Batch", "Border", "Dataset", "Origin", "Shard", "Store", "largest_remainder", "widened"]
+__all__ = ["Batch", "Border", "Dataset", "Origin", "Shard", "Store", "widened"]
 
 
 @dataclass(slots=True, eq=False)
@@ -287,18 +288,6 @@ class Shard:
     def __repr__(self) -> str:
         shift = f", {self.shift}" if self.shift is not None else ""
         return f"<Shard of {self.dataset.name}: {len(self)} examples{shift}>"
-
-
-def largest_remainder(exact: npt.NDArray[np.float64], total: int) -> npt.NDArray[np.int64]:
-    """Whole numbers near `exact`, with the sum `total`, which is also the sum of `exact`.
-
-    >>> largest_remainder(np.array([1.6, 1.6, 0.8]), 4).tolist()
-    [2, 1, 1]
-    """
-    given = np.floor(exact).astype(np.int64)
-    largest = np.argsort(given - exact, kind="stable")[: total - int(given.sum())]
-    given[largest] += 1
-    return given
 
 
 def _spread(labels: npt.NDArray[np.int64], last: int) -> npt.NDArray[np.int64]:

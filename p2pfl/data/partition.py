@@ -1,35 +1,27 @@
-"""Deals a training set to clients. Every scheme except `bootstrap` gives disjoint parts that cover it.
-
-Schemes depend only on the labels and on a numpy Generator that is seeded by the course. So hosts with the same data
-agree on the parts of all clients without exchanging a message.
-"""
+"""Divides a data set into the shards of clients, by a scheme of dealing.py or by `bootstrap`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import overload
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
-from p2pfl.data.dataset import Dataset, Shard, largest_remainder
+from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.dealing import Integers, Parts, RowKeys, deal_rows, largest_remainder
 from p2pfl.data.persons import first_rows, whole_persons
 from p2pfl.data.shift import Examples, Shift, shift_of_seat
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["SCHEMES", "Shards", "deal", "partition", "partition_test"]
+__all__ = ["Shards", "partition", "partition_test"]
 
-Integers = npt.NDArray[np.int64]
-Parts = list[Integers]
-Scheme = Callable[[Integers, int, PartitionSpec, np.random.Generator], Parts]
 
-_STREAM, _TEST_STREAM = 3, 5  # random streams that no other module uses
+_TEST_STREAM = 5  # a random stream that no other module uses
 _BOOTSTRAP = 0x626F6F74  # separates these draws from others with the same seed
 _DRAWN, _KEPT = 1 << 11, 1 << 21  # examples that a bootstrap draws at once, and examples that it caches: 16 MB
-_DRAWS = 200  # attempts to give every client its minimum number of examples
 
 
 class Shards(Sequence[Shard]):
@@ -72,9 +64,7 @@ def partition(
     """One shard for each client, in the order of seats.
 
     `places`: the places among the training rows that each client gets, if a function of the user has chosen them.
-    With `natural`, `clients` may be 0: then there is one client for every natural id with training examples. If there
-    are fewer clients than ids, each id goes to one client as a whole. The other schemes deal whole persons, if the
-    data name them. Raises ConfigError if the scheme is not possible with these data.
+    Otherwise see `deal_rows`. Raises ConfigError if the scheme is not possible with these data.
     """
     rows = dataset.train_indices.numpy()
     if spec.shift != "none" or spec.concepts > 1:
@@ -91,16 +81,10 @@ def partition(
             lambda client: shift_of_seat(spec, client, clients, seed, examples),
         )
     if places is None:
-        if spec.scheme == "natural":
-            labels, clients = _natural_ids(dataset, clients)
-        elif spec.scheme == "scaffold" or spec.by == "group":
-            labels = _skewed_ids(dataset, spec)[rows]
-        else:
-            labels = _labels(dataset, spec)[rows]
-        if dataset.persons is None or spec.scheme == "natural":
-            places = deal(labels, spec, clients, seed)
-        else:
-            places = _deal_persons(dataset.persons.numpy()[rows], labels, spec, clients, seed)
+        others = (dataset.groups, dataset.persons, dataset.scaffolds)
+        keys = RowKeys(_labels(dataset, spec)[rows], *(None if ids is None else ids.numpy()[rows] for ids in others))
+        places = deal_rows(dataset.name, keys, spec, clients, seed)
+        clients = len(places)
     elif dataset.persons is not None:
         whole = sum(Shard(dataset, torch.from_numpy(rows[place])).units for place in places)
         apart = f"partition.scheme {spec.scheme!r} gives rows of one person to several clients"
@@ -108,14 +92,6 @@ def partition(
         require(together, f"{apart}; set data.group to the column of data.person, and divide by groups")
     shift = partial(shift_of_seat, spec, seats=clients, seed=seed, examples=examples)
     return Shards(dataset, clients, _sliced(rows[np.concatenate(places)], [len(place) for place in places]), shift)
-
-
-def _deal_persons(persons: Integers, labels: Integers, spec: PartitionSpec, clients: int, seed: int) -> Parts:
-    """The same as `deal`, with each person as one example that has the label of their first row."""
-    firsts = first_rows(persons)
-    few = f"data.person names {len(firsts)} persons for training, too few for {clients} clients"
-    require(len(firsts) >= clients * spec.min_examples, f"{few}; lower topology.n or partition.min_examples")
-    return whole_persons(persons, deal(labels[firsts], spec, clients, seed))
 
 
 def partition_test(dataset: Dataset, spec: PartitionSpec, shards: Shards, seed: int) -> Shards:
@@ -168,118 +144,6 @@ def _bootstrap(rows: Integers, spec: PartitionSpec, seed: int) -> Callable[[int]
     return lambda client: drawn(client // together)[client % together]
 
 
-def deal(labels: Integers, spec: PartitionSpec, clients: int, seed: int) -> Parts:
-    """The places in `labels` (classes, or natural ids for `natural`) that each client gets, in ascending order.
-
-    A draw that leaves a client with fewer than `spec.min_examples` is repeated, at most 200 times. Raises ConfigError
-    if none succeeds, or if the scheme is not possible.
-    """
-    if clients < 1:
-        raise ConfigError(f"partition: there are {clients} clients; there must be at least 1")
-    if clients * spec.min_examples > len(labels):
-        raise ConfigError(
-            f"partition.min_examples is {spec.min_examples} for {clients} clients, but there are only {len(labels)} "
-            f"training examples; lower it, or use fewer clients"
-        )
-    rng = np.random.default_rng([seed, _STREAM])
-    draws = 1 if spec.scheme in ("natural", "scaffold") else _DRAWS
-    best = 0
-    for _ in range(draws):
-        parts = SCHEMES[spec.scheme](labels, clients, spec, rng)
-        fewest = min(len(part) for part in parts)
-        if fewest >= spec.min_examples:
-            return [np.sort(part) for part in parts]
-        best = max(best, fewest)
-    raise ConfigError(
-        f"partition.min_examples is {spec.min_examples}, but in {draws} draws of {spec.scheme} over {clients} clients "
-        f"the smallest got at most {best}; lower it, use fewer clients, or make the partition less skewed"
-    )
-
-
-def _iid(labels: Integers, clients: int, spec: PartitionSpec, rng: np.random.Generator) -> Parts:
-    return np.array_split(rng.permutation(len(labels)), clients)
-
-
-def _dirichlet(labels: Integers, clients: int, spec: PartitionSpec, rng: np.random.Generator) -> Parts:
-    """Split each class by shares from a symmetric Dirichlet distribution.
-
-    Yurochkin et al., "Bayesian Nonparametric Federated Learning of Neural Networks", ICML 2019,
-    https://arxiv.org/abs/1905.12022.
-    """
-    parts: list[Parts] = [[] for _ in range(clients)]
-    for label in np.unique(labels, return_counts=True)[0]:  # without counts, it would load numpy.ma
-        members = rng.permutation(np.flatnonzero(labels == label))
-        shares = rng.dirichlet(np.full(clients, spec.alpha))
-        if spec.by == "group":  # many ids have one example, which rounding would always give to the last client
-            pieces = np.split(members, np.cumsum(rng.multinomial(len(members), shares))[:-1])
-        else:
-            pieces = _cut(members, shares)
-        for part, piece in zip(parts, pieces, strict=True):
-            part.append(piece)
-    return [np.concatenate(part) for part in parts]
-
-
-def _classes(labels: Integers, clients: int, spec: PartitionSpec, rng: np.random.Generator) -> Parts:
-    """Cut the examples of each class into pieces, and give every client `classes_per_client` of them.
-
-    McMahan et al., AISTATS 2017, https://arxiv.org/abs/1602.05629, cut the examples sorted by class into equal pieces.
-    Deviation: here no piece spans two classes.
-    """
-    names, counts = np.unique(labels, return_counts=True)
-    total = clients * spec.classes_per_client
-    if total < len(names):
-        raise ConfigError(
-            f"partition.classes_per_client is {spec.classes_per_client}, so {clients} clients cannot cover "
-            f"{len(names)} classes; raise it, or use more clients"
-        )
-    pieces: Parts = []
-    for label, number in zip(names, _apportion(counts, total), strict=True):
-        pieces += np.array_split(rng.permutation(np.flatnonzero(labels == label)), number)
-    hands = rng.permutation(total).reshape(clients, spec.classes_per_client)
-    return [np.concatenate([pieces[piece] for piece in hand]) for hand in hands]
-
-
-def _lognormal(labels: Integers, clients: int, spec: PartitionSpec, rng: np.random.Generator) -> Parts:
-    sizes = np.exp(spec.sigma * rng.standard_normal(clients))
-    return _cut(rng.permutation(len(labels)), sizes / sizes.sum())
-
-
-def _power(labels: Integers, clients: int, spec: PartitionSpec, rng: np.random.Generator) -> Parts:
-    """Sizes by a power law, as in Li et al., MLSys 2020, on top of `min_examples`, which every client gets first."""
-    shares = np.arange(1, clients + 1) ** -spec.exponent
-    order = rng.permutation(len(labels))
-    reserved = clients * spec.min_examples
-    floors = order[:reserved].reshape(clients, -1)
-    rest = _cut(order[reserved:], rng.permutation(shares / shares.sum()))
-    return [np.concatenate(pair) for pair in zip(floors, rest, strict=True)]
-
-
-def _natural(labels: Integers, clients: int, spec: PartitionSpec, rng: np.random.Generator) -> Parts:
-    ids = np.unique(labels)
-    seats = np.arange(len(ids)) % clients
-    if clients < len(ids):
-        seats = rng.permutation(seats)
-    seat_of_row = seats[np.searchsorted(ids, labels)]
-    order = np.argsort(seat_of_row, kind="stable")
-    return np.split(order, np.cumsum(np.bincount(seat_of_row, minlength=clients))[:-1])
-
-
-def _scaffold(labels: Integers, clients: int, spec: PartitionSpec, rng: np.random.Generator) -> Parts:
-    """Sort molecules by their scaffold, the commonest first, and cut the list into equal parts."""
-    return np.array_split(np.lexsort((labels, -np.bincount(labels)[labels])), clients)
-
-
-SCHEMES: Mapping[str, Scheme] = {
-    "iid": _iid,
-    "dirichlet": _dirichlet,
-    "classes": _classes,
-    "lognormal": _lognormal,
-    "power": _power,
-    "natural": _natural,
-    "scaffold": _scaffold,
-}
-
-
 def _labels(dataset: Dataset, spec: PartitionSpec) -> Integers:
     if dataset.row_classes:
         return dataset.y.numpy()
@@ -289,38 +153,3 @@ def _labels(dataset: Dataset, spec: PartitionSpec) -> Integers:
             "lognormal or power"
         )
     return np.zeros(len(dataset.y), np.int64)
-
-
-def _skewed_ids(dataset: Dataset, spec: PartitionSpec) -> Integers:
-    """(rows,) the scaffolds, or the natural ids, by which a scheme deals."""
-    ids = dataset.scaffolds if spec.scheme == "scaffold" or dataset.groups is None else dataset.groups
-    if ids is None and spec.scheme == "scaffold":
-        raise ConfigError(f"partition.scheme is scaffold, but {dataset.name} has no molecules; set data.smiles")
-    if ids is None:
-        raise ConfigError(f"partition.by is group, but {dataset.name} has no natural ids; set data.group")
-    return ids.numpy()
-
-
-def _natural_ids(dataset: Dataset, clients: int) -> tuple[Integers, int]:
-    if dataset.groups is None:
-        raise ConfigError(
-            f"partition.scheme is natural, but {dataset.name} has no natural ids; set data.group if it is a table"
-        )
-    ids: Integers = dataset.groups[dataset.train_indices].numpy()
-    present = len(np.unique(ids))
-    if clients > present:
-        raise ConfigError(
-            f"partition.scheme is natural, but {dataset.name} has {present} ids for {clients} clients; use fewer"
-        )
-    return ids, clients or present
-
-
-def _cut(members: Integers, shares: npt.NDArray[np.float64]) -> Parts:
-    cuts = (np.cumsum(shares)[:-1] * len(members)).astype(np.int64)
-    return np.split(members, cuts)
-
-
-def _apportion(counts: Integers, total: int) -> Integers:
-    """Divide `total` pieces in proportion to `counts`, with at least one each, by the largest remainder."""
-    spare = total - len(counts)
-    return largest_remainder(counts / counts.sum() * spare, spare) + 1

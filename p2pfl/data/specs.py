@@ -14,11 +14,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
+from p2pfl.bounds import choose
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
     "BUILT_IN_DATA", "PARTS", "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec",
-    "calendar_columns", "choose", "is_import_path", "is_leaf_file", "is_table", "names_function",
+    "calendar_columns", "is_import_path", "is_leaf_file", "is_table", "names_function",
 ]  # fmt: skip
 
 TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json", ".dta", ".sav", ".sas7bdat", ".xpt")
@@ -45,11 +46,6 @@ _IMPORT_PATH = re.compile(r"(?:.+\.py|[^\W\d]\w+(?:\.[^\W\d]\w*)*):[^\W\d]\w*") 
 
 # Values that a user can pass to their own constructor: those that both TOML and a command line can express.
 Option = bool | int | float | str | tuple[int, ...]
-
-
-def choose(field_name: str, value: str, choices: tuple[str, ...]) -> None:
-    """Raise ConfigError unless the field's value is one of `choices`."""
-    require(value in choices, f"{field_name} is {value!r}; it must be one of {', '.join(choices)}")
 
 
 def calendar_columns(spec: DataSpec) -> dict[str, tuple[str, ...]]:

@@ -8,12 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
+from typing import TYPE_CHECKING
 
-from p2pfl.data.dataset import Dataset
 from p2pfl.data.names import in_order
 from p2pfl.data.persons import persons_by_code
 from p2pfl.data.schema import DataSchema, is_withheld, placeholder
 from p2pfl.data.specs import DataSpec, calendar_columns
+
+if TYPE_CHECKING:
+    from p2pfl.data.dataset import Dataset
 
 __all__ = ["Values", "guesses", "matched", "unlisted_values", "withhold"]
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
-
-import torch
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec
+from typing import Any, cast
 
 __all__ = ["make_reproducible"]
 
@@ -18,4 +20,28 @@ def make_reproducible() -> None:
     to measure. Programs call this function, not libraries: an application that embeds nodes decides for itself.
     """
     os.environ.setdefault("MKL_CBWR", "AUTO")
-    torch.set_num_threads(1)
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.set_num_threads(1)
+    elif _OneThread not in sys.meta_path:  # a host learns only later whether its course needs torch
+        sys.meta_path.insert(0, _OneThread)
+
+
+class _OneThread:
+    """An import hook that sets torch to one thread as soon as it is loaded."""
+
+    @classmethod
+    def find_spec(cls, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        if name != "torch":
+            return None
+        specs = (finder.find_spec(name, path) for finder in sys.meta_path if finder is not cls)
+        spec: Any = next(filter(None, specs), None)
+        if spec is None:
+            return None
+        load = spec.loader.exec_module
+
+        def exec_module(torch: Any) -> None:
+            load(torch)
+            torch.set_num_threads(1)
+
+        spec.loader.exec_module = exec_module
+        return cast("ModuleSpec", spec)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import NoReturn
+from typing import ClassVar, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -23,6 +23,8 @@ __all__ = ["BareModel", "first_of"]
 @dataclass(frozen=True, slots=True, eq=False)
 class BareModel(Model):
     """Stands in for a model in roles that only average, mask, compress and send its vector."""
+
+    is_external: ClassVar[bool] = True
 
     frozen: str = field(default="", kw_only=True)  # see FirstModel
     state: tuple[StateEntry, ...] = field(default=(), kw_only=True)  # the same

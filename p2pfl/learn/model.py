@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 from weakref import ref
 
 import torch
@@ -58,6 +58,8 @@ class Model:
     The module computes with a vector only while `using` is active, and keeps nothing afterwards. One thread at a time
     can use it; others wait. Give each thread a `copy` to run them in parallel.
     """
+
+    is_external: ClassVar[bool] = False  # whether only the sites' own code has the module
 
     module: nn.Module
     layout: Layout

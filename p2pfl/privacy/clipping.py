@@ -1,4 +1,9 @@
-"""Clips updates to the bound that the noise is measured against. The bound is fixed or adaptive.
+"""The Gaussian mechanism on tensors: clips updates to a fixed or adaptive bound, and adds noise.
+
+Uniform numbers of 53 bits become normal ones in float64 (G. Box, M. Muller: "A Note on the Generation of Random Normal
+Deviates", 1958). They are added before anything is rounded to float32. This hides the low bits of floats, which could
+reveal the original value (I. Mironov: "On Significance of the Least Significant Bits for Differential Privacy", CCS
+2012).
 
 The adaptive bound: G. Andrew, O. Thakkar, B. McMahan, S. Ramaswamy: "Differentially Private Learning with Adaptive
 Clipping", NeurIPS 2021, https://arxiv.org/abs/1905.03871.
@@ -8,10 +13,16 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
 import torch
 from torch import Tensor
 
-__all__ = ["clipped", "is_within", "next_bound", "update_multiplier"]
+from p2pfl.privacy.noise import Source, uniform
+
+__all__ = ["add_noise", "clipped", "gaussian", "is_within", "next_bound", "update_multiplier"]
+
+_PAIRS = 1 << 18  # pairs of normal numbers that are made at a time: 4 MB of bytes
+_CACHED = 1 << 15  # numbers whose noise stays in the processor's cache
 
 _ROUNDING = 1 - 2.0**-22  # keeps the norm within the bound after every number is rounded to float32
 
@@ -62,3 +73,28 @@ def update_multiplier(multiplier: float, count_sigma: float) -> float:
     if left <= 0:
         raise ValueError(f"a count with noise of {count_sigma} costs more than a noise multiplier of {multiplier}")
     return 1 / math.sqrt(left)
+
+
+def gaussian(source: Source, numel: int, sigma: float) -> Tensor:
+    """Independent normal numbers with standard deviation `sigma`, (numel,), float64."""
+    found = np.empty(numel + numel % 2)
+    for start in range(0, len(found), 2 * _PAIRS):
+        part = found[start : start + 2 * _PAIRS]
+        half = len(part) // 2
+        chances = uniform(source, len(part))
+        radius = np.sqrt(-2 * np.log1p(-chances[:half]))  # 1 - u is never 0
+        angle = 2 * np.pi * chances[half:]
+        part[:half], part[half:] = radius * np.cos(angle), radius * np.sin(angle)
+    return torch.from_numpy(found[:numel]).mul_(sigma)
+
+
+def add_noise(source: Source, vector: Tensor, sigma: float) -> None:
+    """Add normal numbers to a vector in place. It is three times as fast as `gaussian`, but has other last bits."""
+    for part in torch.split(vector, _CACHED):
+        chances = torch.from_numpy(uniform(source, len(part) + len(part) % 2))
+        radius, angle = chances.view(2, -1)
+        radius.neg_().add_(1).log_().mul_(-2 * sigma**2).sqrt_()
+        cosine = angle.mul_(2 * np.pi).cos()
+        angle.sin_().mul_(radius)
+        radius.mul_(cosine)
+        part.copy_(chances[: len(part)].add_(part.cpu()))

@@ -2,7 +2,7 @@
 
 N. Agarwal, P. Kairouz, Z. Liu: "The Skellam Mechanism for Differentially Private Federated Learning", NeurIPS 2021,
 corollary 4.1, https://arxiv.org/abs/2110.04995. P. Kairouz, Z. Liu, T. Steinke: "The Distributed Discrete Gaussian
-Mechanism for Federated Learning with Secure Aggregation", ICML 2021, theorem 1 and proposition 14,
+Mechanism for Federated Learning with Secure Aggregation", ICML 2021, for the rounding,
 https://arxiv.org/abs/2102.06387.
 
 All values are in the scaled domain: a vector of `dim` numbers is multiplied by `scale` and rounded at random, and
@@ -15,7 +15,7 @@ import math
 
 from p2pfl.privacy.rdp import Curve, curve
 
-__all__ = ["BETA", "discrete_gaussian", "honest_clients", "honest_share", "rounded_sensitivity", "skellam"]
+__all__ = ["BETA", "honest_clients", "honest_share", "rounded_sensitivity", "skellam"]
 
 BETA = math.e**-0.5
 """Upper bound on the probability that a rounded vector is too long and is rounded again."""
@@ -39,22 +39,6 @@ def skellam(l1: float, l2: float, variance: float) -> Curve:
     def cost(order: int) -> float:
         linear = ((2 * order - 1) * l2**2 + 6 * l1) / (4 * variance**2)
         return order * l2**2 / (2 * variance) + min(linear, 3 * l1 / (2 * variance))
-
-    return curve(cost)
-
-
-def discrete_gaussian(l1: float, l2: float, dim: int, sigma: float, clients: int) -> Curve:
-    """The cost of one sum with a discrete Gaussian from each client, of standard deviation `sigma`."""
-    closeness = 10 * math.fsum(math.exp(-2 * math.pi**2 * sigma**2 * k / (k + 1)) for k in range(1, clients))
-    total = math.sqrt(clients) * sigma
-    one, two = l1 / total, l2 / total
-
-    def cost(order: int) -> float:
-        return min(
-            order / 2 * two**2 + closeness * dim,
-            order / 2 * (two**2 + 2 * one * closeness + closeness**2 * dim),
-            order / 2 * (two + math.sqrt(dim) * closeness) ** 2,
-        )
 
     return curve(cost)
 

@@ -147,14 +147,14 @@ class Distributed:
         while length > most:
             squares = 0.0
             for chunk in chunks:
-                part = torch.floor(exact[chunk] + uniform(source, len(exact[chunk])))
+                part = torch.floor(exact[chunk] + torch.from_numpy(uniform(source, len(exact[chunk]))))
                 rounded[chunk] = part
                 squares += float(part.square().sum())
                 yield
             length = math.sqrt(squares)
         for chunk in chunks:
             noise = skellam_noise(source, len(rounded[chunk]), self.local_variance * self.scale**2)
-            words[chunk] = (rounded[chunk].long() + noise).numpy().astype(words.dtype)  # modulo the ring's size
+            words[chunk] = (rounded[chunk].long().numpy() + noise).astype(words.dtype)  # modulo the ring's size
             yield
 
     def encode(self, update: Tensor, key: bytes, source: Source) -> Words:

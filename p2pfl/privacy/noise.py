@@ -1,10 +1,6 @@
-"""Gaussian noise from a cryptographic stream. Its seeds come from the operating system and are not kept.
+"""Random numbers for noise, from a cryptographic stream. Its seeds come from the operating system and are not kept.
 
-A simulation's random generator is not suitable: anybody who knows the seed of a run could subtract the noise. Uniform
-numbers of 53 bits become normal ones in float64 (G. Box, M. Muller: "A Note on the Generation of Random Normal
-Deviates", 1958). They are added before anything is rounded to float32. This hides the low bits of floats, which could
-reveal the original value (I. Mironov: "On Significance of the Least Significant Bits for Differential Privacy", CCS
-2012).
+A simulation's random generator is not suitable: anybody who knows the seed of a run could subtract the noise.
 """
 
 from __future__ import annotations
@@ -15,15 +11,11 @@ import warnings
 from typing import Protocol
 
 import numpy as np
-import torch
-from torch import Tensor
+import numpy.typing as npt
 
 from p2pfl.crypto.drg import SEED_BYTES, random_stream
 
-__all__ = ["DeterministicNoise", "Keyed", "Secret", "Source", "add_noise", "gaussian", "source_of", "uniform"]
-
-_PAIRS = 1 << 18  # pairs of normal numbers that are made at a time: 4 MB of bytes
-_CACHED = 1 << 15  # numbers whose noise stays in the processor's cache
+__all__ = ["DeterministicNoise", "Keyed", "Secret", "Source", "source_of", "uniform"]
 
 
 class DeterministicNoise(UserWarning):
@@ -75,32 +67,7 @@ def source_of(deterministic: bool, seed: int, *purpose: object) -> Source:
     return Keyed(hashlib.blake2b(text, digest_size=SEED_BYTES, person=b"p2pfl-testnoise").digest())
 
 
-def gaussian(source: Source, numel: int, sigma: float) -> Tensor:
-    """Independent normal numbers with standard deviation `sigma`, (numel,), float64."""
-    found = np.empty(numel + numel % 2)
-    for start in range(0, len(found), 2 * _PAIRS):
-        part = found[start : start + 2 * _PAIRS]
-        half = len(part) // 2
-        chances = uniform(source, len(part)).numpy()
-        radius = np.sqrt(-2 * np.log1p(-chances[:half]))  # 1 - u is never 0
-        angle = 2 * np.pi * chances[half:]
-        part[:half], part[half:] = radius * np.cos(angle), radius * np.sin(angle)
-    return torch.from_numpy(found[:numel]).mul_(sigma)
-
-
-def add_noise(source: Source, vector: Tensor, sigma: float) -> None:
-    """Add normal numbers to a vector in place. It is three times as fast as `gaussian`, but has other last bits."""
-    for part in torch.split(vector, _CACHED):
-        chances = uniform(source, len(part) + len(part) % 2)
-        radius, angle = chances.view(2, -1)
-        radius.neg_().add_(1).log_().mul_(-2 * sigma**2).sqrt_()
-        cosine = angle.mul_(2 * np.pi).cos()
-        angle.sin_().mul_(radius)
-        radius.mul_(cosine)
-        part.copy_(chances[: len(part)].add_(part.cpu()))
-
-
-def uniform(source: Source, count: int) -> Tensor:
-    """Uniform random multiples of 2^-53 in [0, 1), (count,), float64."""
+def uniform(source: Source, count: int) -> npt.NDArray[np.float64]:
+    """Uniform random multiples of 2^-53 in [0, 1), (count,)."""
     words = np.frombuffer(source.draw(8 * count), dtype="<u8")
-    return torch.from_numpy((words >> np.uint64(11)).view(np.int64)).double().mul_(2.0**-53)
+    return (words >> np.uint64(11)).view(np.int64) * 2.0**-53

@@ -142,8 +142,8 @@ class SumNoise:
         """A site's integers. The weights of one person's rows add up to at most 1. Raises CourseError."""
         scale, found = self._scale(share, sum(each.entries for each in terms.values())), {}
         for name, sums in bounded_sums(terms, weights).items():
-            rounded = np.floor(sums * scale + uniform(source, len(sums)).numpy()).astype(np.int64)
-            found[name] = rounded + integer_noise.skellam(source, len(sums), _VARIANCE / self.honest).numpy()
+            rounded = np.floor(sums * scale + uniform(source, len(sums))).astype(np.int64)
+            found[name] = rounded + integer_noise.skellam(source, len(sums), _VARIANCE / self.honest)
         return found
 
     def decode(self, total: Mapping[str, Integers], share: float) -> NoisyTotal:

@@ -5,16 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from p2pfl.errors import require
 from p2pfl.privacy import pld
-from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.gaussian import mu_for
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.spent import Spent
-from p2pfl.privacy.tree import sensitivity_squared
 
-__all__ = ["Plan", "Sampling", "example_plan", "plan_of", "shared_plan"]
+if TYPE_CHECKING:
+    from p2pfl.privacy.distributed import Distributed
+
+__all__ = ["Plan", "Sampling", "example_plan", "plan_of", "sensitivity_squared", "shared_plan"]
 
 _FINER = 1.01  # factor between two noise multipliers that are tried
 _MAX_EXCESS = 4.0  # largest noise multiplier to try, as a multiple of that of Gaussian noise
@@ -156,3 +158,20 @@ def _dearest(spec: PrivacySpec, unit: tuple[float, ...], participations: int) ->
     if spec.mechanism == "tree":
         return spec.sensitivity**2 * sensitivity_squared(len(unit), participations)
     return math.fsum(sorted(unit, reverse=True)[:participations])
+
+
+def sensitivity_squared(rounds: int, participations: int = 1, apart: int = 1) -> float:
+    """The squared change of all nodes of a `Tree` together by a client with updates of norm 1: an upper bound.
+
+    The client takes part at most `participations` times, at least `apart` rounds apart. The worst case in a level is
+    that as many of these rounds as possible belong to the same node.
+
+    >>> sensitivity_squared(1000)
+    10.0
+    """
+    total = 0.0
+    for level in range(math.ceil(math.log2(rounds + 1))):
+        most = min(participations, math.ceil(2**level / apart))
+        nodes, rest = divmod(min(participations, math.ceil(rounds / apart)), most)
+        total += nodes * most**2 + rest**2
+    return total

@@ -12,31 +12,13 @@ Deviation: the plain estimate, not Honaker's.
 
 from __future__ import annotations
 
-import math
-
 import torch
 from torch import Tensor
 
-from p2pfl.privacy.noise import Source, gaussian
+from p2pfl.privacy.clipping import gaussian
+from p2pfl.privacy.noise import Source
 
-__all__ = ["Tree", "sensitivity_squared"]
-
-
-def sensitivity_squared(rounds: int, participations: int = 1, apart: int = 1) -> float:
-    """The squared change of all tree nodes together by a client with updates of norm 1: an upper bound.
-
-    The client takes part at most `participations` times, at least `apart` rounds apart. The worst case in a level is
-    that as many of these rounds as possible belong to the same node.
-
-    >>> sensitivity_squared(1000)
-    10.0
-    """
-    total = 0.0
-    for level in range(math.ceil(math.log2(rounds + 1))):
-        most = min(participations, math.ceil(2**level / apart))
-        nodes, rest = divmod(min(participations, math.ceil(rounds / apart)), most)
-        total += nodes * most**2 + rest**2
-    return total
+__all__ = ["Tree"]
 
 
 class Tree:

@@ -3,40 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field, fields, is_dataclass, replace
+from dataclasses import dataclass, field, fields, is_dataclass
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import msgspec
 import numpy as np
-import torch
-from torch import Tensor
 
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.state import State
-from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.compression.settings import CompressSpec
-from p2pfl.learn.model import Model
 from p2pfl.learn.specs import ModelSpec
-from p2pfl.learn.training.private import check_private
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.renamed import formerly
-from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.private_training import PrivateTraining
 from p2pfl.rounds.requirement import Requirement
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from p2pfl.learn.columns.site_table import SiteTable
+    from p2pfl.learn.model import Model
     from p2pfl.privacy.account import Account
+    from p2pfl.rounds.learner import Learner
 
 __all__ = [
-    "AVERAGING", "Algorithm", "HoldsModel", "HoldsResult", "Resumes", "RoleState", "SeatContext", "Traits",
-    "as_tensor", "below", "check_declaration", "prefixed",
+    "AVERAGING", "Algorithm", "HoldsModel", "HoldsResult", "Resumes", "RoleState", "SeatContext", "TableContext",
+    "Traits", "as_tensor", "below", "check_declaration", "prefixed",
 ]  # fmt: skip
 
 
@@ -66,19 +63,32 @@ class SeatContext:
 
     def __post_init__(self) -> None:
         """Make the learner train by DP-SGD if the course says so. Raises ConfigError for a model that cannot."""
-        learner = self.learner
-        if not self.privacy.per_example or learner.private is not None:
-            return
-        assert self.account is not None, "a seat with a privacy mode needs an account"
-        require(
-            not isinstance(learner.model, BareModel),
-            "privacy.unit is 'example', but your own code would train without clipping and noise; let p2pfl train",
-        )
-        if not learner.model.layout.numel:  # a method on tables, whose sums have the noise
-            return
-        check_private(learner.model, learner.shard, learner.model.task)
-        if self.privacy.in_steps:
-            object.__setattr__(self, "learner", replace(learner, private=PrivateTraining(self.account)))
+        if self.privacy.per_example and self.learner.private is None:
+            assert self.account is not None, "a seat with a privacy mode needs an account"
+            object.__setattr__(self, "learner", self.learner.privately(self.account, in_steps=self.privacy.in_steps))
+
+    @property
+    def seed(self) -> int:
+        """The seed of the course."""
+        return self.learner.seed
+
+
+@dataclass(frozen=True, slots=True)
+class TableContext(SeatContext):
+    """The context of a method on tables. Its learner has nothing to train and loads torch, so it is made on demand."""
+
+    learner: Learner = field(init=False, repr=False, compare=False)
+    seed: int = field(kw_only=True)
+    make_learner: Callable[[], Learner] = field(kw_only=True, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        """There is no DP-SGD: the sums have the noise."""
+
+    def __getattr__(self, name: str) -> Learner:
+        if name != "learner":
+            raise AttributeError(name)
+        object.__setattr__(self, name, self.make_learner())
+        return self.learner
 
 
 RoleState = State
@@ -87,9 +97,11 @@ RoleState = State
 
 def as_tensor(value: object) -> Tensor:
     """Convert an entry of a state to a tensor. A node without torch stores arrays instead."""
+    import torch  # noqa: PLC0415 - methods on tables need none
+
     if isinstance(value, np.ndarray):
         return torch.from_numpy(value)
-    assert isinstance(value, Tensor), f"expected a tensor in the state, not {value!r}"
+    assert isinstance(value, torch.Tensor), f"expected a tensor in the state, not {value!r}"
     return value
 
 

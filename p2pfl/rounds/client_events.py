@@ -1,4 +1,4 @@
-"""The events of clients that join and leave an open course. This module does not need torch."""
+"""The events of nodes that join, leave or catch up with a course. This module does not need torch."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from p2pfl.node.events import Event
 
-__all__ = ["ClientJoined", "ClientLeft"]
+__all__ = ["CaughtUp", "ClientJoined", "ClientLeft"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,3 +29,17 @@ class ClientLeft(Event):
 
     def __str__(self) -> str:
         return f"{self.peer} no longer takes part"
+
+
+@dataclass(frozen=True, slots=True)
+class CaughtUp(Event):
+    """The node was several rounds behind, and continues in the round of a neighbour. Rounds count from 1."""
+
+    behind: int
+    round: int
+    peer: str
+
+    def __str__(self) -> str:
+        if self.behind == 1:
+            return f"joins in round {self.round} with the model of {self.peer}"
+        return f"was in round {self.behind}, continues in round {self.round} with the model of {self.peer}"

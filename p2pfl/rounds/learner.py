@@ -13,8 +13,7 @@ from torch import Tensor
 from p2pfl.compute.job import ClippedSumJob, Compute, EvaluateJob, FeaturesJob, FitJob, OutputsJob
 from p2pfl.compute.speed import Speed
 from p2pfl.data.dataset import Shard
-from p2pfl.errors import ComputeError, P2pflError
-from p2pfl.learn.bare_model import BareModel
+from p2pfl.errors import ComputeError, P2pflError, require
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.evaluation.outputs import Outputs
 from p2pfl.learn.model import Model
@@ -23,8 +22,9 @@ from p2pfl.learn.specs import MetricsSpec, TrainSpec
 from p2pfl.learn.subset import Pieces
 from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.training.per_seat import SeatTables
-from p2pfl.learn.training.private import PrivateSteps
+from p2pfl.learn.training.private import PrivateSteps, check_private
 from p2pfl.learn.training.train import FitResult
+from p2pfl.privacy.account import Account
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.private_training import PrivateTraining
@@ -101,6 +101,11 @@ class Learner:
         return shard
 
     @property
+    def examples(self) -> SeatExamples:
+        """All examples of this seat."""
+        return SeatExamples(self.shard, self.validation, self.test, self.own_test)
+
+    @property
     def tables(self) -> SeatTables:
         """The tables of [nodes] that give seats their own data or model."""
         return SeatTables() if self.variety is None else self.variety.tables
@@ -133,7 +138,7 @@ class Learner:
 
     def at(self, round: int) -> Learner:
         """The learner with its examples as they are in this round (from 0), for data that change over time."""
-        if isinstance(self.model, BareModel):
+        if self.model.is_external:
             return replace(self, round=round)
         if self.newer and self.seat in self.newer:
             return replace(self, **self.newer[self.seat]._asdict(), newer=None).at(round)
@@ -142,6 +147,15 @@ class Learner:
             return self
         shard, validation, own_test = (part and part.at(round) for part in parts)
         return replace(self, shard=shard, validation=validation, own_test=own_test)
+
+    def privately(self, account: Account, *, in_steps: bool) -> Learner:
+        """The learner of a course that protects examples; `in_steps`: by DP-SGD. Raises ConfigError if it cannot."""
+        require(
+            not self.model.is_external,
+            "privacy.unit is 'example', but your own code would train without clipping and noise; let p2pfl train",
+        )
+        check_private(self.model, self.shard, self.model.task)
+        return replace(self, private=PrivateTraining(account)) if in_steps else self
 
     async def digest(self, vector: Tensor) -> str:
         """The hash of a model; see model_hash. Large models are hashed on another thread."""

@@ -7,10 +7,12 @@ import heapq
 from collections import deque
 from functools import partial
 from operator import attrgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.compute.job import Compute, Job
 from p2pfl.sim.loop import VirtualLoop
+
+if TYPE_CHECKING:
+    from p2pfl.compute.job import Compute, Job
 
 __all__ = ["Backlog", "DeviceJob"]
 

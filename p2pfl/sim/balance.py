@@ -20,7 +20,7 @@ from p2pfl.algorithms.gossip.pushsum import MassLost, PushSumNode
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.compute.meter import Watched
 from p2pfl.node.events import Event, UpdateMissing
-from p2pfl.rounds.gossip.catch_up import CaughtUp
+from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.node import Gossiping
 from p2pfl.rounds.gossip.push_sum_account import PushSumAccount, held, owed
 from p2pfl.rounds.gossip.strategy import Stepping

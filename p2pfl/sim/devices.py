@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from p2pfl.compute.job import Job
 from p2pfl.errors import require
 from p2pfl.sim.backlog import Backlog
 from p2pfl.sim.draws import lognormal, uniform
+
+if TYPE_CHECKING:
+    from p2pfl.compute.job import Job
 
 __all__ = ["Device", "DeviceSpec"]
 

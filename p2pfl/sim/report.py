@@ -11,9 +11,9 @@ from p2pfl.learn.evaluation.fairness import summaries
 from p2pfl.learn.specs import CLIENT, MetricsSpec
 from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.node.events import CourseEnded, Event, RoundEnded, RoundStarted, Trouble, UpdateMissing
+from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.finish.events import FinalModelMeasured
-from p2pfl.rounds.gossip.catch_up import CaughtUp
 from p2pfl.sim.network import Network
 
 __all__ = ["NOBODY", "Departed", "OpenRecorder", "Recorder", "Round", "Unbalanced", "seconds_to_accuracy"]

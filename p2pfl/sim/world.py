@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
+from typing import TYPE_CHECKING
 
-from p2pfl.compute.job import Compute
 from p2pfl.link.memory import MemoryNetwork, MemoryTransport
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import Event, PeerLost
@@ -31,6 +31,9 @@ from p2pfl.sim.process import Process, note_tasks
 from p2pfl.sim.register import Register, name_of
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.wire.session import SessionLimits
+
+if TYPE_CHECKING:
+    from p2pfl.compute.job import Compute
 
 __all__ = ["Observer", "Seat", "World"]
 

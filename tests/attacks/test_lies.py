@@ -10,7 +10,7 @@ from p2pfl.app.course.config import course_text, from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import CourseEnded, RoundStarted, UpdateMissing
-from p2pfl.rounds.gossip.catch_up import CaughtUp
+from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.node import RoundsSkipped
 from p2pfl.rounds.gossip.own_pace import ForgedNote
 from p2pfl.rounds.streaming.exchange import ModelUnconfirmed

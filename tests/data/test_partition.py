@@ -7,7 +7,8 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.partition import SCHEMES, deal, partition, partition_test
+from p2pfl.data.dealing import SCHEMES, deal
+from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.data.splitting.skew import PartitionReport

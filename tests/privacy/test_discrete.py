@@ -3,7 +3,7 @@ import math
 import pytest
 
 from p2pfl.privacy import rdp
-from p2pfl.privacy.discrete import discrete_gaussian, honest_share, rounded_sensitivity, skellam
+from p2pfl.privacy.discrete import honest_share, rounded_sensitivity, skellam
 
 SCALE, DIM = 1000.0, 4096
 
@@ -20,17 +20,7 @@ def test_golden() -> None:
 def test_wide_noise_costs_what_gaussian_noise_does() -> None:
     l1, l2 = rounded_sensitivity(1.0, SCALE, DIM)
     plain = rdp.gaussian(l2 / (math.sqrt(10) * 500))
-    assert discrete_gaussian(l1, l2, DIM, 500.0, 10) == pytest.approx(plain, rel=1e-12)
     assert skellam(l1, l2, 10 * 500.0**2) == pytest.approx(plain, rel=2e-3)
-
-
-def test_narrow_noise_costs_more() -> None:
-    """Sums of few, narrow discrete Gaussians are not discrete Gaussians. The published terms, computed by hand."""
-    l1, l2, sigma, dim = 3.0, 2.0, 0.4, 4
-    tau = 10 * math.exp(-2 * math.pi**2 * sigma**2 / 2)
-    one, two = l1 / (math.sqrt(2) * sigma), l2 / (math.sqrt(2) * sigma)
-    by_hand = min(two**2 + tau * dim, two**2 + 2 * one * tau + tau**2 * dim, (two + 2 * tau) ** 2)
-    assert discrete_gaussian(l1, l2, dim, sigma, 2)[0] == pytest.approx(by_hand)
 
 
 def test_short_vectors_are_bounded_by_the_worst_rounding() -> None:

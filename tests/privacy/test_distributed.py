@@ -77,7 +77,7 @@ def test_whatever_is_drawn_no_sum_wraps_around() -> None:
     variance = way.local_variance * way.scale**2
     most = l2 + reach(variance)
     drawn = skellam(Keyed(KEY), 10_000, variance)
-    assert int(drawn.abs().max()) < reach(variance) < 16 * math.sqrt(variance)
+    assert int(abs(drawn).max()) < reach(variance) < 16 * math.sqrt(variance)
     for largest in (int(most), -int(most)):
         words = np.full(4, 10 * largest, dtype=np.int64).astype(way.ring(10).dtype)
         assert float(way.decode(words, KEY).norm()) == pytest.approx(2 * 10 * most / way.scale, rel=1e-4)

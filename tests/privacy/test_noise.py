@@ -6,7 +6,8 @@ import secrets
 import pytest
 import torch
 
-from p2pfl.privacy.noise import DeterministicNoise, Keyed, Secret, add_noise, gaussian, source_of
+from p2pfl.privacy.clipping import add_noise, gaussian
+from p2pfl.privacy.noise import DeterministicNoise, Keyed, Secret, source_of, uniform
 
 DRAWS = 100_000
 
@@ -82,3 +83,9 @@ def test_noise_that_is_added_in_place_is_that_of_gaussian() -> None:
     add_noise(Keyed(bytes(32)), long, 3.0)
     assert len(long.unique()) > 99_000
     assert float(long.std()) == pytest.approx(3.0, rel=0.01)
+
+
+def test_uniform_numbers_are_those_that_torch_makes_of_the_same_bytes() -> None:
+    words = torch.frombuffer(bytearray(Keyed(bytes(32)).draw(8 * 10_000)), dtype=torch.int64)
+    expected = ((words >> 11) & (2**53 - 1)).double() * 2.0**-53
+    assert uniform(Keyed(bytes(32)), 10_000).tobytes() == expected.numpy().tobytes()

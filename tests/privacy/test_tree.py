@@ -7,7 +7,8 @@ import torch
 from p2pfl.privacy import rdp
 from p2pfl.privacy.gaussian import epsilon_of
 from p2pfl.privacy.noise import Keyed
-from p2pfl.privacy.tree import Tree, sensitivity_squared
+from p2pfl.privacy.plan import sensitivity_squared
+from p2pfl.privacy.tree import Tree
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from p2pfl.compute.inline import Inline
-from p2pfl.compute.job import outcome
+from p2pfl.compute.inline import Inline, outcome
 from p2pfl.sim.backlog import Backlog
 from p2pfl.sim.devices import Device, DeviceSpec
 

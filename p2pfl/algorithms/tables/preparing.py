@@ -530,6 +530,6 @@ def learning_algorithm(
 
     def method(context: SeatContext) -> PreparedMethod:
         settings = context.settings
-        return PreparedMethod(learner(settings), settings, context.data, context.learner.seed, context.is_dealt)
+        return PreparedMethod(learner(settings), settings, context.data, context.seed, context.is_dealt)
 
     return table_algorithm(name, settings, method, noisy)

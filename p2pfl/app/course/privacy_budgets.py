@@ -7,26 +7,27 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.config import Config
-from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import require
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.noisy_sums import SumNoise
 from p2pfl.privacy.plan import Plan, Sampling, example_plan, plan_of, shared_plan
 from p2pfl.privacy.report import PrivacyReport, report_of
 from p2pfl.privacy.views import worst_mu
-from p2pfl.rounds.secure.session import distributed
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.sums.method import TableSettings
 from p2pfl.topology.schedule import Schedule
+
+if TYPE_CHECKING:
+    from p2pfl.app.course.config import Config
+    from p2pfl.data.dataset import Dataset, Shard
+    from p2pfl.privacy.distributed import Distributed
 
 __all__ = ["Budgets", "budgets_of", "minority_of", "noise_to_signal", "sampling_of"]
 
@@ -169,6 +170,7 @@ def _plans(
             range(topology.n), Plan(once, sums.multiplier, spec.delta_of(sums.sites), (), 1, sums.cost)
         )
     if spec.mode == "ddp":
+        from p2pfl.rounds.secure.session import distributed  # noqa: PLC0415 - loads torch
 
         def noise(multiplier: float) -> Distributed:
             return distributed(config.course, spec, len(holders), numel, multiplier)

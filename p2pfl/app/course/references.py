@@ -8,7 +8,6 @@ Everything here takes a course as nested tables, because reading them as a `Conf
 
 from __future__ import annotations
 
-import inspect
 import os
 import re
 import shlex
@@ -23,7 +22,7 @@ from p2pfl.app.course.seal import is_sealed, seal
 from p2pfl.app.course.user_code import is_in_working_folder, may_be_in
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ConfigError, PolicyError
-from p2pfl.learn.models.builtin import MODELS
+from p2pfl.learn.specs import USUAL_WEIGHTS
 from p2pfl.learn.training.per_seat import model_table
 
 __all__ = [
@@ -234,7 +233,7 @@ def references(tables: Mapping[str, Any], settings: object = None) -> Iterator[R
         for seats, node in tables.get("nodes", {}).items()
         if node.get("model")
     }
-    usual = {place: _usual_weights(model["name"]) for place, model in models.items()}
+    usual = {place: USUAL_WEIGHTS.get(model["name"], "") for place, model in models.items()}
     for path, value in _texts(tables, ()):
         layers = path[-2:] == ("parameters", "modules") and usual.get(path[:-2])  # a built-in model opens no such file
         if not layers and (what := _guard_of(path)(value)):
@@ -399,11 +398,3 @@ def _guard_of(path: tuple[str, ...]) -> Callable[[str], str]:
         if name in HARMLESS:
             return lambda value: ""
     return _unknown
-
-
-def _usual_weights(model: str) -> str:
-    """The pretrained weights that a built-in model loads by default."""
-    if model not in MODELS:
-        return ""
-    parameter = inspect.signature(MODELS[model]).parameters.get("pretrained")
-    return "" if parameter is None else str(parameter.default)

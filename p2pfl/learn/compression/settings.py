@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from p2pfl.bounds import bounded, check_bounds, one_of
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.compression.entropy import ENTROPY
-from p2pfl.learn.compression.pipeline import Ef21, ErrorFeedback, Stage, Transform, chain
-from p2pfl.learn.params import Layout
+
+if TYPE_CHECKING:
+    from p2pfl.learn.compression.pipeline import Stage, Transform
+    from p2pfl.learn.params import Layout
 
 __all__ = ["CompressSpec", "DownSpec", "UpSpec"]
 
@@ -67,11 +69,13 @@ class DownSpec:
 
         Raises ConfigError if `select` is low-rank and the layout is not known.
         """
-        return chain(numel, *self._stages(layout, unbiased=True))
+        return self._chain(numel, layout, unbiased=True)
 
-    def _stages(self, layout: Layout | None, *, unbiased: bool) -> list[Callable[[int], Stage]]:
+    def _chain(self, numel: int, layout: Layout | None, *, unbiased: bool) -> Transform:
+        from p2pfl.learn.compression.pipeline import chain  # noqa: PLC0415 - loads torch
+
         if self.lossless:
-            return []
+            return chain(numel)
         from p2pfl.learn.compression.quantize import bfloat16, codebook, float16, qsgd, sign, uniform  # noqa: PLC0415 - few courses compress
         from p2pfl.learn.compression.sparsify import low_rank, random_k, top_k  # noqa: PLC0415 - the same
 
@@ -95,7 +99,7 @@ class DownSpec:
             "sign": sign(self.bucket),
             "ternary": lambda numel: sign(numel)(numel),
         }
-        return stages if self.values == "float32" else [*stages, written[self.values]]
+        return chain(numel, *stages) if self.values == "float32" else chain(numel, *stages, written[self.values])
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,14 +135,16 @@ class UpSpec(DownSpec):
         return not self.lossless and (self.feedback or self.select == "low-rank")
 
     def transform(self, numel: int, layout: Layout | None) -> Transform:
+        from p2pfl.learn.compression.pipeline import Ef21, ErrorFeedback  # noqa: PLC0415 - loads torch
+
         if self.lossless or not self.feedback:
-            return chain(numel, *self._stages(layout, unbiased=True))
+            return self._chain(numel, layout, unbiased=True)
         contraction = self.contraction(numel, layout)
         return Ef21(contraction) if self.incremental else ErrorFeedback(contraction)
 
     def contraction(self, numel: int, layout: Layout | None) -> Transform:
         """The pipeline without feedback, for callers that make up for the compression error themselves."""
-        return chain(numel, *self._stages(layout, unbiased=False))
+        return self._chain(numel, layout, unbiased=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from p2pfl.learn.models.packing import PackingProbe, in_own_rows, is_packed, pla
 from p2pfl.learn.models.quantized import QUANTIZED, quantize
 from p2pfl.learn.models.saved_names import SavedNames
 from p2pfl.learn.models.text_parts import has_position_table, longest_input, text_body, text_settings
+from p2pfl.learn.specs import USUAL_WEIGHTS
 
 __all__ = [
     "ImageClassifier",
@@ -183,7 +184,7 @@ class LanguageModel(_Pretrained):
     def __init__(
         self,
         outputs: int,
-        pretrained: str = "HuggingFaceTB/SmolLM2-135M-Instruct",
+        pretrained: str = USUAL_WEIGHTS["language-model"],
         rank: int = 8,
         *,
         base: str = "float32",
@@ -280,7 +281,7 @@ class TextClassifier(_Pretrained):
     def __init__(
         self,
         outputs: int,
-        pretrained: str = "sentence-transformers/all-MiniLM-L6-v2",
+        pretrained: str = USUAL_WEIGHTS["text-classifier"],
         rank: int = 8,
         input_shape: Sequence[int] = (),
         *,
@@ -329,7 +330,7 @@ class ImageClassifier(_Pretrained):
         self,
         outputs: int,
         input_shape: Sequence[int],
-        pretrained: str = "google/vit-base-patch16-224",
+        pretrained: str = USUAL_WEIGHTS["image-classifier"],
         rank: int = 8,
         *,
         base: str = "float32",

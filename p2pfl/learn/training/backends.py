@@ -18,7 +18,7 @@ clients train together, and it is slower for a single client. So it runs only if
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields, replace
 from functools import partial
 from operator import attrgetter
 
@@ -28,7 +28,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError
 from p2pfl.learn.gradients import hooked
 from p2pfl.learn.model import Model
-from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.specs import Tier, TrainSpec
 from p2pfl.learn.training.accelerator import Cause
 from p2pfl.learn.training.batched import suits, together, width_of
 from p2pfl.learn.training.batches import Work
@@ -40,7 +40,7 @@ from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.learn.training.train import Fit, FitResult, fit_plainly, training_task
 from p2pfl.learn.training.user_function import fit_by_own, own_function
 
-__all__ = ["Tier", "Tiers", "fit_all", "fit_one", "former_tier", "gains_together", "tier_of"]
+__all__ = ["Tiers", "fit_all", "fit_one", "former_tier", "gains_together", "tier_of"]
 
 _MAX_TIERS = 1000
 _MAX_ACTIVATIONS = 2_500_000  # for a batch of images in a cohort; more would leave the cache, and be slower than alone
@@ -48,17 +48,6 @@ _OWN_SETTINGS = frozenset({"epochs", "steps", "within_seconds", "limit_seconds",
 """Settings that may differ between clients that train together: those for the amount of work, and those for torch's
 optimizers, with which no client trains together with others.
 """
-
-
-@dataclass(frozen=True, slots=True)
-class Tier:
-    """A training backend, and the reason why no faster one is possible; empty for the fastest."""
-
-    name: str
-    reason: str
-
-    def __str__(self) -> str:
-        return f"{self.name} ({self.reason})" if self.reason else self.name
 
 
 def tier_of(model: Model, spec: TrainSpec) -> Tier:

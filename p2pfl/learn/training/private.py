@@ -33,7 +33,8 @@ from p2pfl.learn.tasks.task import LOSSES, Task, WrappedTask
 from p2pfl.learn.training.accelerator import Cause
 from p2pfl.learn.training.class_weights import weighted_loss
 from p2pfl.learn.training.ghost import Formed, Shares, is_row_by_row, known_layers, only, shares_of, unit_by_unit
-from p2pfl.privacy.noise import Keyed, Secret, Source, add_noise, uniform
+from p2pfl.privacy.clipping import add_noise
+from p2pfl.privacy.noise import Keyed, Secret, Source, uniform
 
 __all__ = ["Clipper", "PrivateSteps", "check_private", "clipped_sum", "private_notes", "secret_number"]
 
@@ -163,7 +164,7 @@ class Clipper:
 
     def noisy_mean(self, batch_size: int, source: Source) -> tuple[Tensor, ...]:
         """The gradient of one step, for each weight. Each unit is drawn with the probability batch_size / stated."""
-        drawn = (uniform(source, self.units) < batch_size / self.stated).nonzero().flatten()
+        drawn = torch.from_numpy(uniform(source, self.units) < batch_size / self.stated).nonzero().flatten()
         total, steps = self.sum(drawn, source), self._steps
         add_noise(source, total, steps.clip * steps.multiplier)
         return tuple(self._model.layout.views(total.div_(batch_size))[: len(self._weights)])

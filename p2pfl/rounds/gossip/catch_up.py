@@ -23,9 +23,10 @@ from p2pfl.errors import (
     RemoteProtocolError,
 )
 from p2pfl.node.connection import Connection
-from p2pfl.node.events import Event, Trouble
+from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.offload import offload
@@ -33,7 +34,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["CatchUp", "CaughtUp", "Lead", "NeighbourRounds", "Pull", "Pulled", "WentOnAlone", "links", "reached_by"]
+__all__ = ["CatchUp", "Lead", "NeighbourRounds", "Pull", "Pulled", "WentOnAlone", "links", "reached_by"]
 
 _FEW_ROUNDS = 3  # a node catches up if its neighbour is further ahead than this
 _MEET_SECONDS = 2.0  # time to meet all neighbours; fixed in the middle of a course, since some may be gone for good
@@ -65,20 +66,6 @@ class Pull(Request[Pulled], reveals=Reveals.NOTHING):
         """The answer of a node that is in `round` with the model `params`. `over`: it runs no more rounds."""
         ahead = round > self.round if over else round > self.round + _FEW_ROUNDS
         return Pulled(round, learner.tensors(params) if ahead else None)
-
-
-@dataclass(frozen=True, slots=True)
-class CaughtUp(Event):
-    """The node was several rounds behind, and continues in the round of a neighbour. Rounds count from 1."""
-
-    behind: int
-    round: int
-    peer: str
-
-    def __str__(self) -> str:
-        if self.behind == 1:
-            return f"joins in round {self.round} with the model of {self.peer}"
-        return f"was in round {self.behind}, continues in round {self.round} with the model of {self.peer}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,7 +64,7 @@ class TableNode(SumRouter):
         self._adders = self._seats if graph.family == _PEERS else range(1)
         self._settings: TableSettings = context.settings
         self._table, self._floors = context.table, context.floors or SiteMinimums()
-        self._store, self._account, self._seed = RoundStore(context.journal), context.account, context.learner.seed
+        self._store, self._account, self._seed = RoundStore(context.journal), context.account, context.seed
         self.method = method
         self.watch: Callable[[Question, Total], None] = lambda question, total: None
         """Gets each sum that this node adds, for an audit."""

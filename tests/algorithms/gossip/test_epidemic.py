@@ -10,7 +10,7 @@ from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.node.events import CourseEnded, RoundEnded, UpdateMissing
-from p2pfl.rounds.gossip.catch_up import CaughtUp
+from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build

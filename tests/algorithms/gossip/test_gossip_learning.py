@@ -19,7 +19,8 @@ from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.node.events import CourseEnded, RoundEnded, UpdateMissing
-from p2pfl.rounds.gossip.catch_up import CaughtUp, Lead
+from p2pfl.rounds.client_events import CaughtUp
+from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.learner import seed_of
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.network import NetworkSpec

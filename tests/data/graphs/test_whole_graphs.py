@@ -9,9 +9,10 @@ import torch
 from torch import nn
 
 from p2pfl.data.arrays.streams import Given
+from p2pfl.data.dealing import deal
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.graphs.molecules import parse_smiles
-from p2pfl.data.partition import deal, partition
+from p2pfl.data.partition import partition
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError

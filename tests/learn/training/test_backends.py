@@ -13,9 +13,9 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.params import frozen_hash
-from p2pfl.learn.specs import ModelSpec, TrainSpec
+from p2pfl.learn.specs import ModelSpec, Tier, TrainSpec
 from p2pfl.learn.training import backends
-from p2pfl.learn.training.backends import Tier, fit_all, fit_one, gains_together, tier_of
+from p2pfl.learn.training.backends import fit_all, fit_one, gains_together, tier_of
 from p2pfl.learn.training.train import Fit, fit_plainly
 
 

@@ -17,7 +17,8 @@ from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import CourseEnded, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
-from p2pfl.rounds.gossip.catch_up import CaughtUp, NeighbourRounds, Pull, WentOnAlone
+from p2pfl.rounds.client_events import CaughtUp
+from p2pfl.rounds.gossip.catch_up import NeighbourRounds, Pull, WentOnAlone
 from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.sim.devices import DeviceSpec

@@ -21,7 +21,8 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.gossip.catch_up import CaughtUp, Pull
+from p2pfl.rounds.client_events import CaughtUp
+from p2pfl.rounds.gossip.catch_up import Pull
 from p2pfl.rounds.gossip.partial import PartialSharing, keeping, private_of
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.gossip.strategy import Adapt

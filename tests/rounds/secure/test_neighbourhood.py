@@ -19,8 +19,9 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.events import AggregationFailed, CourseEnded, RoundEnded
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.durable import RoundStore
-from p2pfl.rounds.gossip.catch_up import CaughtUp, Pulled
+from p2pfl.rounds.gossip.catch_up import Pulled
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.secure.messages import Keys, Masked

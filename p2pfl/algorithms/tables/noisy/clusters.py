@@ -70,7 +70,7 @@ class NoisyLloyd(ListedMethod):
     result = Clusters
 
     def __init__(self, context: SeatContext) -> None:
-        super().__init__(context, PublicColumns(context.data, context.learner.seed, "none"))
+        super().__init__(context, PublicColumns(context.data, context.seed, "none"))
         self._settings = context.settings
 
     def steps(self, noise: SumNoise) -> Generator[NoisyQuestion, NoisyTotal, Clusters]:

@@ -119,7 +119,7 @@ class NoisyGlm(ListedMethod):
         self._family: Family = family if family != "auto" else "binomial" if data.labels else "gaussian"
         label: LabelKind = "classes" if self._family == "binomial" else "number"
         roles = {"weight": self._settings.weight, "offset": self._settings.offset}
-        super().__init__(context, PublicColumns(data, context.learner.seed, label, roles, event=self._settings.event))
+        super().__init__(context, PublicColumns(data, context.seed, label, roles, event=self._settings.event))
         two = f"data.labels has {len(data.labels)} classes, but logistic regression needs two; use boost for more"
         require(label == "number" or len(data.labels) == 2, two)
         terms = 1 + len(self.columns.design.terms())

@@ -50,7 +50,7 @@ class NoisyStatistics(ListedMethod):
 
     def __init__(self, context: SeatContext) -> None:
         self._settings = context.settings
-        super().__init__(context, PublicColumns(context.data, context.learner.seed, "none", {"by": self._settings.by}))
+        super().__init__(context, PublicColumns(context.data, context.seed, "none", {"by": self._settings.by}))
 
     def steps(self, noise: SumNoise) -> Generator[NoisyQuestion, NoisyTotal, Statistics]:
         """Count, and add the numbers if there are any."""

@@ -54,7 +54,7 @@ class NoisyCurves(ListedMethod):
         data, settings = context.data, context.settings
         require(bool(data.time), "data.time is empty, but kaplan-meier needs it; name a column")
         roles = {"time": data.time, "by": settings.by}
-        super().__init__(context, PublicColumns(data, context.learner.seed, "classes", roles, False, settings.event))
+        super().__init__(context, PublicColumns(data, context.seed, "classes", roles, False, settings.event))
         require(len(data.labels) == 2, f"data.labels has {len(data.labels)} classes, but kaplan-meier needs two")
         self._step, self._end = settings.step, self.columns.range(self.columns.design.roles["time"])[1]
         require(self._end > 0, f"data.ranges.{data.time} ends at {self._end:g}; give the longest time of interest")

@@ -105,7 +105,7 @@ class NoisyBoost(ListedMethod):
 
     def __init__(self, context: SeatContext) -> None:
         label: LabelKind = "number" if context.data.task == "regression" else "classes"
-        super().__init__(context, PublicColumns(context.data, context.learner.seed, label))
+        super().__init__(context, PublicColumns(context.data, context.seed, label))
         self._settings = settings = context.settings
         self.holdout = settings.holdout
         for name, most in (("rounds", MAX_SUMS // 2), ("depth", _MAX_DEPTH)):

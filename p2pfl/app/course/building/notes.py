@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.aggregators.spec import RobustSpec
-from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config
 from p2pfl.data.changes import DataRecord
@@ -13,6 +12,9 @@ from p2pfl.data.described import reading_notes
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.rounds.secure_settings import MASKED, absence_notes, server_notes
 from p2pfl.topology.file import loads
+
+if TYPE_CHECKING:
+    from p2pfl.app.course.building.setup import Setup
 
 __all__ = [
     "attack_notes", "compression_notes", "data_notes", "data_record", "hash_figures", "privacy_notes",

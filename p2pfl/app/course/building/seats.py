@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, TopologySpec, seat_tables
-from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
@@ -21,6 +20,9 @@ from p2pfl.topology.families import build
 from p2pfl.topology.file import loads
 from p2pfl.topology.graph import OPEN, Topology
 from p2pfl.topology.schedule import Schedule
+
+if TYPE_CHECKING:
+    from p2pfl.data.dataset import Dataset
 
 __all__ = [
     "AlreadyRead", "build_topology", "has_source", "hides_figures", "may_pool", "pools", "settled", "source_of_seat",

@@ -2,43 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.building.graph_data import whole_batches
-from p2pfl.app.course.building.public_data import PublicExamples
-from p2pfl.app.course.building.seat_data import dealt, of_files
 from p2pfl.app.course.building.seats import training_seats
-from p2pfl.app.course.building.variants import SeatVariants, Variant
 from p2pfl.app.course.config import Config, with_host_trains
-from p2pfl.attacks.adversary import Adversary
 from p2pfl.compute.inline import Inline
-from p2pfl.compute.job import Compute
-from p2pfl.data.arrays.from_arrays import undivided
-from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import ConfigError, P2pflError, require
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Laid
-from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.import_path import failure_of
-from p2pfl.learn.model import Model
-from p2pfl.learn.training.backends import Tier, former_tier, tier_of
+from p2pfl.learn.specs import Tier, TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.renamed import formerly
-from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext
+from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext, TableContext
 from p2pfl.rounds.endless import ENDLESS
-from p2pfl.rounds.learner import Learner, SeatExamples
 from p2pfl.topology.graph import OPEN
 from p2pfl.topology.schedule import Schedule
 
 if TYPE_CHECKING:
+    from p2pfl.app.course.building.public_data import PublicExamples
+    from p2pfl.app.course.building.variants import SeatVariants
     from p2pfl.app.course.privacy_budgets import Budgets
+    from p2pfl.attacks.adversary import Adversary
+    from p2pfl.compute.job import Compute
+    from p2pfl.data.dataset import Dataset, Shard
+    from p2pfl.learn.model import Model
     from p2pfl.privacy.report import PrivacyReport
+    from p2pfl.rounds.learner import Learner, SeatExamples
 
 __all__ = ["Setup", "TableSetup", "with_budgets"]
 
@@ -82,6 +79,8 @@ class Setup:
     def __post_init__(self) -> None:
         config, adversary = self.config, None
         if config.attack.name:
+            from p2pfl.attacks.adversary import Adversary  # noqa: PLC0415 - loads torch
+
             seats = self.algorithm.holders(self.topology.union, config.course)
             adversary = Adversary(config.attack, config.seed, seats, self._honest)
         nodes = self.host_nodes or config.nodes
@@ -110,13 +109,13 @@ class Setup:
         require(seat in self.shards, f"{as_options(own)} is given, but seat {seat} does not train; leave it out")
         setup = replace(self, host_nodes=with_host_trains(self.config, {seat: own}).nodes)
         if not self.has_external_model:
-            tier_of(self.model, setup.trains[seat])
+            _tier_of(self.model, setup.trains[seat])
         return setup
 
     @property
     def has_external_model(self) -> bool:
         """Whether model and data are stand-ins, because only the sites' own code has them."""
-        return isinstance(self.model, BareModel)
+        return not self.algorithm.of_tables and self.model.is_external
 
     @property
     def has_overlay(self) -> bool:
@@ -148,19 +147,22 @@ class Setup:
             return Tier("own", f"{self.algorithm.name} takes its own steps")
         if self.config.privacy.per_example:
             return Tier("plain", "privacy.unit is example")
-        return tier_of(self.model, self.config.train)
+        return _tier_of(self.model, self.config.train)
 
     @property
     def former_tier(self) -> Tier:
         """The same for a run that an earlier release began."""
-        tier = self.tier
-        return (tier.name == "cohort" and former_tier(self.model, self.config.train)) or tier
+        if (tier := self.tier).name != "cohort":
+            return tier
+        from p2pfl.learn.training.backends import former_tier  # noqa: PLC0415 - loads torch
+
+        return former_tier(self.model, self.config.train) or tier
 
     @property
     def layout(self) -> ArrayLayout:
         """The layout of a simulation's final model in its vector. If the model has parts, they follow each other."""
         if not self.parts:
-            return ArrayLayout(self.model.layout.schema)
+            return ArrayLayout(() if self.algorithm.of_tables else self.model.layout.schema)
         entries = ((seat, entry) for seat, part in self.parts.items() for entry in part.layout.schema)
         return ArrayLayout(tuple((f"{seat}.{name}", shape, stride) for seat, (name, shape, stride) in entries))
 
@@ -178,7 +180,7 @@ class Setup:
 
         Such a client needs no torch: see p2pfl/rounds/server/numpy_client.py. An attacker does.
         """
-        if self.adversary is not None or self.variants is not None or self.public is not None:
+        if self.algorithm.of_tables or any(each is not None for each in (self.adversary, self.variants, self.public)):
             return ()
         from p2pfl.rounds.server.client import Trainer  # noqa: PLC0415 - loads the node, which `prepare` does not need
 
@@ -207,23 +209,24 @@ class Setup:
         return honest if self.adversary is None else self.adversary.enlist(honest)
 
     def _honest(self, seat: int, compute: Compute) -> Learner:
+        from p2pfl.app.course.building.graph_data import whole_batches  # noqa: PLC0415 - loads torch
+        from p2pfl.rounds.learner import Learner  # noqa: PLC0415 - loads torch
+
         shard, validation = self.shards.get(seat), None
         config = self.config
         holdout, by_class = config.partition.holdout, config.partition.consistent
         if shard is not None and holdout > 0 and not self.has_external_model:
             shard, validation = shard.split(holdout, config.seed, by_class=by_class)
-        own: Variant | Setup = self if self.variants is None else self.variants[seat]
+        variant = None if self.variants is None else self.variants[seat]
+        own = variant or self
         test, own_test = own.dataset.test, self.tests.get(seat)
         if own_test is None and shard is not None and config.metrics.pooled and config.partition.scheme == "own":
             own_test = shard.dataset.test
         model, newer = self.parts.get(seat, own.model), self.newer if self.is_endless else None
-        examples = SeatExamples(shard, validation, test, own_test)
-        metrics = own.config.metrics
-        variety = own.variety if isinstance(own, Variant) else None
-        public = None if self.public is None else self.public.shard
+        public, train = None if self.public is None else self.public.shard, whole_batches(self.trains[seat], shard)
         return Learner(
-            seat, config.seed, model, whole_batches(self.trains[seat], shard), compute, *examples, metrics,
-            newer=newer, variety=variety, public=public,
+            seat, config.seed, model, train, compute, shard, validation, test, own_test,
+            own.config.metrics, newer=newer, variety=variant and variant.variety, public=public,
         )  # fmt: skip
 
     def renew(self, seat: int, data: Any = None) -> None:
@@ -236,6 +239,8 @@ class Setup:
 
     def reread(self, config: Config[Any], seat: int, data: Any = None) -> Setup:
         """This course with a seat's present data, prepared like its first ones. `config` says how to read them."""
+        from p2pfl.app.course.building.seat_data import dealt, of_files  # noqa: PLC0415 - loads torch
+
         seats, like = training_seats(config, self.topology.union), ExpectedSchema.of(self.dataset, "the course")
         own = config.partition.scheme == "own"
         found = of_files(config, seats, seat, like, data) if own else dealt(config, seats, like, data)
@@ -243,8 +248,7 @@ class Setup:
 
     def adopt(self, newer: Setup, seat: int) -> None:
         """Give the roles of a seat the examples that `reread` has found."""
-        learner = newer.learner(seat, Inline())
-        self.newer[seat] = SeatExamples(learner.shard, learner.validation, learner.test, learner.own_test)
+        self.newer[seat] = newer.learner(seat, Inline()).examples
 
     def roles(
         self,
@@ -305,10 +309,7 @@ class Setup:
         account = None
         if self.budgets is not None:
             account = self.budgets.account(seat, self.data_of(seat), "" if journal is None else journal.run)
-        context = SeatContext(
-            seat,
-            self.topology,
-            self.learner(seat, compute),
+        context = self._context_at(seat, compute)(
             self.config.course if self.variants is None else self.variants[seat].config.course,
             stop,
             journal,
@@ -328,6 +329,9 @@ class Setup:
 
         return on_overlay(context, self.config.topology.degree, self.config.topology.least)
 
+    def _context_at(self, seat: int, compute: Compute) -> Callable[..., SeatContext]:
+        return partial(SeatContext, seat, self.topology, self.learner(seat, compute))
+
 
 @dataclass(frozen=True, slots=True)
 class TableSetup(Setup):
@@ -339,12 +343,23 @@ class TableSetup(Setup):
     def __getattr__(self, name: str) -> Any:
         if name not in ("dataset", "model"):
             raise AttributeError(name)
+        from p2pfl.data.arrays.from_arrays import undivided  # noqa: PLC0415 - loads torch
         from p2pfl.learn.model import Model  # noqa: PLC0415 - loads torch
 
         model = Model.empty()
         object.__setattr__(self, "model", model)
         object.__setattr__(self, "dataset", undivided("no examples", model.initial.view(0, 0), model.initial, ()))
         return getattr(self, name)
+
+    def _context_at(self, seat: int, compute: Compute) -> Callable[..., SeatContext]:
+        learner = partial(self.learner, seat, compute)
+        return partial(TableContext, seat, self.topology, seed=self.config.seed, make_learner=learner)
+
+
+def _tier_of(model: Model, train: TrainSpec) -> Tier:
+    from p2pfl.learn.training.backends import tier_of  # noqa: PLC0415 - loads torch
+
+    return tier_of(model, train)
 
 
 def with_budgets(setup: Setup) -> Setup:
@@ -354,6 +369,8 @@ def with_budgets(setup: Setup) -> Setup:
     from p2pfl.app.course.privacy_budgets import budgets_of, sampling_of  # noqa: PLC0415 - loads what few courses need
 
     seats = setup.algorithm.holders(setup.topology.union, setup.config.course)
+    if setup.algorithm.of_tables:
+        return replace(setup, budgets=budgets_of(setup.config, setup.topology, seats))
     learners = [setup.learner(seat, Inline()) for seat in setup.shards if setup.config.privacy.per_example]
     samplings = {each.seat: sampling_of(each.shard, each.train) for each in learners if each.shard}
     budgets = budgets_of(setup.config, setup.topology, seats, setup.model.layout.numel, samplings, setup.dataset)

@@ -8,14 +8,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import torch
 
 from p2pfl.app.course.building.data_function import returned_by, takes_seat
 from p2pfl.app.course.config import Config
-from p2pfl.data.dataset import Dataset
+from p2pfl.data.dealing import Integers, RowKeys, deal_rows
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.names import matches
-from p2pfl.data.partition import partition
 from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table, names_function
 from p2pfl.errors import require
 from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
@@ -120,30 +118,26 @@ def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]
     dealing = replace(config.partition, scheme="iid") if scheme == "own" else config.partition
     if (times := table.timeline) is not None:  # one period for all sites
         table = replace(table, timeline=replace(times, start=times.first_held(getattr(config.course, "holdout", 0))))
-    rows = torch.arange(len(table))
-    y, classes = torch.zeros(len(table)), tuple[str, ...]()
-    if scheme in ("dirichlet", "classes"):
-        y, classes = _codes(table, "data.label", spec.label)
+    skewed = scheme in ("dirichlet", "classes")
+    labels = _codes(table, "data.label", spec.label)[0] if skewed else np.zeros(len(table), np.int64)
     groups, names = _codes(table, "data.group", spec.group) if spec.group else (None, ())
-    dataset = Dataset(Path(spec.source).name, torch.empty(len(table), 0), y, classes, rows, rows[:0], groups, names)
-    if table.persons is not None:
-        dataset = replace(dataset, persons=torch.from_numpy(table.persons.view(np.int64)))
+    keys = RowKeys(labels, groups, None if table.persons is None else table.persons.view(np.int64))
     found, named = [], scheme == "natural" and spec.group != spec.person
-    for shard in partition(dataset, dealing, sites, config.seed):
-        own = np.unique(groups[shard.indices].numpy()).tolist() if groups is not None and named else []
+    for rows in deal_rows(Path(spec.source).name, keys, dealing, sites, config.seed):
+        own = np.unique(groups[rows]).tolist() if groups is not None and named else []
         name = f"{spec.group} {', '.join(names[each] for each in own)}" if 0 < len(own) <= _NAMED else ""
-        found.append(replace(table.take(shard.indices.numpy()), name=name))
+        found.append(replace(table.take(rows), name=name))
     return found
 
 
-def _codes(table: SiteTable, setting: str, name: str) -> tuple[torch.Tensor, tuple[str, ...]]:
+def _codes(table: SiteTable, setting: str, name: str) -> tuple[Integers, tuple[str, ...]]:
     own = matches([name], table.columns)
     require(
         name in own, f"{setting} is {name!r}, but the table has no such column; name the one by which rows are dealt"
     )
     column = table.columns[own[name]].as_categories()
     values = column.values or ()
-    return torch.from_numpy(np.nan_to_num(column.cells, nan=len(values)).astype(np.int64)), (*values, "missing")
+    return np.nan_to_num(column.cells, nan=len(values)).astype(np.int64), (*values, "missing")
 
 
 def _without(table: SiteTable, names: Collection[str]) -> SiteTable:

@@ -35,8 +35,8 @@ from p2pfl.errors import ConfigError, PrivacySpent, RemoteProtocolError, require
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.clipping import clipped, is_within, next_bound, update_multiplier
-from p2pfl.privacy.noise import Source, gaussian, source_of
+from p2pfl.privacy.clipping import clipped, gaussian, is_within, next_bound, update_multiplier
+from p2pfl.privacy.noise import Source, source_of
 from p2pfl.privacy.tree import Tree
 from p2pfl.rounds.algorithm import RoleState, SeatContext
 from p2pfl.rounds.learner import Learner

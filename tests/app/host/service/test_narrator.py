@@ -14,8 +14,8 @@ from p2pfl.errors import CourseError, LinkTruncated
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node import events
 from p2pfl.node.node import Node
+from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.durable import RoundCommitted
-from p2pfl.rounds.gossip.catch_up import CaughtUp
 from tests.node.kit import QUIET
 
 ID = "abcdefghijklmnop"

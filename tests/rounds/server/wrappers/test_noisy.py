@@ -24,11 +24,11 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model
 from p2pfl.node.events import UpdateMissing
 from p2pfl.privacy.account import Account
-from p2pfl.privacy.clipping import clipped, next_bound, update_multiplier
+from p2pfl.privacy.clipping import clipped, gaussian, next_bound, update_multiplier
 from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.gaussian import epsilon_of
 from p2pfl.privacy.ledger import PrivacyLedger
-from p2pfl.privacy.noise import DeterministicNoise, Keyed, gaussian
+from p2pfl.privacy.noise import DeterministicNoise, Keyed
 from p2pfl.privacy.plan import plan_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext

@@ -5,12 +5,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.compute.inline import Inline
-from p2pfl.compute.job import Compute
 from p2pfl.compute.threads import Threads
 from p2pfl.errors import require, unknown
+
+if TYPE_CHECKING:
+    from p2pfl.compute.job import Compute
 
 __all__ = ["COMPUTES", "ComputeOptions", "device_figures", "device_lines", "make_compute"]
 

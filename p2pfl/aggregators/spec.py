@@ -78,6 +78,11 @@ class RobustSpec:
         return self.rule == "mean"
 
     @property
+    def is_idle(self) -> bool:
+        """Whether the table is given, but has no rule."""
+        return self.plain and self != RobustSpec()
+
+    @property
     def liars(self) -> int:
         """The number of malicious nodes to withstand: none without a rule."""
         return 0 if self.plain else self.byzantine

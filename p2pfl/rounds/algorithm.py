@@ -19,6 +19,7 @@ from p2pfl.learn.specs import ModelSpec
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.renamed import formerly
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.requirement import Requirement
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
@@ -177,6 +178,8 @@ class Traits:
     only_fits: bool = False
     """Whether a node reads its examples only by one `Learner.fit` in each round, with the model's own task and at most
     the steps of [train]. Only then can privacy.unit be "example"."""
+    mixes_tasks: bool = False
+    """Whether seats with different tasks can share the examples of data.public."""
     contrastive: bool = False
     """Whether it needs data.task = "contrastive". Tests of faults then give it such a model."""
     requires: tuple[Requirement, ...] = ()
@@ -235,7 +238,7 @@ class Algorithm:
     def holders(self, topology: Topology, settings: Any) -> Sequence[int]:
         """The seats that hold examples with these settings: the learners, and a server that trains too."""
         seats = self.learners(topology)
-        if not getattr(settings, "server_trains", False) or 0 in seats:
+        if not CommonSettings(settings).server_trains or 0 in seats:
             return seats
         return range(topology.n) if len(seats) == topology.n - 1 else (0, *seats)
 

@@ -151,6 +151,11 @@ class CommonSettings:
         return msgspec.json.encode([value_at(self.tables, name) or None for name in ("private", "layers")])
 
     @property
+    def never_evaluates(self) -> bool:
+        """Whether evaluation is turned off. An algorithm without that setting evaluates in its own way."""
+        return bool(value_at(self.tables, "evaluate") == "none")
+
+    @property
     def is_elected(self) -> bool:
         """Whether the nodes elect their server."""
         return self.coordinator == "elect"

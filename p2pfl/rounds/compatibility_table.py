@@ -35,7 +35,6 @@ _OPEN_PEERS = {"topology.open": SET, **_GOSSIP}
 _FEDGCN = {"partition.scheme": only("own"), "partition.edges": only("sums", "neighbours")}
 _HOSTS_SET = {"course.hosts_may_set": SET}
 _ADAPTIVE, _ASKS = {"course.deadline": only("adaptive")}, {"course.ask": SET}
-_FLAT = {"course.name": Values(lambda name: name != "hierarchical", "another algorithm")}
 _HALVED = {"model.wire": only("bfloat16")}
 _NUMBERS = Values(lambda attack: attack != "nan", "another than 'nan'")
 _DEALING = {
@@ -63,7 +62,6 @@ TABLE = (
     Requirement(_ADAPTIVE, {"course.deadline_seconds": SET}, "the deadline begins with this value"),
     Requirement(_ADAPTIVE, {"course.min_clients": SET}, "this number of updates makes a round good"),
     Requirement(_ADAPTIVE, {"algorithm.rounds": SET}, "it has no rounds that wait for a cohort"),
-    Requirement(_ADAPTIVE, _FLAT, "the deadline of the server must cover those of its edges"),
     Requirement(_ADAPTIVE, {"course.coordinator": only("fixed")}, "a successor would not know the deadline"),
     Requirement(
         _ADAPTIVE,
@@ -81,7 +79,6 @@ TABLE = (
         {"course.sampler": Values(lambda name: name != "uniform", "another sampler")},
         "the uniform sampler would not use the answers",
     ),
-    Requirement(_ASKS, _FLAT, "its server draws edges, which have no examples"),
     Requirement({"course.ask": including("speed")}, {"train.function": UNSET}, "the speed is measured on one batch"),
     # A course without an end
     Requirement(
@@ -456,14 +453,10 @@ TABLE = (
     ),
     Requirement({VARIED: SET}, {"metrics.pooled": UNSET}, "it would add up the metrics of different tasks"),
     Requirement(
-        {VARIED: SET},
-        {"course.name": Values(lambda name: name not in ("hierarchical", "pooled"), "another algorithm")},
-        "it mixes the metrics or the examples of all seats",
-    ),
-    Requirement(
-        {"data.public": SET, "course.name": Values(lambda name: name != "atc", "another than 'atc'")},
+        {"data.public": SET},
         {OWN_DATA: UNSET},
         "all seats must take the same examples and classes",
+        unless={"algorithm.mixes_tasks": SET},
     ),
     Requirement(
         {OWN_DATA: SET},

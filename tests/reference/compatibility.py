@@ -37,6 +37,8 @@ _DECLARED = {
     "algorithm.difference": ("", "an algorithm that sends models, not differences"),
     "algorithm.elects": ("an algorithm that can elect a server", ""),
     "algorithm.sends_extra_state": ("", "an algorithm that sends nothing but a model"),
+    "algorithm.mixes_tasks": ("`atc`", ""),
+    "algorithm.needs_each_update": ("", "an algorithm that needs only the mean"),
     "algorithm.of_tables": ("an algorithm on tables", "an algorithm that trains"),
     "algorithm.only_fits": ("an algorithm that reads examples only to train once a round", ""),
     "algorithm.party_model": ("a vertical algorithm", "an algorithm for whole rows"),

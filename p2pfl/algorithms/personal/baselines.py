@@ -17,6 +17,7 @@ from p2pfl.data.dataset import Shard
 from p2pfl.errors import require
 from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
+from p2pfl.rounds.compatibility_table import VARIED
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, only
@@ -103,6 +104,7 @@ LOCAL = server_algorithm(
 """To compare with: each client trains alone."""
 _REQUIRES = (
     Requirement({}, {"topology.open": UNSET}, "it trains on the examples of a fixed set of clients"),
+    Requirement({}, {VARIED: UNSET}, "it mixes the examples of all seats"),
     Requirement({}, {"partition.holdout": only(0)}, "it would train on what clients hold out"),
     Requirement({}, {"partition.shift": only("none"), "partition.concepts": only(1)}, "it would train without that"),
     Requirement({}, {"course.privacy": only("plain")}, "each round has the update of one client"),

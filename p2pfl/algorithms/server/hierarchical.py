@@ -23,6 +23,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import AVERAGING, Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import check_robust
 from p2pfl.rounds.compatibility import check_seat
+from p2pfl.rounds.compatibility_table import VARIED
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update
@@ -210,6 +211,9 @@ _REQUIRES = (
     Requirement({}, {"course.unseen": only(0)}, "all clients train"),
     Requirement({}, {"course.server_trains": only(False)}, "its server combines the models of edges, not of clients"),
     Requirement({}, {"course.privacy": only("plain")}, "edges see each update"),
+    Requirement({}, {"course.deadline": only("fixed")}, "the deadline of the server must cover those of its edges"),
+    Requirement({}, {"course.ask": UNSET}, "its server draws edges, which have no examples"),
+    Requirement({}, {VARIED: UNSET}, "it mixes the metrics of all seats"),
 )
 HIERARCHICAL = Algorithm(
     "hierarchical",

@@ -17,8 +17,9 @@ import msgspec
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.catalogue import ALGORITHMS, entry_of, has_label
+from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, entry_of
 from p2pfl.app.course.config import Config, from_mapping, to_mapping
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.exposure import method_exposure
 from p2pfl.app.site.policy_file import POLICY, policy_template
 from p2pfl.app.site.rules import drowning
@@ -26,7 +27,7 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Positional, Repeated, with_values
 from p2pfl.app.terminal.parser import given_options
-from p2pfl.app.tuning.tree_sizes import TREE_SIZES, smallest_trees
+from p2pfl.app.tuning.tree_sizes import sizes_of, smallest_trees
 from p2pfl.data.specs import DataSpec, is_table, names_function
 from p2pfl.data.tables.decision import Decision
 from p2pfl.errors import ConfigError, CourseError, require
@@ -84,7 +85,7 @@ _OF_NOISE = (
     Decision("train.batch_size", 256, "Large batches have less noise for each row. A smaller site takes all its rows."),
     Decision("train.lr", 0.5, "The learning rate. Lower it if the loss jumps."),
 )
-_WITH_NOISE = ("boost", "statistics", "kaplan-meier", "kmeans", "glm")  # of the methods on tables
+_WITH_NOISE = tuple(name for name, entry in CATALOGUE.items() if entry.noisy)  # of the methods on tables
 _PEERS = Decision("topology.family", "full", "There is no server: each site adds the sums itself.")
 _LINEAR = Decision("model.name", "logistic", "A linear model. Each weight gets noise, so few of them learn best.")
 _FILLED = Decision("data.missing", "fill", 'Empty cells get the middle of their range; "drop" would leave rows out.')
@@ -128,7 +129,7 @@ class InitOptions:
     """The column to predict; by default one with a usual name, or the last."""
     time: Annotated[str, "--data.time"] = ""
     """For cox and kaplan-meier: the column of times."""
-    algorithm: str = "fedavg"
+    algorithm: str = DEFAULT_ALGORITHM
     """A name from docs/algorithms.md, or ./mine.py:NAME; boost is recommended for tables."""
     nodes: int | None = None
     """How many nodes, with the server; by default 3, or one for each file."""
@@ -161,7 +162,7 @@ def init_command(arguments: list[str]) -> int:
         settings = _with_noise(settings, options, given)
     settings, setup, notes = _fitting(settings, options.nodes)
     if options.epsilon is None:
-        sizes = _of_trees(setup.config) if options.algorithm in TREE_SIZES else _of_batches(setup)
+        sizes = _of_trees(setup.config) if setup.config.shape.result == "trees" else _of_batches(setup)
         settings |= {each.field: each for each in (*sizes, *_of_decay(setup) * ("train.lr" in settings))}
     elif setup.shards and "train.lr" in settings:
         settings["train.lr"] = _rate_for_persons(settings["train.lr"], setup)
@@ -224,8 +225,8 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
         require(bool(files), f"--algorithm is {options.algorithm}, which works on tables; name yours with --data")
         proposed += [_PLAIN] * ((options.nodes or (len(files) if len(files) > 1 else _SITES)) < MIN_MASKED)
         proposed = [_PEERS if options.peers and each.field == "course.server_trains" else each for each in proposed]
-    elif options.algorithm == "fedavg" and _CLIPPED in proposed:
-        settings["course.name"] = Decision("course.name", "fedavg", _TREES)
+    elif options.algorithm == DEFAULT_ALGORITHM and _CLIPPED in proposed:
+        settings["course.name"] = Decision("course.name", DEFAULT_ALGORITHM, _TREES)
     proposed.append(_FINISH)
     known = {f"course.{each.name}" for each in fields(algorithm)}
     settings |= {each.field: each for each in proposed if each.field in known or not each.field.startswith("course.")}
@@ -243,7 +244,7 @@ def _with_noise(settings: _Settings, options: InitOptions, given: Mapping[str, A
     """The settings of a course with DP-SGD, or with noise in the sums of a method on tables."""
     epsilon, name, is_of_table = options.epsilon, options.algorithm, "train.steps" in settings
     kept = {field: each for field, each in settings.items() if not (field in _POOLING and each.reason)}
-    spec, of_tables = msgspec.convert(_tables(kept).get("data", {}), DataSpec), ALGORITHMS[name].of_tables
+    spec, of_tables = CourseShape(_tables(kept)).data, ALGORITHMS[name].of_tables
     if of_tables:
         proposed = [_LOCAL if _PLAIN.field in kept else _SHARED]
     else:
@@ -254,9 +255,9 @@ def _with_noise(settings: _Settings, options: InitOptions, given: Mapping[str, A
     if is_of_table or of_tables:
         from p2pfl.data.tables.public_values import public_values  # noqa: PLC0415 - loads polars
 
-        reading = spec if has_label(name) else replace(spec, label="")
+        reading = spec if entry_of(name).has_label else replace(spec, label="")
         for each in public_values(
-            Path(spec.source), reading, MIN_ROWS, clips=of_tables, counts_flags=name == "statistics"
+            Path(spec.source), reading, MIN_ROWS, clips=of_tables, counts_flags=entry_of(name).result == "summary"
         ):
             before = kept["data.drop"].reason if each.field == "drop" and "data.drop" in kept else ""
             proposed.append(Decision(f"data.{each.field}", each.value, f"{before}\n{each.reason}"))
@@ -277,7 +278,9 @@ def _privacy_notes(settings: _Settings, setup: Setup) -> Iterator[str]:
     if setup.tables and (drowned := drowning(terms, max(table.units for table in setup.tables.values()))):
         yield drowned
     if (exposure := method_exposure(terms)) is not None and exposure.is_honest:
-        other = "--epsilon" if name in _WITH_NOISE else "--algorithm boost --epsilon" * (name == "forest")
+        other = (
+            "--epsilon" if name in _WITH_NOISE else "--algorithm boost --epsilon" * (entry_of(name).result == "trees")
+        )
         yield exposure.sentence + f"; p2pfl init {other} 1 writes a course with noise instead" * bool(other)
     if noisy and (taken := [each for each in _PUBLIC if each in settings and settings[each].reason]):
         yield (
@@ -299,7 +302,7 @@ def _of_trees(config: Config[Any]) -> list[Decision]:
     try:
         depth, bins = smallest_trees(setup, trying)
     except CourseError:
-        depth, bins = TREE_SIZES[config.course.name][0]
+        depth, bins = sizes_of(config.course)[0]
         reason = "This table has too few rows or classes to compare sizes."
     return [
         Decision("course.depth", depth, f"The fewer levels and bins, the fewer single rows the sums show.\n{reason}"),
@@ -358,10 +361,10 @@ def _of_table(path: Path, given: Mapping[str, Any], options: InitOptions) -> Seq
     if find_ratings(path, spec):
         return ()
     algorithm, least = options.algorithm, 0 if options.epsilon is None else MIN_ROWS
-    of_tables = ALGORITHMS[algorithm].of_tables
-    labelled = has_label(algorithm) and not (of_tables and ":" in algorithm)
+    of_tables, entry = ALGORITHMS[algorithm].of_tables, entry_of(algorithm)
+    labelled = entry.has_label and not (of_tables and ":" in algorithm)
     label = given.get("label", "") or ("" if labelled else None)
-    binary, features = bool(least) and algorithm == "glm", algorithm not in ("kaplan-meier", "statistics")
+    binary, features = bool(least) and entry.result == "coefficients", entry.result not in ("curves", "summary")
     found = survey(path, spec, label=label, min_rows=least, binary=binary, features=features)
     decisions = [each if "." in each.field else replace(each, field=f"data.{each.field}") for each in found]
     text = next((each.value for each in found if each.field == "text"), "")
@@ -376,9 +379,7 @@ def _of_table(path: Path, given: Mapping[str, Any], options: InitOptions) -> Seq
         decisions.append(Decision("model.parameters", {"pretrained": encoder}, "The same as data.tokenizer."))
     decisions += () if of_tables or spec.text_column or text else _OF_TABLES
     fixed = {f"data.{name}" for name in given} - {"data.drop", "data.categories", "data.missing_values"}
-    fixed |= (
-        {"data.timeline", "data.test_from", "data.calendar"} if of_tables and algorithm not in TREE_SIZES else set()
-    )
+    fixed |= {"data.timeline", "data.test_from", "data.calendar"} if of_tables and entry.result != "trees" else set()
     return [each for each in decisions if each.field not in fixed and not (of_tables and each.field == "data.missing")]
 
 

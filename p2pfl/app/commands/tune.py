@@ -87,18 +87,18 @@ def _check(options: TuneOptions, planned: SearchPlan, space: Space, configs: Seq
         require("course.rounds" not in space, f"{where} chooses the rounds itself; remove course.rounds from --over")
         private = f"{where} pauses trials, which loses the privacy ledgers of a simulation; use --scheduler random"
         require(all(config.privacy.plain for config in configs), private)
-        elected = any(getattr(config.course, "coordinator", "") == "elect" for config in configs)
+        elected = any(config.shape.settings.is_elected for config in configs)
         require(
             not elected,
             f"{where} pauses trials, which course.coordinator = 'elect' does not allow; use --scheduler random",
         )
     paused = [rung.rounds for rungs in planned.ladders for rung in rungs[:-1]]
-    for course in (config.course for config in configs):
-        blind = getattr(course, "evaluate", "") == "none" and not options.goal.by
+    for course in (config.shape.settings for config in configs):
+        blind = course.never_evaluates and not options.goal.by
         require(
             not blind, "course.evaluate is 'none', so trials cannot be compared; set it, or choose another --metric"
         )
-        every = getattr(course, "evaluate_every", 1)
+        every = course.evaluate_every
         late = [rounds for rounds in paused if rounds % every]
         fix = f"course.evaluate_every is {every}; set --rounds to a multiple of it"
         require(not late, f"trials are compared after round {min(late, default=0)}, and {fix}")

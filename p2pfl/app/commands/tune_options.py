@@ -94,9 +94,8 @@ class TuneOptions(CourseOptions):
     @property
     def goal(self) -> Goal:
         """The metric that trials are compared by, and whether high or low values are better."""
-        course: Any = self.config.course
-        own = getattr(course, "best_is", "auto")
-        return Goal(self.metric or getattr(course, "best_by", ""), own if self.best == "auto" else self.best)
+        course = self.config.shape.settings
+        return Goal(self.metric or course.best_by, course.best_is if self.best == "auto" else self.best)
 
 
 def plan(options: TuneOptions, variants: Variants) -> SearchPlan:
@@ -121,7 +120,7 @@ def plan(options: TuneOptions, variants: Variants) -> SearchPlan:
 
 def warnings_of(config: Config[Any], goal: Goal) -> Iterator[str]:
     """Notes on how far the results of a search can be trusted, one line each."""
-    evaluate = getattr(config.course, "evaluate", "")
+    evaluate = config.shape.settings.evaluate
     partition: PartitionSpec = config.partition
     of_clients = goal.by.startswith(BY_CLIENTS) or (not goal.by and evaluate == "clients")
     if not of_clients or partition.consistent:

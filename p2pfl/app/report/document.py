@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from p2pfl.app.course.model_inputs import read_inputs
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.report.markup import STYLE, bullets, facts, figure, grid, paragraph, section
 from p2pfl.app.report.results import curves, headline, measurements, method_parts, quality_in
 from p2pfl.app.runs.method_results import reading_result, result_of, shown_importance, shown_result
@@ -197,7 +198,13 @@ class _Report:
         figures = self.result.figures
         versions = ", ".join(f"{name} {version}" for name, version in figures.get("versions", {}).items())
         hashes = {title: figures.get(name) for name, title in _HASHES.items()}
-        yield facts({"Software": versions or "not recorded", **hashes, "Seed": str(self.result.config.get("seed", ""))})
+        yield facts(
+            {
+                "Software": versions or "not recorded",
+                **hashes,
+                "Seed": str(CourseShape(self.result.config).seed) * bool(self.result.config),
+            }
+        )
 
 
 def _dropped(change: DataChange, where: str = "") -> list[str]:

@@ -7,8 +7,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-import msgspec
-
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.data.specs import DataSpec
 from p2pfl.learn.specs import TrainSpec
@@ -34,16 +32,18 @@ class Terms(CourseShape):
     server_trains = Setting(False, "course.server_trains")
     hosts_may_set = Setting[tuple[str, ...]]((), "course.hosts_may_set")
 
+    def with_values(self, table: str, values: Mapping[str, Any]) -> dict[str, Any]:
+        """The tables, with other values in one of them."""
+        return {**self.tables, table: {**self.tables.get(table, {}), **values}}
+
     def with_train(self, own: HostTrain) -> Terms:
         """The terms for a host that sets these values of [train] for itself."""
-        return Terms({**self.tables, "train": {**self.tables.get("train", {}), **own}}) if own else self
+        return Terms(self.with_values("train", own)) if own else self
 
     def data_of(self, seat: int | None) -> DataSpec:
         """The table [data], with the values that [nodes] has for a seat. None: without any."""
         name = "" if seat is None else SeatTables.of(self.nodes, self.groups).name_of(seat)
-        return (
-            msgspec.convert({**self.tables.get("data", {}), **self.nodes[name].data}, DataSpec) if name else self.data
-        )
+        return Terms(self.with_values("data", self.nodes[name].data)).data if name else self.data
 
     @property
     def own_sums(self) -> str:

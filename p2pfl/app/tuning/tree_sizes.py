@@ -9,6 +9,8 @@ from dataclasses import replace
 import msgspec
 import numpy as np
 
+from p2pfl.algorithms.tables.boost import RowBoostSettings
+from p2pfl.algorithms.tables.forest import RowForestSettings
 from p2pfl.app.course.build import Setup
 from p2pfl.compute.inline import Inline
 from p2pfl.data.held_out import RowUnits, held_out
@@ -17,16 +19,20 @@ from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.columns.tree_model import TreeEnsemble
 from p2pfl.rounds.sums.method import run_alone
 
-__all__ = ["TREE_SIZES", "smallest_trees"]
+__all__ = ["sizes_of", "smallest_trees"]
 
-TREE_SIZES = {
-    "boost": ((3, 16), (4, 32), (4, 64), (5, 128), (6, 256)),
-    "forest": ((3, 16), (5, 32), (7, 64), (10, 256)),
+_SIZES: dict[type, tuple[tuple[int, int], ...]] = {
+    RowBoostSettings: ((3, 16), (4, 32), (4, 64), (5, 128), (6, 256)),
+    RowForestSettings: ((3, 16), (5, 32), (7, 64), (10, 256)),
 }
-"""The pairs of course.depth and course.bins that are tried, up to the defaults."""
-_QUICK: dict[str, dict[str, float]] = {"boost": {"rounds": 33, "lr": 0.3}, "forest": {"rounds": 10}}
+_QUICK: dict[type, dict[str, float]] = {RowBoostSettings: {"rounds": 33, "lr": 0.3}, RowForestSettings: {"rounds": 10}}
 _CELLS, _FEWEST_ROWS = 400_000, 2000  # of the sample of a large table
 _FOLDS, _ENOUGH = 3, 8000  # further folds are left out once so many rows have been held out
+
+
+def sizes_of(settings: object) -> tuple[tuple[int, int], ...]:
+    """The pairs of course.depth and course.bins that are tried, up to the defaults."""
+    return _SIZES[type(settings)]
 
 
 def smallest_trees(setup: Setup, trying: Callable[[int, int], None]) -> tuple[int, int]:
@@ -40,10 +46,10 @@ def smallest_trees(setup: Setup, trying: Callable[[int, int], None]) -> tuple[in
     sample = replace(table.take(rows), persons=None)  # min_rows persons of one site would hardly allow a split
     folds = np.sum([held_out(RowUnits("persons", persons), cut / _FOLDS, config.seed) for cut in range(1, _FOLDS)], 0)
     held = [folds == fold for fold in range(min(_FOLDS, math.ceil(_FOLDS * _ENOUGH / len(rows))))]
-    scores, sizes = [], TREE_SIZES[config.course.name]
+    scores, sizes = [], sizes_of(config.course)
     for depth, bins in sizes:
         trying(depth, bins)
-        course = replace(config.course, depth=depth, bins=bins, holdout=0.0, **_QUICK[config.course.name])
+        course = replace(config.course, depth=depth, bins=bins, holdout=0.0, **_QUICK[type(config.course)])
         small = replace(setup, config=replace(config, course=course))
         scores.append(np.concatenate([_scores(small, sample.take(~each), sample.take(each)) for each in held]))
     _, places = np.unique(np.concatenate([persons[each] for each in held]), return_inverse=True)

@@ -11,6 +11,7 @@ from p2pfl.errors import require
 from p2pfl.learn.model import Model
 from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_seat, checks_itself
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
@@ -190,7 +191,7 @@ def server_algorithm(
             compressed(found, context.learner, context.compress, context.tally)
 
     def sleepers(topology: Topology, settings: FedAvgSettings) -> Collection[int]:
-        keeps = (remembers(settings) if callable(remembers) else remembers) or bool(getattr(settings, "private", False))
+        keeps = (remembers(settings) if callable(remembers) else remembers) or bool(CommonSettings(settings).private)
         return () if keeps else sleepers_of(topology, settings)
 
     def others(settings: FedAvgSettings) -> tuple[type, ...]:

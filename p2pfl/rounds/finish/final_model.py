@@ -10,6 +10,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.subset import Pieces
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.finish.agreeing import Agreeing
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.rounds.gossip.node import Gossiping
@@ -30,7 +31,7 @@ class FinalModel:
         self._learner = context.learner
         self._gossip = gossip
         self._final: Tensor | None = None
-        patterns = getattr(settings, "private", ())
+        patterns = CommonSettings(settings).private
         private = private_of(model, settings.name, patterns) if patterns else frozenset()
         self._shared = Pieces(model.layout, {entry.name for entry in model.layout.entries} - private)
         parts = Payload(model, params=self._shared.numel)

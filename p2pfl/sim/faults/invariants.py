@@ -7,6 +7,7 @@ from typing import Any
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm
+from p2pfl.rounds.common_settings import CommonSettings
 
 __all__ = ["checked", "checked_when_open"]
 
@@ -32,15 +33,15 @@ def checked(
         None if algorithm.traits is None or algorithm.streams(settings, compress) else algorithm.traits.invariants
     )
     names = _ANY.union(declared or ())
-    if getattr(settings, "finetune_epochs", 0):
+    if CommonSettings(settings).finetune_epochs:
         names -= {"I9", "I12"}
-    if (robust := getattr(settings, "robust", None)) is not None and not robust.plain:
+    if not CommonSettings(settings).takes_plain_mean:
         names -= {"I1", "I2", "I12", "I12 in sum"}
     if not compress.plain:
         names -= {"I12"}
     if privacy is not None and not privacy.plain:
         names = (names & {*_ANY, "I9"}) | {"I5"}
-    if getattr(settings, "privacy", "plain") != "plain":
+    if CommonSettings(settings).has_secure_sums:
         names = (names - {"I10"}) | {"I4", "I6"}
     return tuple(sorted(names, key=lambda name: (len(name), name)))
 

@@ -9,8 +9,9 @@ import polars as pl
 import pytest
 
 from p2pfl.app.course.build import prepare
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
-from p2pfl.app.tuning.tree_sizes import TREE_SIZES, smallest_trees
+from p2pfl.app.tuning.tree_sizes import sizes_of, smallest_trees
 
 
 def chosen(name: str, columns: dict[str, Any], **data: Any) -> tuple[int, int]:
@@ -21,7 +22,8 @@ def chosen(name: str, columns: dict[str, Any], **data: Any) -> tuple[int, int]:
 @pytest.mark.parametrize("name", ["boost", "forest"])
 def test_one_step_needs_the_smallest_trees_and_a_fine_wave_larger_ones(name: str) -> None:
     x, noise = np.arange(900) % 100, np.random.default_rng(0).normal(0, 0.3, 900)
-    assert chosen(name, {"x": x // 50, "label": x // 50 + noise}, task="regression") == TREE_SIZES[name][0]
+    smallest = sizes_of(ALGORITHMS[name].settings())[0]
+    assert chosen(name, {"x": x // 50, "label": x // 50 + noise}, task="regression") == smallest
     assert chosen(name, {"x": x, "label": x // 2 % 2 + noise / 9}, task="regression")[1] >= 64
 
 

@@ -1,0 +1,75 @@
+"""Outside the description of a course, no code asks for a setting by its name as text, or for an algorithm by name."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from dataclasses import fields
+
+import pytest
+
+from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.app.course.config import Config
+from tests.test_architecture import MODULES
+
+DESCRIPTION = {
+    "app.course.catalogue",  # the facts about each algorithm
+    "app.course.config",  # reads a course file, before its tables have types
+    "app.course.identity",  # rewrites tables as earlier releases sent and hashed them
+    "rounds.compatibility",  # reads the fields that the rows of its table name
+    "app.course.references",  # walks the tables for paths, before the algorithm may be imported
+}
+TABLES = {each.name for each in fields(Config)}
+HOLDS_TABLES = re.compile(r"(?:\b|_)(tables|config|course|loads\(.*\)|_tables\(.*\)|to_mapping\(.*\))$")
+HOLDS_SETTINGS = re.compile(r"(?:\b|_)(course|settings)$")
+HOLDS_NAME = re.compile(r"(?:\b|_)(name|algorithm)$")
+
+
+def texts(*nodes: ast.AST | None) -> set[str]:
+    return {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+
+
+def is_lookup(node: ast.AST) -> bool:
+    match node:
+        case ast.Call(ast.Name("getattr" | "hasattr"), [holder, key, *_]):
+            return bool(texts(key) and HOLDS_SETTINGS.search(ast.unparse(holder)))
+        case ast.Subscript(holder, key, ast.Load()) | ast.Call(ast.Attribute(holder, "get"), [key, *_]):
+            return bool(texts(key) & TABLES and HOLDS_TABLES.search(ast.unparse(holder)))
+        case ast.Compare(left, _, [right]):
+            named = texts(right, *getattr(right, "elts", ())) & CATALOGUE.keys()
+            return bool(named and HOLDS_NAME.search(ast.unparse(left)))
+        case ast.Dict(keys) | ast.Set(keys) | ast.Tuple(keys) | ast.List(keys):
+            return 2 * len(texts(*keys) & CATALOGUE.keys()) > max(2, len(keys))
+    return False
+
+
+def lookups(tree: ast.AST) -> Iterator[ast.AST]:
+    return filter(is_lookup, ast.walk(tree))
+
+
+def test_no_setting_and_no_algorithm_is_looked_up_by_name():
+    found = [
+        f"{module.name}:{node.lineno}: {ast.unparse(node)[:90]}"
+        for module in MODULES
+        if module.name not in DESCRIPTION
+        for node in lookups(module.tree)
+    ]
+    assert not found, "\n".join(["use config.shape, CourseShape or CommonSettings:", *found])
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        'getattr(config.course, "privacy", "plain")',
+        'hasattr(self._settings, "holdout")',
+        'tables["course"]["rounds"]',
+        'result.config.get("topology", {})',
+        'orjson.loads(course.text)["model"]',
+        'config.course.name == "local"',
+        'options.algorithm not in ("kmeans",)',
+        'SIZES = {"boost": 1, "forest": 2}',
+    ],
+)
+def test_each_kind_of_lookup_is_found(code):
+    assert list(lookups(ast.parse(code)))

@@ -8,12 +8,11 @@ from pathlib import Path
 from typing import Any, Literal
 
 from p2pfl.app.course.compute_options import ComputeOptions
-from p2pfl.app.course.config import Config, to_mapping, written_tables
+from p2pfl.app.course.config import Config, written_tables
 from p2pfl.app.course.options import parse_course
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.search import AnnouncedTrial
-from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat, Hidden, Repeated
 from p2pfl.app.terminal.parser import last_value, parse
@@ -222,7 +221,7 @@ def host_command(arguments: list[str], preset: Preset = NODE) -> tuple[NodeOptio
         return joining.node, None, replace(joining.data, start=joining.model.start, train=joining.train.given())
     program = f"{preset.program} --course {named}" if named else preset.program
     hosting = parse_course(Hosting, Path(course), arguments, program, preset.page, node=node)
-    finds_port = Terms(to_mapping(hosting.config)).is_hubless and not hosting.node.dial_only
+    finds_port = hosting.config.shape.is_hubless and not hosting.node.dial_only
     if not (hosting.node.listen or hosting.node.peers or finds_port):
         raise ConfigError(
             "this node has neither --listen nor --peers, so it could never connect; give one, such as --listen :7700"

@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.topology import FAMILIES, load, loads
 from p2pfl.topology.families import parameters
-from p2pfl.topology.file import shelf
+from p2pfl.topology.file import TopologyFile, shelf
 from p2pfl.topology.report import describe
 
 README = shelf() / "README.md"
@@ -44,23 +44,28 @@ def test_the_readme_lists_every_family_and_parameter() -> None:
         assert all(f"`{name}`" in text for name in parameters(family)), family
 
 
+def linked_to_those_that_dial(file: TopologyFile) -> list[list[str]]:
+    graph = file.schedule.union
+    return [list(map(graph.name, graph.neighbors(seat))) for seat in file.dial_only]
+
+
 def test_the_examples_of_the_readme_load() -> None:
     examples = re.findall(r"```toml\n(.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
     family, deployment = map(loads, examples)
     assert family.schedule.n == 64
-    assert [other.name for other in deployment.dials("laptop")] == ["amsterdam", "berlin"]
+    assert linked_to_those_that_dial(deployment) == [["amsterdam", "berlin"]]
 
 
 def test_hospitals_only_dial_out() -> None:
     file = load("three-hospitals")
-    assert file.member("university").role == "server" and file.dials("university") == ()
+    assert (file.members[0].name, file.members[0].role) == ("university", "server")
     assert file.dial_only == (1, 2, 3)
-    assert {other.name for seat in file.dial_only for other in file.dials(file.members[seat].name)} == {"university"}
+    assert linked_to_those_that_dial(file) == [["university"]] * 3
 
 
 def test_the_campus_reaches_every_lab_behind_nat_twice() -> None:
     file = load("campus-mesh")
-    assert [len(file.dials(file.members[seat].name)) for seat in file.dial_only] == [2, 2, 2]
+    assert list(map(len, linked_to_those_that_dial(file))) == [2, 2, 2]
 
 
 def test_the_shelf_is_in_the_package_or_beside_it() -> None:

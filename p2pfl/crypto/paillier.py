@@ -68,13 +68,6 @@ class PublicKey:
         """Add two encrypted numbers. The result reveals its inputs: see `refresh`."""
         return self.check(one) * self.check(other) % self.square
 
-    def multiply(self, ciphertext: int, factor: int) -> int:
-        """Multiply an encrypted number by a known integer, which may be negative. The time depends on the factor.
-
-        The result is 1 if the factor is 0, so call `refresh` before you send it.
-        """
-        return pow(self.check(ciphertext), factor, self.square)
-
     def refresh(self, ciphertext: int, draw: Draw = os.urandom) -> int:
         """Encrypt the same number again, so that nobody can see how the ciphertext was computed."""
         return self.check(ciphertext) * self._noise(draw) % self.square

@@ -1,4 +1,4 @@
-"""Secret sharing: additive shares, which are all needed, and Shamir's shares, of which any `threshold` are enough.
+"""Shamir's secret sharing: any `threshold` of the shares give the secret.
 
 A. Shamir: "How to Share a Secret", Communications of the ACM 22(11), 1979, https://doi.org/10.1145/359168.359176.
 Changed shares are found and corrected as in L. R. Welch and E. R. Berlekamp: "Error Correction for Algebraic Block
@@ -15,9 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate
 
-__all__ = [
-    "PRIME", "SharesInconsistent", "add_up", "combine", "correct", "evaluate", "split", "split_additively",
-]  # fmt: skip
+__all__ = ["PRIME", "SharesInconsistent", "combine", "correct", "evaluate", "split"]
 
 PRIME = 2**255 - 19
 """The field of the shares of 32-byte secrets."""
@@ -28,21 +26,6 @@ Draw = Callable[[], int]
 
 class SharesInconsistent(ValueError):
     """The shares belong to no secret, and too many of them are wrong to find out which."""
-
-
-def split_additively(secret: int, count: int, draw: Draw, prime: int = PRIME) -> list[int]:
-    """Split a secret into `count` shares whose sum it is. Fewer shares reveal nothing.
-
-    >>> add_up(split_additively(5, 3, iter([1, 6]).__next__, prime=7), prime=7)
-    5
-    """
-    shares = [draw() for _ in range(count - 1)]
-    return [*shares, (secret - sum(shares)) % prime]
-
-
-def add_up(shares: Sequence[int], prime: int = PRIME) -> int:
-    """The secret of all additive shares together."""
-    return sum(shares) % prime
 
 
 def evaluate(coefficients: Sequence[int], x: int, prime: int = PRIME) -> int:

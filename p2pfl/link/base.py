@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Bounded", "ChecksAddresses", "CloseCode", "DialsBack", "DialsHearsay", "Finishing", "Homebound", "Link",
-    "LinkLimits", "LinkStatistics", "Listener", "Local", "MessageSocket", "Mountable", "Punching", "Receiver",
+    "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "Mountable", "Punching", "Receiver",
     "Transport", "Tunnelling", "error_of_close",
 ]  # fmt: skip
 
@@ -229,13 +229,6 @@ class Mountable(Protocol):
 
     def asgi(self, accept: Callable[[Link], None]) -> Callable[[Any, Any, Any], Awaitable[None]]:
         """An ASGI application to mount on another one."""
-
-
-@runtime_checkable
-class Local(Protocol):
-    """A link that knows whether both ends are on this host."""
-
-    here: bool
 
 
 @runtime_checkable

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Literal
 
 from p2pfl.errors import (
     ConfigError,
@@ -539,21 +539,15 @@ def _name(address: str) -> str:
     return name
 
 
-class Arrives(Protocol):
-    """Has packets under way. Each call of `arrive` delivers the oldest one."""
-
-    def arrive(self) -> None: ...
-
-
 class Agenda:
     """Arrivals grouped by time, with a heap of the times. On similar links, thousands arrive at the same time."""
 
     def __init__(self) -> None:
         self._times: list[float] = []  # a heap without duplicates
-        self._due: dict[float, list[Arrives]] = {}
+        self._due: dict[float, list[MemoryLink]] = {}
         self._alarm = math.inf  # the time of the next call by the loop
 
-    def add(self, due: float, what: Arrives) -> None:
+    def add(self, due: float, what: MemoryLink) -> None:
         """Call `what.arrive()` at `due`, on the loop's clock. Calls for the same time keep their order."""
         together = self._due.get(due)
         if together is not None:

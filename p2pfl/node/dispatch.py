@@ -209,7 +209,7 @@ class Dispatch:
         message = decode(entry.kind, content)
         source = self.streams.source(peer, number)
         try:
-            failure = await source.play(getattr(self._roles[role], method)(message, peer), kinds)
+            failure = await source.send_all(getattr(self._roles[role], method)(message, peer), kinds)
         except RemoteProtocolError as error:
             peer.strike(str(error))
             failure = str(error)

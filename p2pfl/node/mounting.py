@@ -46,7 +46,7 @@ def mount(app: web.Application | AsgiApp, node: Node, path: str = PATH) -> web.A
         return _Mounted(app, node, path)
 
     async def live(app: web.Application) -> AsyncIterator[None]:
-        async with _playing(node):
+        async with _running(node):
             yield
 
     # while the links are still up: aiohttp closes them before its cleanup contexts end
@@ -60,7 +60,7 @@ def mount(app: web.Application | AsgiApp, node: Node, path: str = PATH) -> web.A
 
 
 @asynccontextmanager
-async def _playing(node: Node) -> AsyncIterator[None]:
+async def _running(node: Node) -> AsyncIterator[None]:
     """Enter the node and run its roles."""
     async with node:
         task = asyncio.create_task(node.run(), name=f"run {node.name}")
@@ -117,7 +117,7 @@ class _Mounted:
             await send(event)
 
         try:
-            async with _playing(self._node):
+            async with _running(self._node):
                 try:
                     await self._app(scope, receive_inside, send_inside)
                 except Exception as error:

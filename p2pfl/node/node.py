@@ -334,7 +334,8 @@ class Node:
 
     def at(self, seat: int) -> Peer | None:
         """The linked peer in this seat."""
-        return self._peers.linked_at(seat)
+        peer = self._peers.at(seat)
+        return None if peer is None or peer.active is None else peer
 
     def hears(self, seat: int) -> bool:
         """Whether a message from the node in this seat may still arrive. See `Peer.audible`."""

@@ -84,7 +84,7 @@ class Peer:
     @property
     def here(self) -> bool:
         """Whether the peer is linked and runs on this host."""
-        return self.active is not None and getattr(self.active.link, "here", False)  # see Local; isinstance is slow
+        return self.active is not None and getattr(self.active.link, "here", False)  # only a SealedLink has it
 
     @property
     def audible(self) -> bool:

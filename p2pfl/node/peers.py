@@ -38,12 +38,6 @@ class Peers:
         member = self._node.members.at(seat)
         return None if member is None else self._known.get(member.id)
 
-    def linked_at(self, seat: int) -> Peer | None:
-        """The linked peer in this seat, if there is one."""
-        member = self._node.members.at(seat)
-        peer = None if member is None else self._known.get(member.id)
-        return None if peer is None or peer.active is None else peer
-
     def take(self, link: Link, refusal: str = "") -> None:
         """Give a new link to its peer, or end it if there is a reason to reject it."""
         try:

@@ -72,27 +72,10 @@ class TopologyFile:
     def _called(self, seat: int) -> str:
         return f"member {self.members[seat].name!r}" if self.members else f"seat {seat}"
 
-    def member(self, name: str) -> Member:
-        """The member with this name. Raises ConfigError with the nearest name."""
-        for member in self.members:
-            if member.name == name:
-                return member
-        raise unknown("member", name, [member.name for member in self.members])
-
     @property
     def dial_only(self) -> tuple[int, ...]:
         """The seats of the members without an address."""
         return tuple(member.seat for member in self.members if member.address is None)
-
-    def dials(self, name: str) -> tuple[Member, ...]:
-        """The members that this one dials. One end of each link dials: the later seat if both have an address."""
-        me = self.member(name)
-        others = (self.members[seat] for seat in sorted(self._linked(me.seat)))
-        return tuple(m for m in others if m.address is not None and (me.address is None or me.seat > m.seat))
-
-    def _linked(self, seat: int) -> set[int]:
-        union = self.schedule.union
-        return {*union.neighbors(seat), *union.senders(seat)}
 
     def notes(self, rounds: int | None = None) -> list[str]:
         """Warnings for the user before a run of `rounds` rounds. Needs numpy; O(n³)."""

@@ -1,14 +1,14 @@
 """Mixing matrices of topologies, and their spectral properties, which show how fast a network agrees.
 
 W[i, j] is the weight that seat i gives to the model from seat j, so one round is `x = W @ x`. For symmetric topologies,
-W is doubly stochastic and keeps the mean, with every rule except "uniform" and "target".
+W is doubly stochastic and keeps the mean, with every rule except "uniform".
 """
 
 from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import reduce
 
 import numpy as np
@@ -17,19 +17,11 @@ import numpy.typing as npt
 from p2pfl.errors import ConfigError, unknown
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
-from p2pfl.topology.weights import (
-    constant_weights,
-    metropolis_weights,
-    push_sum_share,
-    target_weights,
-    topology_weights,
-    uniform_weights,
-)
+from p2pfl.topology.weights import metropolis_weights, push_sum_share, topology_weights, uniform_weights
 
 __all__ = [
-    "Matrix", "best_constant", "consensus_distance", "consensus_distance_estimate", "expected_contraction",
-    "keeps_mean", "laplacian", "mean_contraction", "metropolis_weights", "mixing_matrix", "rounds_to",
-    "schedule_rounds", "schedule_sigma", "sigma_2", "spectral_gap", "target_matrix",
+    "Matrix", "best_constant", "consensus_distance", "expected_contraction", "keeps_mean", "laplacian",
+    "mean_contraction", "mixing_matrix", "rounds_to", "schedule_rounds", "schedule_sigma", "sigma_2", "spectral_gap",
 ]  # fmt: skip
 
 Matrix = npt.NDArray[np.float64]
@@ -76,7 +68,7 @@ def _metropolis(topology: Topology, *, lazy: bool = False) -> Matrix:
 
 
 def _constant(topology: Topology, weight: float) -> Matrix:
-    return _matrix(_two_way(topology), lambda seat: constant_weights(topology.neighbors(seat), weight))
+    return _matrix(_two_way(topology), lambda seat: dict.fromkeys(topology.neighbors(seat), weight))
 
 
 def _max_degree(topology: Topology) -> Matrix:
@@ -127,18 +119,6 @@ def keeps_mean(topology: Topology) -> bool:
             given[seat] -= weight
             given[other] += weight
     return bool(np.allclose(given, 1))
-
-
-def target_matrix(topology: Topology, masses: Sequence[float]) -> Matrix:
-    """The matrix whose limit is the mean weighted by `masses`, one positive number per seat: π @ W == π."""
-    if len(masses) != topology.n or min(masses) <= 0:
-        raise ConfigError(f"masses must have {topology.n} positive numbers, one for each seat")
-    degree = _two_way(topology).degree
-
-    def row(seat: int) -> dict[int, float]:
-        return target_weights(degree(seat), masses[seat], {j: (degree(j), masses[j]) for j in topology.neighbors(seat)})
-
-    return _matrix(topology, row)
 
 
 def laplacian(topology: Topology) -> Matrix:
@@ -254,9 +234,3 @@ def consensus_distance(values: npt.ArrayLike) -> float:
     """Ξ² = (1 / n) Σ ‖x_i - mean‖² of n × d values: the consensus distance between the nodes."""
     table = np.atleast_2d(np.asarray(values, dtype=np.float64).T).T
     return float(((table - table.mean(0)) ** 2).sum() / len(table))
-
-
-def consensus_distance_estimate(own: npt.ArrayLike, neighbors: Sequence[npt.ArrayLike]) -> float:
-    """A node's estimate of Ξ² from its neighbors' values only: half the mean of ‖x_i - x_j‖²."""
-    here = np.asarray(own, dtype=np.float64)
-    return float(np.mean([((here - np.asarray(there)) ** 2).sum() for there in neighbors])) / 2 if neighbors else 0.0

@@ -34,7 +34,7 @@ class TopologyReport:
     period: int | None  # 1 if all rounds have the same graph, None if they never repeat
 
     def rows(self) -> list[tuple[str, str]]:
-        """The label and value of each figure, for a table."""
+        """The label and value of each measure, for a table."""
         degree = f"{self.degree_min} / {self.degree_mean:.3g} / {self.degree_max}"
         period = (
             "never repeats" if self.period is None else "fixed" if self.period == 1 else f"repeats after {self.period}"

@@ -13,8 +13,8 @@ from typing import Literal, TypeVar
 from p2pfl.topology.graph import Topology
 
 __all__ = [
-    "Missing", "constant_weights", "metropolis_weights", "own_weight", "push_sum_share", "received_weights",
-    "target_weights", "topology_weights", "uniform_weights",
+    "Missing", "metropolis_weights", "own_weight", "push_sum_share", "received_weights",
+    "topology_weights", "uniform_weights",
 ]  # fmt: skip
 
 Key = TypeVar("Key", bound=Hashable)
@@ -53,25 +53,6 @@ def uniform_weights(neighbors: Collection[Key]) -> dict[Key, float]:
     `metropolis_weights`.
     """
     return dict.fromkeys(neighbors, 1 / (1 + len(neighbors)))
-
-
-def constant_weights(neighbors: Collection[Key], weight: float) -> dict[Key, float]:
-    """The same weight for every link of the network, such as 1 / (1 + largest degree) or `mixing.best_constant`."""
-    return dict.fromkeys(neighbors, weight)
-
-
-def target_weights(own_degree: int, own_mass: float, others: Mapping[Key, tuple[int, float]]) -> dict[Key, float]:
-    """Weights whose limit is a mean weighted by mass, for example by the number of examples.
-
-    `others` has the degree and the mass of every neighbor. Masses are positive, in any common unit.
-
-    >>> target_weights(1, 10, {"ann": (1, 30)})
-    {'ann': 0.5}
-    >>> target_weights(1, 30, {"ann": (1, 10)})
-    {'ann': 0.16666666666666666}
-    """
-    own = 1 / (1 + own_degree)
-    return {other: min(own, mass / own_mass / (1 + degree)) for other, (degree, mass) in others.items()}
 
 
 def push_sum_share(out_degree: int) -> float:

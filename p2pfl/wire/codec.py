@@ -27,10 +27,9 @@ from p2pfl.wire.message import Message, reveals_of
 from p2pfl.wire.packet import Body, Incoming, Packet
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, describe, parse, schema_bytes
 
-__all__ = ["Body", "Incoming", "MismatchError", "Schemas", "announced", "decode", "encode", "outline", "pack", "unpack"]
+__all__ = ["Body", "Incoming", "MismatchError", "announced", "decode", "encode", "pack", "unpack"]
 
 MessageT = TypeVar("MessageT", bound=Message)
-Schemas = set[Schema] | frozenset[Schema]
 _INT_BOUNDS = (-(1 << 63), (1 << 64) - 1)
 _TENSOR_KEYS = {"tensors", "at"}  # a JSON object with exactly these keys describes tensors
 _MAX_JSON = 240 * 1024  # bytes; a head of a link takes 256 KiB
@@ -73,20 +72,17 @@ def encode(message: Message) -> Body:
     return Body(message.tag, json, tuple(buffers), (), reveals)  # type: ignore[arg-type]  # it has no bytes
 
 
-def decode(kind: type[MessageT], incoming: Incoming, agreed: Schemas = frozenset()) -> MessageT:
+def decode(kind: type[MessageT], incoming: Incoming) -> MessageT:
     """Decode a received message. Fields that `kind` does not have are ignored.
 
     Raises MismatchError, with the field's name, if a field is missing or has another type. Raises RemoteProtocolError
-    for tensors that were not agreed or are not in the buffers. `agreed`: the schemas that tensors may have; empty: any.
+    for tensors that are not in the buffers.
 
     A `__post_init__` of the message type may reject values with TypeError or ValueError, which becomes a MismatchError,
     or with ImpossibleValue, which becomes a RemoteProtocolError.
     """
-    if incoming.decoded is not None:
-        known, found = incoming.decoded
-        if type(known) is kind and (not agreed or agreed.issuperset(found)):
-            return known
-    schemas: list[Schema] = []
+    if type(incoming.decoded) is kind:
+        return incoming.decoded
 
     def tensors(wanted: type, described: object) -> Tensors:
         if wanted is not Tensors:
@@ -96,11 +92,8 @@ def decode(kind: type[MessageT], incoming: Incoming, agreed: Schemas = frozenset
         except RemoteProtocolError as error:
             raise ValueError(error) from error  # msgspec catches it and adds the position in the message
         try:
-            if agreed and located.tensors not in agreed:
-                raise RemoteProtocolError(f"tensors have another shape than agreed: {outline(located.tensors)}")
-            schemas.append(located.tensors)
             return Tensors(located.tensors, incoming.buffers[located.at : located.at + len(located.tensors)])
-        except (MessageError, RemoteProtocolError) as error:
+        except MessageError as error:
             raise ImpossibleValue(error) from error
 
     try:
@@ -110,7 +103,7 @@ def decode(kind: type[MessageT], incoming: Incoming, agreed: Schemas = frozenset
     except (msgspec.ValidationError, TypeError, ValueError, RecursionError) as error:
         raise _refusal(kind, error) from error
     if is_fixed(kind):  # type: ignore[arg-type]  # a class is hashable
-        incoming.decoded = message, tuple(schemas)
+        incoming.decoded = message
     return message
 
 
@@ -152,11 +145,6 @@ def _restored(value: Any, incoming: Incoming) -> Any:
         return str(octets, "utf-8") if kind == "str" else bytes(octets)
     except (MessageError, RemoteProtocolError, UnicodeDecodeError) as error:
         raise ImpossibleValue(f"a long str or bytes differs from its description: {error}") from error
-
-
-def outline(schema: Schema) -> str:
-    """Describe a schema in at most 200 characters."""
-    return ", ".join(f"{spec.name} {spec.dtype}{spec.shape}" for spec in schema[:3])[:200]
 
 
 def pack(kind: str, number: int, body: Body | None = None, **fields: object) -> Packet:

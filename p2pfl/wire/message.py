@@ -46,7 +46,7 @@ from p2pfl.wire.fields import check_fields
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
-    "Handler", "Message", "ReplyTypes", "Request", "Statement", "Stream", "Vocabulary", "answer_of", "handled_by",
+    "Message", "ReplyTypes", "Request", "Statement", "Stream", "Vocabulary", "answer_of", "handled_by",
     "handlers_of", "replies_to", "reveals_of", "statement",
 ]  # fmt: skip
 
@@ -256,14 +256,6 @@ def statement(message: Statement) -> Message:
         name = type(message).__name__
         raise MessageError(f"{name} is a request, which has a reply; write await peer.ask({name}(...)), not peer.tell")
     return cast("Message", message)
-
-
-Handler = (
-    Callable[[Any, Any], Coroutine[Any, Any, Message | None]]
-    | Callable[[Any, Any], AsyncIterator[Message]]
-    | Callable[[Any, Any], None]
-)
-"""A bound method that takes (message, peer)."""
 
 
 @lru_cache(maxsize=1024)

@@ -29,8 +29,8 @@ class Incoming:
         self.fields = fields
         self.buffers = buffers
         self.long = long
-        self.decoded: tuple[object, tuple[object, ...]] | None = None
-        """The decoded message and the schemas of its tensors. Set only if the message is immutable."""
+        self.decoded: object = None
+        """The decoded message. Set only if it is immutable."""
 
     def __repr__(self) -> str:
         return f"<Incoming {self.tag} {', '.join(self.fields)}>"

@@ -120,14 +120,13 @@ class Session:
 
     __slots__ = (
         "_alive_at", "_arriving", "_cancelled", "_handled", "_heard_at", "_last_out", "_open_in", "_open_out",
-        "_pause", "_ping_at", "_pinged_at", "_pings", "_tells_open", "asks_left", "limits", "said_bye", "tells_left",
+        "_pause", "_ping_at", "_pinged_at", "_pings", "_tells_open", "asks_left", "limits", "tells_left",
     )  # fmt: skip
 
     def __init__(self, now: float, limits: SessionLimits | None = None) -> None:
         self.limits = limits or SessionLimits()
         self.tells_left = self.limits.tells
         self.asks_left = self.limits.asks
-        self.said_bye = False
         self._last_out = 0
         self._open_out: set[int] = set()  # this node's asks without an answer
         self._cancelled: set[int] = set()  # those of them that were cancelled
@@ -208,7 +207,6 @@ class Session:
 
     def bye(self, reason: str) -> Packet:
         """Announce that no more asks and tells will follow."""
-        self.said_bye = True
         return pack("bye", 0, reason=_printable(reason))
 
     def pause(self, seconds: int) -> Packet:

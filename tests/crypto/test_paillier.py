@@ -30,13 +30,11 @@ def test_what_is_encrypted_is_decrypted(number: int) -> None:
 
 
 @KEYED
-@given(NUMBERS, NUMBERS, st.integers(-(2**200), 2**200))
-def test_sums_and_products_are_those_of_the_numbers(one: int, other: int, factor: int) -> None:
+@given(NUMBERS, NUMBERS)
+def test_sums_are_those_of_the_numbers(one: int, other: int) -> None:
     public, private = key().public, key()
     first, second = public.encrypt(one), public.encrypt(other)
     assert private.decrypt(public.add(first, second)) == one + other
-    small = one % 1000 - 500
-    assert private.decrypt(public.multiply(public.encrypt(small), factor)) == small * factor
     assert private.decrypt(public.refresh(first)) == one
 
 
@@ -53,7 +51,7 @@ def test_a_known_answer() -> None:
 def test_every_ciphertext_is_another() -> None:
     public = key().public
     assert len({public.encrypt(5) for _ in range(20)}) == 20
-    assert public.multiply(public.encrypt(5), 0) == 1 != public.refresh(1)
+    assert public.refresh(1) != 1
 
 
 def test_another_key_gives_another_number() -> None:
@@ -72,7 +70,6 @@ def test_what_is_no_ciphertext_is_refused(wrong: str) -> None:
         lambda: key().decrypt(number),
         lambda: public.add(public.encrypt(1), number),
         lambda: public.add(number, public.encrypt(1)),
-        lambda: public.multiply(number, 2),
         lambda: public.refresh(number),
     ):
         with pytest.raises(RemoteProtocolError, match="not a ciphertext for this key"):

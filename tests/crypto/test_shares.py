@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfl.crypto.shares import PRIME, SharesInconsistent, add_up, combine, correct, evaluate, split, split_additively
+from p2pfl.crypto.shares import PRIME, SharesInconsistent, combine, correct, evaluate, split
 
 
 def drawing(seed: int, prime: int = PRIME):
@@ -92,22 +92,3 @@ def test_places_that_cannot_be() -> None:
     ):
         with pytest.raises(ValueError, match="cannot be shared"):
             split(secret, threshold, places, drawing(0))
-
-
-@given(st.integers(0, PRIME - 1), st.integers(1, 9))
-def test_additive_shares_add_up(secret: int, count: int) -> None:
-    shares = split_additively(secret, count, drawing(count))
-    assert len(shares) == count and add_up(shares) == secret
-
-
-def test_all_but_one_additive_share_tell_nothing() -> None:
-    seen = [
-        tuple(split_additively(secret, 3, iter(drawn).__next__, 7))
-        for secret in range(7)
-        for drawn in product(range(7), repeat=2)
-    ]
-    for left_out in range(3):
-        views = {}
-        for secret, shares in zip((s for s in range(7) for _ in range(49)), seen, strict=True):
-            views.setdefault(shares[:left_out] + shares[left_out + 1 :], []).append(secret)
-        assert all(sorted(secrets) == list(range(7)) for secrets in views.values())

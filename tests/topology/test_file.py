@@ -6,7 +6,6 @@ from hypothesis import strategies as st
 
 from p2pfl.errors import ConfigError
 from p2pfl.topology import Member, Topology, dumps, load, loads
-from p2pfl.topology.fixed import exponential
 
 MESH = """
 about = "three sites"
@@ -36,23 +35,8 @@ def test_named_members_and_links() -> None:
     assert file.schedule.union.edges == ((0, 1), (0, 2), (1, 2))
     assert file.schedule.union.names == ("ann", "bob", "eve")
     assert file.schedule.union.roles == ("peer", "relay", "peer")
-    assert file.member("eve") == Member("eve", 2)
+    assert file.members[2] == Member("eve", 2)
     assert file.dial_only == (2,)
-
-
-def test_every_link_is_dialled_from_one_end() -> None:
-    file = loads(MESH)
-    calls = [(member.name, other.name) for member in file.members for other in file.dials(member.name)]
-    assert calls == [("bob", "ann"), ("eve", "ann"), ("eve", "bob")]
-    with pytest.raises(ConfigError, match="member 'anne' is unknown; did you mean 'ann'"):
-        file.dials("anne")
-
-
-def test_one_way_links_are_dialled_too() -> None:
-    members = "".join(f'[[member]]\nname = "m{i}"\naddress = "m{i}:1"\n' for i in range(5))
-    file = loads('family = "one-peer-exponential"\n' + members)
-    calls = {frozenset((m.seat, other.seat)) for m in file.members for other in file.dials(m.name)}
-    assert calls == {frozenset(edge) for edge in exponential(5).edges}
 
 
 def test_members_of_a_family_take_seats_and_roles() -> None:

@@ -104,18 +104,6 @@ def test_best_constant_beats_all_constants(topology: Topology) -> None:
     assert best <= m.sigma_2(m.mixing_matrix(topology, "max-degree")) + 1e-9
 
 
-@settings(max_examples=scaled(40))
-@given(connected, st.data())
-def test_target_weights_keep_the_weighted_mean(topology: Topology, data: st.DataObject) -> None:
-    masses = data.draw(st.lists(st.floats(1, 20), min_size=topology.n, max_size=topology.n))
-    matrix = m.target_matrix(topology, masses)
-    share = np.array(masses) / sum(masses)
-    assert matrix.min() >= -1e-12
-    assert share @ matrix == pytest.approx(share)
-    values = np.arange(topology.n, dtype=float)
-    assert limit(matrix, values) == pytest.approx(float(share @ values))
-
-
 @settings(max_examples=30)
 @given(st.integers(3, 16), st.integers(1, 2), st.integers(0, 9))
 def test_push_sum_finds_the_mean_on_one_way_links(n: int, fanout: int, seed: int) -> None:
@@ -201,20 +189,11 @@ def test_consensus_distance() -> None:
     assert m.consensus_distance([1.0, 3.0]) == 1.0
 
 
-def test_the_estimate_from_all_others_is_unbiased_but_for_n() -> None:
-    """Averaged over all seats of a full graph, half the mean of ‖x_i - x_j‖² is Ξ² n / (n - 1)."""
-    values = np.random.default_rng(0).normal(size=(6, 3))
-    rows = [m.consensus_distance_estimate(values[i], [values[j] for j in range(6) if j != i]) for i in range(6)]
-    assert np.mean(rows) == pytest.approx(m.consensus_distance(values) * 6 / 5)
-    assert m.consensus_distance_estimate([1.0], []) == 0.0
-
-
 @pytest.mark.parametrize(
     ("make", "words"),
     [
         (lambda: m.mixing_matrix(fixed.ring(4), "metropolys"), "'metropolys' is unknown; did you mean 'metropolis'"),
         (lambda: m.mixing_matrix(fixed.exponential(4), "metropolis"), "one-way links.* use push-sum"),
-        (lambda: m.target_matrix(fixed.ring(4), [1, 2, 3, 0]), "masses must have 4 positive numbers"),
     ],
 )
 def test_mistakes_are_named(make: object, words: str) -> None:

@@ -42,17 +42,6 @@ def test_renormalising_keeps_proportions(found: dict[int, int], data: st.DataObj
         assert kept[other] / weights.own_weight(kept) == pytest.approx(row[other] / weights.own_weight(row))
 
 
-@given(st.integers(1, 9), st.integers(1, 9), st.floats(0.1, 100), st.floats(0.1, 100))
-def test_target_weights_are_in_detailed_balance(here: int, there: int, mine: float, theirs: float) -> None:
-    out = weights.target_weights(here, mine, {"x": (there, theirs)})["x"]
-    back = weights.target_weights(there, theirs, {"x": (here, mine)})["x"]
-    assert mine * out == pytest.approx(theirs * back)
-
-
-def test_equal_masses_give_metropolis() -> None:
-    assert weights.target_weights(3, 5, {"a": (1, 5), "b": (9, 5)}) == weights.metropolis_weights(3, {"a": 1, "b": 9})
-
-
 def test_push_sum_shares_sum_to_one_at_the_sender() -> None:
     assert weights.push_sum_share(3) * (3 + 1) == 1
 

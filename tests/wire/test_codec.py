@@ -546,8 +546,6 @@ def test_who_cannot_change_a_message_is_given_the_same() -> None:
     first, second = (decode(Update, content) for content in contents)
     assert first is second
     assert first == SAMPLE
-    with pytest.raises(RemoteProtocolError, match="another shape than agreed"):  # each has agreements of its own
-        decode(Update, contents[1], {(TensorSpec("w", "f32", (3,)),)})
     with pytest.raises(RemoteProtocolError, match="Even"):
         decode(Even, contents[1])
 

@@ -96,10 +96,7 @@ def test_reasons_are_bounded_and_always_encodable(say) -> None:
 
 def test_bye() -> None:
     near, far = session(), session()
-    assert not near.said_bye
     assert far.receive(near.bye("the node stops"), 0) == Farewell("the node stops")
-    assert near.said_bye
-    assert not far.said_bye
 
 
 def test_cancelled_ask_keeps_its_place_until_it_is_answered() -> None:

@@ -16,7 +16,7 @@ from p2pfl.crypto.noise import CipherState
 from p2pfl.errors import MessageError, RemoteProtocolError
 from p2pfl.wire.frame import MAX_RECORD
 
-__all__ = ["MAX_MESSAGE", "MAX_RECORD", "MAX_RECORDS", "RECORD_OVERHEAD", "REKEY_RECORDS", "SecureChannel"]
+__all__ = ["MAX_MESSAGE", "MAX_RECORDS", "RECORD_OVERHEAD", "REKEY_RECORDS", "SecureChannel"]
 
 RECORD_OVERHEAD = 2 + TAG_BYTES  # bytes that encryption adds to a record
 MAX_RECORDS = 16  # per WebSocket message
@@ -27,7 +27,7 @@ _LENGTH = Struct(">H")
 
 
 class SecureChannel:
-    """An encrypted channel to an authenticated peer. After an error, `open` rejects all further records."""
+    """An encrypted channel to an authenticated peer. After an error, it rejects all further records."""
 
     __slots__ = (
         "_alive",
@@ -64,19 +64,10 @@ class SecureChannel:
         self.channel_id = channel_id  # 32 bytes, the same at both ends, and different on every channel
         self.suite = suite  # such as "Noise_XX_25519_AESGCM_SHA256"
 
-    def seal(self, *parts: Buffer) -> bytearray:
-        """Encrypt the concatenated parts as one record: 1 to MAX_RECORD bytes. Raises MessageError.
-
-        The result is a new buffer, RECORD_OVERHEAD bytes longer than the plaintext. A transport may keep it.
-        """
-        out = bytearray(sum(map(len, parts)) + RECORD_OVERHEAD)
-        self.seal_into(out, *parts)
-        return out
-
     def seal_into(self, out: bytearray | memoryview, *parts: Buffer) -> int:
-        """Encrypt into the start of `out`, and give the size of the record.
+        """Encrypt the joined parts, 1 to MAX_RECORD bytes, as one record into the start of `out`. Gives its size.
 
-        The parts (bytes) are copied once. See `seal`.
+        The parts are copied once. Raises MessageError.
         """
         size = sum(map(len, parts))
         if not 1 <= size <= MAX_RECORD:
@@ -103,23 +94,13 @@ class SecureChannel:
             view = view[self.seal_into(view, *parts) :]
         return out
 
-    def open(self, record: Buffer) -> memoryview:
-        """Decrypt a single record. Raises RemoteProtocolError.
-
-        The result is a view into a buffer of the channel, and is valid until the next `open`. Copy what you keep.
-        """
-        return next(self._open_all(_split(record, most=1)))
-
     def open_message(self, message: Buffer) -> Iterator[memoryview]:
         """Decrypt the records of a WebSocket message, in order. Each view is valid until the next step.
 
         Raises RemoteProtocolError: for wrong lengths before any record is decrypted, for other errors at the record
         itself.
         """
-        return self._open_all(_split(message, most=MAX_RECORDS))
-
-    def _open_all(self, ciphertexts: list[memoryview]) -> Iterator[memoryview]:
-        for sealed in ciphertexts:
+        for sealed in _split(message):
             if not self._alive:
                 raise RemoteProtocolError("a record follows one that could not be decrypted")
             self._alive = False  # stays so after an error, because no record may be skipped
@@ -134,18 +115,18 @@ class SecureChannel:
         return f"<SecureChannel {short_id(self.local)} {arrow} {short_id(self.remote)}, {self.suite}>"
 
 
-def _split(message: Buffer, most: int) -> list[memoryview]:
+def _split(message: Buffer) -> list[memoryview]:
     """Split a message into its ciphertexts, as views."""
     view = memoryview(message)
     ciphertexts: list[memoryview] = []
-    while view and len(ciphertexts) < most:
+    while view and len(ciphertexts) < MAX_RECORDS:
         size = _LENGTH.unpack_from(view)[0] if len(view) >= _LENGTH.size else 0
         if size <= TAG_BYTES or len(view) < _LENGTH.size + size:
             raise RemoteProtocolError("a record has a wrong length")
         ciphertexts.append(view[_LENGTH.size : _LENGTH.size + size])
         view = view[_LENGTH.size + size :]
     if view or not ciphertexts:
-        raise RemoteProtocolError(f"a message must have 1 to {most} complete records")
+        raise RemoteProtocolError(f"a message must have 1 to {MAX_RECORDS} complete records")
     return ciphertexts
 
 

@@ -44,15 +44,14 @@ from p2pfl.errors import (
     VersionMismatch,
 )
 from p2pfl.link.base import CloseCode, LinkLimits, MessageSocket
-from p2pfl.link.encrypted.channel import MAX_MESSAGE, MAX_RECORD, MAX_RECORDS, RECORD_OVERHEAD, SecureChannel
+from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.sealed import BATCH_BYTES, SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.trust import AllOf, NetworkKeyTrust, TrustPolicy
 
 __all__ = [
-    "MAX_HANDSHAKE", "MAX_MESSAGE", "MAX_RECORD", "MAX_RECORDS", "RECORD_OVERHEAD", "VERSIONS", "Handshake",
-    "SecureChannel", "SecuritySettings", "TunnelLink", "Versions", "choose_subprotocol", "greet",
-    "offered_subprotocols", "return_greeting", "shake",
+    "MAX_HANDSHAKE", "VERSIONS", "Handshake", "SecuritySettings", "TunnelLink", "Versions", "choose_subprotocol",
+    "greet", "offered_subprotocols", "return_greeting", "shake",
 ]  # fmt: skip
 
 MAX_HANDSHAKE: Final = (1024, 2048, 2048)  # bytes of handshake messages 1, 2 and 3

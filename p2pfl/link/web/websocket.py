@@ -36,7 +36,7 @@ from p2pfl.errors import (
 )
 from p2pfl.link.address import PATH, Address, is_loopback, parse_address
 from p2pfl.link.base import Link, LinkLimits, MessageSocket
-from p2pfl.link.encrypted.channel import MAX_RECORD, SecureChannel
+from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.handshake import (
     VERSIONS,
     Handshake,
@@ -67,7 +67,7 @@ from p2pfl.link.web.request_checks import HttpRefusal, Unwelcome, Visitor, check
 from p2pfl.link.web.shutdown import goodbye_at_shutdown
 from p2pfl.link.web.tls import TlsSettings
 from p2pfl.link.web.upgrade import PASS_UPGRADE, Upgrade, subprotocols
-from p2pfl.wire.frame import max_agreed
+from p2pfl.wire.frame import MAX_RECORD, max_agreed
 
 __all__ = ["WebSocketListener", "WebSocketTransport"]
 

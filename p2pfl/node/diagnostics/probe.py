@@ -1,7 +1,7 @@
 """The requests of `p2pfl doctor`: versions, clock, bandwidth, and a test whether a port can be reached.
 
 Bandwidth is measured with batches of parcels. Each batch is four times as large as the one before, until one takes long
-enough for a reliable figure. The answering node limits the number of parcels, at once and per second, over all peers
+enough for a reliable rate. The answering node limits the number of parcels, at once and per second, over all peers
 together.
 """
 
@@ -41,7 +41,7 @@ _DIALS_AT_ONCE = 4.0  # test connections to peers that ask for them, over all pe
 _DIALS_PER_SECOND = 0.1
 _DIAL_SECONDS = 5.0
 _PINGS = 7
-_BELIEVED_SECONDS = 1.0  # a batch that takes this long gives a reliable figure
+_BELIEVED_SECONDS = 1.0  # a batch that takes this long gives a reliable rate
 _GROWTH = 4
 _LARGEST_BATCH = 64  # open requests per peer; more would measure the window, not the line
 

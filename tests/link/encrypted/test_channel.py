@@ -18,6 +18,7 @@ from p2pfl.link.encrypted.channel import (
     REKEY_RECORDS,
     SecureChannel,
 )
+from tests.link.encrypted.kit import seal, unseal
 
 ALICE, BOB = (Identity.from_seed(letter * 32).peer_id for letter in (b"a", b"b"))
 THERE, BACK = b"1" * 32, b"2" * 32
@@ -48,17 +49,17 @@ def opened(channel: SecureChannel, message: bytes | bytearray | memoryview) -> l
 def test_records_come_through_both_ways(size: int) -> None:
     alice, bob = channels()
     plain = bytes(i % 251 for i in range(size))
-    record = alice.seal(plain)
+    record = seal(alice, plain)
     assert len(record) == size + RECORD_OVERHEAD
-    assert bob.open(record) == plain
-    assert alice.open(bob.seal(plain)) == plain
+    assert unseal(bob, record) == plain
+    assert unseal(alice, seal(bob, plain)) == plain
     assert (alice._sending.n, alice._receiving.n) == (1, 1)
 
 
 def test_the_bytes_are_those_of_the_format() -> None:
     alice, _ = channels()
     sealed = nacl.bindings.crypto_aead_chacha20poly1305_ietf_encrypt(b"\x02head" + b"body", b"", bytes(12), THERE)
-    assert alice.seal(b"\x02", b"head", memoryview(b"body")) == len(sealed).to_bytes(2, "big") + sealed
+    assert seal(alice, b"\x02", b"head", memoryview(b"body")) == len(sealed).to_bytes(2, "big") + sealed
 
 
 @given(st.lists(st.lists(st.binary(max_size=40), min_size=1, max_size=4).filter(any), min_size=1, max_size=MAX_RECORDS))
@@ -88,64 +89,64 @@ def test_what_cannot_be_sealed() -> None:
     alice, bob = channels()
     for parts in ((), (b"",), (bytes(MAX_RECORD), b"?")):
         with pytest.raises(MessageError, match="1 to 65519 bytes"):
-            alice.seal(*parts)
+            seal(alice, *parts)
     for count in (0, MAX_RECORDS + 1):
         with pytest.raises(MessageError, match="1 to 16 records"):
             alice.seal_message([(b"r",)] * count)
     with pytest.raises(ValueError, match="needs 33, not 10"):
         alice.seal_into(bytearray(10), b"too long for it")
-    assert bob.open(alice.seal(b"no record was lost by these")) == b"no record was lost by these"
+    assert unseal(bob, seal(alice, b"no record was lost by these")) == b"no record was lost by these"
 
 
 def test_a_view_holds_until_the_next_record() -> None:
     alice, bob = channels()
-    one, two = alice.seal(b"one"), alice.seal(b"two")
-    view = bob.open(one)
+    one, two = seal(alice, b"one"), seal(alice, b"two")
+    view = unseal(bob, one)
     assert view == b"one"
-    assert bob.open(two) == b"two"
+    assert unseal(bob, two) == b"two"
     assert view == b"two"
 
 
 def test_replay_is_noticed() -> None:
     alice, bob = channels()
-    record = alice.seal(b"once")
-    bob.open(record)
+    record = seal(alice, b"once")
+    unseal(bob, record)
     with pytest.raises(RemoteProtocolError, match="changed, dropped or repeated"):
-        bob.open(record)
+        unseal(bob, record)
 
 
 def test_reordering_and_dropping_are_noticed() -> None:
     alice, bob = channels()
-    _, second = alice.seal(b"1"), alice.seal(b"2")
+    _, second = seal(alice, b"1"), seal(alice, b"2")
     with pytest.raises(RemoteProtocolError):
-        bob.open(second)
+        unseal(bob, second)
 
 
 def test_after_a_failure_nothing_is_opened() -> None:
     alice, bob = channels()
-    good = alice.seal(b"good")
+    good = seal(alice, b"good")
     bad = bytearray(good)
     bad[-1] ^= 1
     with pytest.raises(RemoteProtocolError, match="decryption failed"):
-        bob.open(bad)
+        unseal(bob, bad)
     with pytest.raises(RemoteProtocolError, match="follows one that could not be decrypted"):
-        bob.open(good)
+        unseal(bob, good)
 
 
 def test_reflection_is_noticed() -> None:
     alice, _ = channels()
     with pytest.raises(RemoteProtocolError):
-        alice.open(alice.seal(b"to Bob"))
+        unseal(alice, seal(alice, b"to Bob"))
 
 
 def test_every_changed_byte_is_noticed() -> None:
-    record = channels()[0].seal(b"plain")
+    record = seal(channels()[0], b"plain")
     for index in range(len(record)):
         _, bob = channels()
         changed = bytearray(record)
         changed[index] ^= 0x40
         with pytest.raises(RemoteProtocolError):
-            bob.open(changed)
+            unseal(bob, changed)
 
 
 def test_every_cut_is_noticed_and_whole_records_before_it_are_not_opened() -> None:
@@ -163,18 +164,16 @@ def test_every_cut_is_noticed_and_whole_records_before_it_are_not_opened() -> No
 
 def test_more_records_than_allowed_are_refused() -> None:
     alice, bob = channels()
-    records = [alice.seal(b"r") for _ in range(MAX_RECORDS + 1)]
+    records = [seal(alice, b"r") for _ in range(MAX_RECORDS + 1)]
     with pytest.raises(RemoteProtocolError, match="1 to 16 complete records"):
         opened(bob, b"".join(records))
-    with pytest.raises(RemoteProtocolError, match="1 to 1 complete records"):
-        bob.open(records[0] + records[1])
     assert bob._receiving.n == 0
 
 
 def test_an_empty_record_is_refused() -> None:
     _, bob = channels()
     with pytest.raises(RemoteProtocolError, match="wrong length"):
-        bob.open(b"\x00\x10" + CHACHAPOLY.seal(THERE, 0, b"", b""))
+        unseal(bob, b"\x00\x10" + CHACHAPOLY.seal(THERE, 0, b"", b""))
 
 
 @given(
@@ -207,14 +206,14 @@ def test_each_direction_takes_a_new_key_every_4096_records() -> None:
     for _ in range(2):
         keys.append(encrypt(bytes(32), b"", bytes(4) + b"\xff" * 8, keys[-1])[:32])
     for n in range(2 * REKEY_RECORDS + 1):
-        record = alice.seal(b"x")
+        record = seal(alice, b"x")
         if n % REKEY_RECORDS in (0, REKEY_RECORDS - 1):
             nonce = bytes(4) + n.to_bytes(8, "little")
             assert record[2:] == encrypt(b"x", b"", nonce, keys[n // REKEY_RECORDS])
-        assert bob.open(record) == b"x"
+        assert unseal(bob, record) == b"x"
     assert alice._sending.n == bob._receiving.n == 2 * REKEY_RECORDS + 1
     assert all(before != after for before, after in pairwise(keys))
-    assert alice.open(bob.seal(b"the other direction has its own count")).nbytes == 37
+    assert unseal(alice, seal(bob, b"the other direction has its own count")).nbytes == 37
 
 
 def test_repr_is_one_line_without_keys() -> None:

@@ -21,6 +21,7 @@ from p2pfl.link.encrypted.handshake import (
     offered_subprotocols,
 )
 from p2pfl.link.trust import AllowList, NetworkKeyTrust, Open, Tofu, TrustPolicy
+from tests.link.encrypted.kit import seal, unseal
 
 ALICE, BOB, MALLORY = (Identity.from_seed(letter * 32) for letter in (b"a", b"b", b"m"))
 KEY, OTHER_KEY = NetworkKey(b"k" * 32), NetworkKey(b"o" * 32)
@@ -90,8 +91,8 @@ def test_makes_a_channel(key: NetworkKey | None, offered: Sequence[str]) -> None
     assert (there.remote_caps, here.remote_caps) == ({"role": "trainer", "gpus": 2}, {})
     cipher = "AESGCM" if AES in offered else "ChaChaPoly"
     assert here.suite == there.suite == f"Noise_{'XXpsk0+psk3' if key else 'XX'}_25519_{cipher}_SHA256"
-    assert there.open(here.seal(b"to Bob")) == b"to Bob"
-    assert here.open(there.seal(b"to Alice")) == b"to Alice"
+    assert unseal(there, seal(here, b"to Bob")) == b"to Bob"
+    assert unseal(here, seal(there, b"to Alice")) == b"to Alice"
 
 
 def test_the_wire_is_that_of_the_specification() -> None:
@@ -155,9 +156,9 @@ def test_a_recorded_session_opens_no_other() -> None:
     first, second = honest(), honest()
     run(first)
     run(second)
-    record = first[0].channel.seal(b"once")
+    record = seal(first[0].channel, b"once")
     with pytest.raises(RemoteProtocolError):
-        second[1].channel.open(record)
+        unseal(second[1].channel, record)
     assert first[0].channel.channel_id != second[0].channel.channel_id
 
 

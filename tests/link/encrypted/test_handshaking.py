@@ -13,6 +13,7 @@ from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.handshake import MAX_GREETING, Handshake, greet, offered_subprotocols, return_greeting, shake
 from p2pfl.link.trust import AllowList
 from tests.link.carrying import ALICE, BOB, LIMITS, security, tunnel
+from tests.link.encrypted.kit import seal, unseal
 
 MALLORY = Identity.from_seed(bytes([3]) * 32)
 
@@ -36,7 +37,7 @@ async def test_two_ends_agree() -> None:
     assert a.suite.startswith("Noise_XXpsk0+psk3_25519_")
     assert (a.remote, b.remote) == (BOB.peer_id, ALICE.peer_id)
     assert (a.initiator, b.initiator) == (True, False)
-    assert bytes(b.open(a.seal(b"hello"))) == b"hello"
+    assert bytes(unseal(b, seal(a, b"hello"))) == b"hello"
     assert out.carried[0].decode().split(", ") == list(offered_subprotocols())
 
 

@@ -24,7 +24,8 @@ from p2pfl.errors import (
 )
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.encrypted import sealed
-from p2pfl.link.encrypted.handshake import Handshake, SecureChannel, SecuritySettings, offered_subprotocols
+from p2pfl.link.encrypted.channel import SecureChannel
+from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, offered_subprotocols
 from p2pfl.link.encrypted.sealed import CloseCode, SealedLink, error_of_close
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.trust import Open
@@ -33,6 +34,7 @@ from p2pfl.wire.frame import MAX_RECORD, FrameReader, OversizeError
 from p2pfl.wire.message import Message
 from p2pfl.wire.packet import Packet
 from p2pfl.wire.transfer import LARGE_PACKET
+from tests.link.encrypted.kit import seal
 from tests.link.kit import Inbox, pattern, same
 
 
@@ -586,7 +588,7 @@ async def test_who_asks_and_does_not_read_the_answers_is_cut_off() -> None:
     link.start(inbox)
     for number in range(100):
         for record in (struct.pack("!BIQIHQ", 8, 0, number, 0, 1, 1 << 20), struct.pack("!BI", 4, 0)):
-            b.put(bytes(hostile.seal(record)))
+            b.put(bytes(seal(hostile, record)))
     assert isinstance(await inbox.closed(), LinkSilent)
     assert a.codes == []
 
@@ -820,7 +822,7 @@ async def test_an_answer_that_was_not_asked_for_ends_the_link(told: int) -> None
     link.start(inbox)
     link.send(Packet(b"", MODEL))
     await a.arrived.wait()
-    b.put(bytes(hostile.seal(struct.pack("!BQQ", 6, 0, told))))
+    b.put(bytes(seal(hostile, struct.pack("!BQQ", 6, 0, told))))
     assert isinstance(await inbox.closed(), RemoteProtocolError)
     assert b.codes == [CloseCode.PROTOCOL]
 

@@ -30,7 +30,8 @@ from p2pfl.errors import (
     VersionMismatch,
 )
 from p2pfl.link.base import CloseCode, Link, LinkLimits
-from p2pfl.link.encrypted.handshake import Handshake, SecureChannel, SecuritySettings, Versions, offered_subprotocols
+from p2pfl.link.encrypted.channel import SecureChannel
+from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, Versions, offered_subprotocols
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.trust import AllowList, Open, Tofu, TrustPolicy
 from p2pfl.link.web.binary import UNACKNOWLEDGED_MS, BinarySocket
@@ -39,6 +40,7 @@ from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.wire.frame import OversizeError
 from p2pfl.wire.packet import Packet
 from tests.link import certificates
+from tests.link.encrypted.kit import seal
 from tests.link.kit import (
     Check,
     Inbox,
@@ -742,13 +744,13 @@ ALTERED = 1001  # the link has ended: who is on the way can do that to it, so no
     ("act", "code"),
     [
         (lambda ws, channel: ws.send_bytes(b"\0\1\2"), ALTERED),
-        (lambda ws, channel: ws.send_bytes(channel.seal(b"x")[:-1]), ALTERED),
-        (lambda ws, channel: ws.send_bytes(bytes(channel.seal(b"\x7f"))[::-1]), ALTERED),
-        (lambda ws, channel: ws.send_bytes(channel.seal(b"\x55")), 4002),
-        (lambda ws, channel: ws.send_bytes(channel.seal(b"\x7f") + channel.seal(b"\x7f")), 4002),
+        (lambda ws, channel: ws.send_bytes(seal(channel, b"x")[:-1]), ALTERED),
+        (lambda ws, channel: ws.send_bytes(bytes(seal(channel, b"\x7f"))[::-1]), ALTERED),
+        (lambda ws, channel: ws.send_bytes(seal(channel, b"\x55")), 4002),
+        (lambda ws, channel: ws.send_bytes(seal(channel, b"\x7f") + seal(channel, b"\x7f")), 4002),
         (lambda ws, channel: ws.send_str("hello"), 4002),
-        (lambda ws, channel: ws.send_bytes(channel.seal(b"\x01", bytes(12), b"\0\x10\0\0\0\0")), 4003),
-        (lambda ws, channel: ws.send_bytes(channel.seal(b"\x01", bytes(17), b"\1", b"\0\1" + bytes(6))), 4003),
+        (lambda ws, channel: ws.send_bytes(seal(channel, b"\x01", bytes(12), b"\0\x10\0\0\0\0")), 4003),
+        (lambda ws, channel: ws.send_bytes(seal(channel, b"\x01", bytes(17), b"\1", b"\0\1" + bytes(6))), 4003),
         (lambda ws, channel: ws.send_bytes(bytes(1_200_000)), 1009),
         (lambda ws, channel: ws._writer.send_frame(b"", 0x3), 1002),
     ],
@@ -775,17 +777,17 @@ async def test_the_links_of_a_node_share_its_memory_for_what_is_under_way() -> N
         inboxes = Inbox(), Inbox()
         for inbox in inboxes:
             (await door.links.get()).start(inbox)
-        await ws.send_bytes(channel.seal(begun))
+        await ws.send_bytes(seal(channel, begun))
         await inboxes[0].admission()
         assert far._spare() == 4_000_000
-        await other.send_bytes(other_channel.seal(begun))
+        await other.send_bytes(seal(other_channel, begun))
         error = await inboxes[1].closed()
         assert isinstance(error, LinkRefused)
         assert str(error) == "a packet needs 6000000 bytes of memory; only 4000000 are available for incoming packets"
         assert await closed_with(other) == 4001
         assert not inboxes[0].errors
-        await ws.send_bytes(channel.seal(b"\x04", bytes(4)))  # aborted, so that there is room again
-        await ws.send_bytes(channel.seal(b"\x01" + bytes(11) + b"\1" + begun[13:]))
+        await ws.send_bytes(seal(channel, b"\x04", bytes(4)))  # aborted, so that there is room again
+        await ws.send_bytes(seal(channel, b"\x01" + bytes(11) + b"\1" + begun[13:]))
         while len(inboxes[0].announced) < 2:
             inboxes[0].changed.clear()
             await inboxes[0].changed.wait()
@@ -795,7 +797,7 @@ async def test_the_links_of_a_node_share_its_memory_for_what_is_under_way() -> N
 async def test_transfers_must_get_on() -> None:
     first = b"\x01" + bytes(16) + b"\0\1" + (10**6).to_bytes(8, "big") + bytes(65_519 - 27)
     error, code, inbox = await hostile_end(
-        LinkLimits(progress_seconds=0.02), lambda ws, channel: ws.send_bytes(channel.seal(first))
+        LinkLimits(progress_seconds=0.02), lambda ws, channel: ws.send_bytes(seal(channel, first))
     )
     assert isinstance(error, RemoteProtocolError)
     assert code == 4002
@@ -893,7 +895,7 @@ async def test_what_a_broken_link_has_left_makes_way_for_what_is_under_way() -> 
 
 async def test_a_close_without_goodbye_is_a_truncation() -> None:
     error, _, inbox = await hostile_end(
-        LinkLimits(), lambda ws, channel: send_and_close(ws, channel.seal(b"\x01" + bytes(18)))
+        LinkLimits(), lambda ws, channel: send_and_close(ws, seal(channel, b"\x01" + bytes(18)))
     )
     assert isinstance(error, LinkTruncated)
     assert [packet.head for packet in inbox.packets] == [b""]
@@ -901,7 +903,7 @@ async def test_a_close_without_goodbye_is_a_truncation() -> None:
 
 async def test_only_a_server_says_by_a_code_that_it_stops() -> None:
     error, _, _ = await hostile_end(
-        LinkLimits(), lambda ws, channel: send_and_close(ws, channel.seal(b"\x01" + bytes(18)), code=1012)
+        LinkLimits(), lambda ws, channel: send_and_close(ws, seal(channel, b"\x01" + bytes(18)), code=1012)
     )
     assert isinstance(error, LinkTruncated)
     async with linked(transport(ALICE), transport(BOB)) as (near, far):

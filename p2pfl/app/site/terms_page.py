@@ -24,7 +24,6 @@ __all__ = ["terms_page"]
 
 _WIDTH = 100
 _SHOWN = 40  # names of columns or values
-_OF_DATA = ("min_rows", "values", "epsilon_max", "example_epsilon_max")  # rules that depend on the data
 _RECEIVERS = {
     "gossip": "the neighbouring sites",
     "vertical": "the other parties",
@@ -169,7 +168,7 @@ def _rules(policy: Policy, site: SiteFacts, found: Sequence[Breach]) -> Iterator
     if not given:
         yield "This site has no policy, so only the defaults hold. `p2pfl init --policy` writes one."
     for name in (name for name in given if name not in broken):
-        unchecked = name in _OF_DATA and site.trains and site.rows is None
+        unchecked = Policy.__dataclass_fields__[name].metadata.get("of_data") and site.trains and site.rows is None
         yield f"{'Holds as far as checked' if unchecked else 'Holds'}: {name} = {toml_value(getattr(policy, name))}"
     for breach in found:
         yield f"{'BROKEN' if breach.binding else 'Warning'}: {breach.sentence}."

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.status.status import CurvePoint
+from p2pfl.rounds.stopping import Goal
 
 __all__ = ["MetricCurve", "expected_metric", "metric_title"]
 
@@ -51,9 +52,7 @@ class MetricCurve:
             points.pop()
         spread = f"client_{best.removeprefix('client_')}"
         low, high = found.get(f"{spread}_bottom10"), found.get(f"{spread}_top10")
-        points.append(
-            CurvePoint(round, found[best], *((high, low) if best.endswith(("loss", "rmse")) else (low, high)))
-        )
+        points.append(CurvePoint(round, found[best], *((high, low) if Goal().falls(best) else (low, high))))
         if len(points) > _MAX_POINTS:
             self.points = points[::2]
             self._gap = max(2, (round - points[0].round) // (len(self.points) - 1))

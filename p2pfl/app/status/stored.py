@@ -71,11 +71,8 @@ def status_of(result: Result) -> NodeStatus:
 
 def _saved(result: Result) -> NodeStatus | None:
     """The last status that the node wrote, unless the run has since ended in a later round without one."""
-    try:
-        saved = msgspec.json.decode((result.path / STATUS).read_bytes(), type=NodeStatus)
-    except (OSError, msgspec.DecodeError):
-        return None
-    return None if result.figures and result.rows and saved.round < result.rows[-1]["round"] else saved
+    saved = saved_status(result.path)
+    return None if saved and result.figures and result.rows and saved.round < result.rows[-1]["round"] else saved
 
 
 def _outdated(privacy: PrivacyStatus, moment: float) -> PrivacyStatus:

@@ -23,8 +23,9 @@ from p2pfl import Identity, LinkError, Message, NetworkKey, Node, Peer, Request,
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import Config, course_hash, from_mapping
+from p2pfl.app.host.joining.offers import FetchCourse
+from p2pfl.app.host.joining.seats import Join
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.registrar import FetchCourse, Join
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError

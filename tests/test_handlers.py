@@ -21,9 +21,11 @@ from p2pfl.algorithms.server.hierarchical import Edge
 from p2pfl.app.client.flower.roles import AppClient
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
-from p2pfl.app.host.inquiry import DraftServer
-from p2pfl.app.host.own_code import FirstModelServer
-from p2pfl.app.host.registrar import CourseServer, Registrar
+from p2pfl.app.host.joining.description import DraftServer
+from p2pfl.app.host.joining.first_model import FirstModelServer
+from p2pfl.app.host.joining.offers import CourseServer
+from p2pfl.app.host.joining.pooled_statistics import DataOffers
+from p2pfl.app.host.joining.seats import SeatAllocator
 from p2pfl.app.host.service.duplicate_identity import TwinGuard
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.source_files import SourceServer
@@ -71,7 +73,7 @@ from tests.node.kit import until
 from tests.package_classes import package_classes
 
 OF_EVERY_HOST = (Membership, Relay, Introductions, Probed, TwinGuard, AccessGuard, DiskReports, CourseServer)
-OF_THE_HUB = (Registrar, SourceServer, DraftServer)
+OF_THE_HUB = (SeatAllocator, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
     Reveals.UPDATE,

@@ -14,9 +14,9 @@ from torch import nn
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config
+from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.simulation.api import simulate
 from p2pfl.journal.json_lines import object_of

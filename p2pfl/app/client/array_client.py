@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import importlib.util
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
@@ -19,17 +19,17 @@ import msgspec
 
 from p2pfl.app.course.identity import differences
 from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
-from p2pfl.app.host.joining import take_seat
-from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course, stored_text
-from p2pfl.app.host.own_code import OwnCode, complete_draft, has_first
+from p2pfl.app.host.joining.driver import Joiner, Participant
+from p2pfl.app.host.joining.first_model import has_first, offer_model
+from p2pfl.app.host.joining.offers import CourseText, checked_tables, readable, stored_text
+from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.host.joining.resume import OpenRun, StoredRun, begun, concluded
+from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.host.play import Played, play, print_saved_report, report
-from p2pfl.app.host.registrar import CourseServer, CourseText, Join
-from p2pfl.app.host.resume import OpenRun, StoredRun, begin, begun, concluded, resume_run
 from p2pfl.app.host.service.process import NodeProcess, SiteOptions
-from p2pfl.app.host.vetting import PolicyCheck
-from p2pfl.app.runs.run_folder import RunFolder, RunMark
+from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.tracker_processes import tracked
-from p2pfl.app.site.rules import SiteFacts, columns_of, protection_of
+from p2pfl.app.site.rules import Breach, SiteFacts, columns_of, protection_of
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.exit_codes import at_last
@@ -41,7 +41,6 @@ from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.state_entries import StateEntry
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.node.node import Node
-from p2pfl.rounds.offload import offload
 from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
@@ -111,12 +110,11 @@ class ArrayClient:
         self._check = check
         self._entered = entered
         self._script = script
-        self._hooks = script is not None and script.hooks
-        self._has_torch = _has_torch()
         self._process = NodeProcess(options, bar=False)  # the user's functions may print
         self.node.announce_pauses()  # they may hold the GIL
         self._display = self._process.display
-        self._vetting = PolicyCheck(self.node, options, self._display, self._process.board.sent)
+        self._policy = PolicyCheck(self.node, options, self._display, self._process.board.sent)
+        self._joiner = Joiner(self._policy)
 
     @property
     def node(self) -> Node:
@@ -125,32 +123,31 @@ class ArrayClient:
 
     async def preview(self) -> None:
         """Print the terms of the course, without joining it. Raises PolicyError if this site would refuse it."""
-        async with self._process.up() as node:
-            course = await self._offered(node)
+        async with self._process.up():
+            course = (await self._offer()).course
         with readable():
             terms = Terms(checked_tables(course))
-            self._vetting.show(terms, self._facts(course, self._options.seat), self._vetting.changes(terms, course))
+            self._policy.show(terms, _facts(course, self._options), self._policy.changes(terms, course))
 
     async def run(self) -> RunFolder:
         """Run the course to its end. Returns the run folder."""
-        with ExitStack() as held:
+        with closing(self._joiner.files), ExitStack() as held:
             async with AsyncExitStack() as up:
                 node = await up.enter_async_context(self._process.up())
                 left = begun(self._options, node.id)
-                if self._has_course or (self._has_torch and has_first(left)):
+                if self._has_course or (_has_torch() and has_first(left)):
                     return await (await self._with_roles(left)).run(up.pop_all())
                 if (told := print_saved_report(self._options, node.id, self._display)) is not None:
                     return told
-                if (joined := await asyncio.to_thread(self._conclude) or await self._join(node)) is None:
+                if (ready := await self._conclude() or await self._join()) is None:
                     return await (await self._with_roles(left)).run(up.pop_all())
-                course, kept = joined
-                held.enter_context(kept.folder)
+                course, kept = ready.courier.course, ready.kept
                 held.enter_context(tracked(kept.folder.path, self._options.track, self._display.line))
                 trainer = self.trainer = self._trainer(course, kept)
                 self._display.line(f"seat {kept.mark.seat}")
                 self._process.board.begin(CourseFacts.of_client(checked_tables(course), kept.mark.seat), kept.folder)
                 stopped = partial(self._report_newest, kept, trainer)
-                played = await play(node, kept, self._display, (CourseServer(course), trainer), stopped=stopped)
+                played = await play(node, kept, self._display, (ready.courier, trainer), stopped=stopped)
             if trainer.params is None:
                 raise CourseError("this node stopped before the course had a result; start it again")
             report(kept, self._display, played, trainer.layout, trainer.params)
@@ -164,33 +161,40 @@ class ArrayClient:
             rounds, params = trainer.newest
             report(kept, self._display, played, trainer.layout, params, stopped_after=rounds)
 
-    def _conclude(self) -> tuple[CourseText, OpenRun] | None:
+    async def _conclude(self) -> Ready | None:
         """Resume a run that had finished its last round before this node was killed."""
-        before = concluded(self._options, self.node.id)
-        course = None if before is None else stored_text(before.journal)
-        if before is None or course is None:
+        before = await asyncio.to_thread(concluded, self._options, self.node.id)
+        if before is None or (course := stored_text(before.journal)) is None:
             return None
-        return course, resume_run(self._display, before)
+        seated = Seated(course, before.own, before)
+        return seated.ready(await self._joiner.open(seated, before.course))
+
+    async def _join(self) -> Ready | None:
+        """Join the course of a peer; None if it needs the ordinary roles."""
+        with suppress(_NeedsRoles):
+            site = partial(_ArraySite, self._joiner, self._script, self._check_model)
+            return await self._joiner.join(await self._offer(), site)
+        return None
 
     @property
     def _has_course(self) -> bool:
         return self._script is not None and self._script.has_course
 
-    async def _offered(self, node: Node) -> CourseText:
-        left = begun(self._options, node.id)
-        return await course_to_play(node, self._options, self._display.line, left, drafts=True, chosen=self._has_course)
+    async def _offer(self) -> Offered:
+        return await self._joiner.offer(begun(self._options, self.node.id), chosen=self._has_course)
 
     async def _with_roles(self, left: StoredRun | None) -> TrainerNode:
         """The ordinary node that continues from here. `left`: the unfinished run of this client."""
-        require(self._has_torch, "course needs torch, because this node then has the roles of a hub; install torch")
+        require(_has_torch(), "course needs torch, because this node then has the roles of a hub; install torch")
         offered = None
         if self._has_course and self._options.peers:
-            offered = left.mark.course if left and has_first(left) else (await self._offered(self.node)).hash
+            offered = left.mark.course if left and has_first(left) else (await self._offer()).course.hash
         return await asyncio.to_thread(self._trainer_node, offered)
 
     def _trainer_node(self, offered: str | None) -> TrainerNode:
         from p2pfl.app.client.script_course import script_course  # noqa: PLC0415 - loads torch
         from p2pfl.app.host.options import LocalData, NodeOptions  # noqa: PLC0415 - the same
+        from p2pfl.app.host.run_opening import OwnCode  # noqa: PLC0415 - the same
         from p2pfl.app.host.trainer_node import TrainerNode  # noqa: PLC0415 - the same
 
         script, options, config = self._script, self._options, None
@@ -202,63 +206,11 @@ class ArrayClient:
             check=self._check_model,
             entered=self._enter,
             first=None if script is None else script.first,
-            hooks=self._hooks,
+            hooks=script is not None and script.hooks,
             path=self._path,
         )
         given = NodeOptions(**{each.name: getattr(options, each.name) for each in fields(SiteOptions)})
-        return TrainerNode(given, config, LocalData(), code, self._vetting, self._process)
-
-    async def _join(self, node: Node) -> tuple[CourseText, OpenRun] | None:
-        """Ask a peer for the course, and the hub for a seat. A restarted client keeps its seat.
-
-        None if the course needs the ordinary roles.
-        """
-        options, course = self._options, await self._offered(node)
-        tables = checked_tables(course)
-        with readable():
-            terms = Terms(tables)
-            is_plain = not protection_of(terms)
-        if self._has_torch and not (is_plain and (course.layout or course.draft)):
-            return None
-        self._display.line(f"course {tables['course']['name']} {course.hash[:8]}: {_gist(tables)}")
-        self._display.row("course", hash=course.hash, run=course.run, course=tables)
-        before, facts = begun(options, node.id, run=course.run), self._facts(course, options.seat)
-        async with self._vetting.declining(course.registrar, new=before is None):
-            with readable():
-                self._vetting.check_change(terms, course)
-                self._vetting.check(terms, facts)
-                if not course.layout:
-                    refuse_own_code(tables, hooks=self._hooks)
-        if course.draft:  # the hub must not wait for figures of data that p2pfl never sees
-            await take_seat(
-                node, course.registrar, course.run, Join(course.hash, node.name, self._vetting.wanted_seat())
-            )
-            allow = partial(self._vetting.check, terms, replace(facts, gives_model=True))
-            with self._vetting.sent.written_to(options.runs):  # the run has no folder yet
-                course = await complete_draft(node, course, None if self._script is None else self._script.first, allow)
-        if not course.layout and self._has_torch:
-            return None
-        require(
-            bool(course.layout),
-            f"clients of this {tables['course']['name']} course need torch, because they do more than train the model "
-            "that they receive; install torch, and start the same program again",
-        )
-        self._check_model(course)
-        if before is not None:  # an earlier release may have stored another hash of the course
-            before = before._replace(mark=replace(before.mark, course=course.hash))
-            kept = await offload(ArrayLayout(course.layout).numel, resume_run, self._display, before)
-        else:
-            wish = Join(course.hash, node.name, self._vetting.wanted_seat())
-            own = await take_seat(node, course.registrar, course.run, wish)
-            here = {**tables, "availability": {}}  # it may name a file of another host
-            mark = RunMark(course.run, course.hash, node.id, own.seat, grant=own.grant)
-            kept = begin(options, self._vetting.marked(mark), here)
-        await store_course(kept.journal, course)
-        return course, kept
-
-    def _facts(self, course: CourseText, seat: int | None) -> SiteFacts:
-        columns = columns_of(course.columns, self._options)
-        return SiteFacts(seat=seat, own_code=True, without_torch=not self._has_torch, columns=columns)
+        return TrainerNode(given, config, LocalData(), code, self._policy, self._process)
 
     def _check_model(self, course: CourseText) -> None:
         """Raise ConfigError if the user's model does not fit the course. Code without a model is told its layout."""
@@ -289,13 +241,66 @@ class ArrayClient:
         role = Bfloat16ArrayTrainer if tables["model"].get("wire") == "bfloat16" else ArrayTrainer
         trainer = role(self._fit, layout, trains, seed=tables["seed"], score=self._score, journal=kept.journal)
         settings = tables["course"]
-        facts = replace(self._facts(course, kept.mark.seat), without_torch=True)  # this role uses none in any case
-        self._vetting.check(terms, facts)
-        trainer.check_rows = lambda rows: self._vetting.check(terms, replace(facts, rows=rows or None))
+        facts = replace(_facts(course, self._options), seat=kept.mark.seat, without_torch=True)  # this role uses none
+        self._policy.check(terms, facts)
+        trainer.check_rows = lambda rows: self._policy.check(terms, replace(facts, rows=rows or None))
         trainer.duties = AllowedRequests.of(settings["name"], settings["rounds"], settings.get("evaluate", "none"))
         named = bool(self._path) and self._path == trains[kept.mark.seat].function
-        trainer.secret = self._vetting.secret(kept.mark, named_by_course=named)
+        trainer.secret = self._policy.secret(kept.mark, named_by_course=named)
         return trainer
+
+
+class _NeedsRoles(Exception):
+    """The clients of the course do more than train the model that they receive, and this host has torch for that."""
+
+
+class _ArraySite(Participant[Ready]):
+    """What a client without the ordinary roles does between the steps of joining."""
+
+    def __init__(
+        self, joiner: Joiner, script: Script | None, compare: Callable[[CourseText], None], offered: Offered
+    ) -> None:
+        self.joiner, self.script, self.compare, self.course = joiner, script, compare, offered.course
+        self.terms, self.facts = Terms(checked_tables(offered.course)), _facts(offered.course, joiner.options)
+
+    def review(self) -> Sequence[Breach]:
+        course, tables, display = self.course, self.terms.tables, self.joiner.display
+        with readable():
+            if (protection_of(self.terms) or not (course.layout or course.draft)) and _has_torch():
+                raise _NeedsRoles
+            display.line(f"course {self.terms.algorithm} {course.hash[:8]}: {_gist(tables)}")
+            display.row("course", hash=course.hash, run=course.run, course=tables)
+            return self.joiner.policy.review(self.terms, self.facts, course)
+
+    async def confirm(self, accepted: Accepted) -> None:
+        if not accepted.course.layout:
+            with readable():
+                refuse_own_code(self.terms.tables, hooks=self.script is not None and self.script.hooks)
+
+    async def complete(self, seated: Seated) -> CourseText:
+        first = None if self.script is None else self.script.first
+        return await offer_model(self.joiner.policy, seated.course, first, self.terms, self.facts)
+
+    async def check_model(self, course: CourseText) -> None:
+        if not course.layout and _has_torch():
+            raise _NeedsRoles
+        require(
+            bool(course.layout),
+            f"clients of this {self.terms.algorithm} course need torch, because they do more than train the model "
+            "that they receive; install torch, and start the same program again",
+        )
+        self.compare(course)
+
+    async def load(self, seated: Seated) -> Ready:
+        if (before := seated.before) is not None:  # an earlier release may have stored another hash of the course
+            seated = replace(seated, before=before._replace(mark=replace(before.mark, course=seated.course.hash)))
+        here = {**self.terms.tables, "availability": {}}  # it may name a file of another host
+        return seated.ready(await self.joiner.open(seated, here))
+
+
+def _facts(course: CourseText, options: SiteOptions) -> SiteFacts:
+    columns = columns_of(course.columns, options)
+    return SiteFacts(seat=options.seat, own_code=True, without_torch=not _has_torch(), columns=columns)
 
 
 def _has_torch() -> bool:
@@ -314,10 +319,10 @@ def _scaling_notes(course: CourseText, standardise: object) -> list[str]:
     """Notes on how the training function must scale its data, which it reads itself; none if no scaling is needed."""
     kind, mend, notes = course.kind, "or set data.standardise to false on the hub", []
     if standardise and (kind.scaling is not None or (standardise == "auto" and kind.label_scale is None)):
-        figures = "its report.json has them" if kind.scaling is None else str(kind.scaling.by_name(course.columns))
+        values = "its report.json has them" if kind.scaling is None else str(kind.scaling.by_name(course.columns))
         notes.append(
             "this course standardises large features, so your function must do the same: subtract the mean of each "
-            f"feature and divide by its deviation ({figures}); {mend}"
+            f"feature and divide by its deviation ({values}); {mend}"
         )
     if kind.label_scale is not None:
         mean, divisor = kind.label_scale

@@ -14,7 +14,7 @@ from p2pfl.app.course.config import Config, course_hash, from_mapping, seat_tabl
 from p2pfl.app.course.identity import as_released, check_names, is_local_source, portable
 from p2pfl.app.course.permission import with_sources
 from p2pfl.app.course.references import refuse_algorithm
-from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.host.joining.offers import CourseText
 from p2pfl.app.site.terms import Terms
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema

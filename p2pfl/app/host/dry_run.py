@@ -12,9 +12,9 @@ from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.course_text import likeness_of
 from p2pfl.app.host.enrolment import Enrolment
-from p2pfl.app.host.offers import checked_tables, course_to_play, readable
+from p2pfl.app.host.joining.offers import checked_tables, readable
+from p2pfl.app.host.joining.resume import begun
 from p2pfl.app.host.options import NodeOptions
-from p2pfl.app.host.resume import begun
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
@@ -41,19 +41,16 @@ async def review_course(enrolment: Enrolment) -> Review:
     """Review this host's own course, or that of its peers. Raises UserError if its own cannot work."""
     options, site, config = enrolment.options, enrolment.site, enrolment.config
     if config is not None and not options.peers:
-        seat = enrolment.founder.first_seat(config).seat
+        seat = enrolment.founder.first_seat(config)
         facts = site.before_reading(config, seat)
         more: list[Breach] = []
         if not site.is_absent(config, seat):
             setup = await site.read(config, seat, ExpectedSchema.unknown())
             facts, more = site.facts(setup, seat, describes=True), _budget(options, setup, seat)
         return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
-    left = begun(options, enrolment.node.id)
-    course = await course_to_play(
-        enrolment.node, options, enrolment.display.line, left, drafts=True, chosen=config is not None
-    )
+    course = (await enrolment.opener.offer(begun(options, enrolment.node.id), chosen=config is not None)).course
     try:
-        config = enrolment.joiner.own_part(course)
+        config = enrolment.opener.own_part(course)
     except NeedsPermission as error:  # reading the course would import its code
         with readable():
             terms = Terms(checked_tables(course))
@@ -63,7 +60,7 @@ async def review_course(enrolment: Enrolment) -> Review:
     facts = replace(site.before_reading(config, options.seat, course.columns), describes=course.draft)
     has_data = bool(enrolment.data.source or enrolment.config) or config_of(config, options.seat).data.source in SOURCES
     binding = any(each.binding and each.rule == "columns" for each in breaches(options, terms, facts))
-    more = enrolment.vetting.changes(terms, course)
+    more = enrolment.policy.changes(terms, course)
     if config.model.name == OWN_MODEL:  # a script has the data
         facts = replace(facts, own_code=True)
     elif has_data and not (options.without_data or binding):

@@ -15,36 +15,26 @@ from typing import Any
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import Config, course_hash, stored_course
 from p2pfl.app.course.own_code import OWN_MODEL
-from p2pfl.app.course.permission import bare_part, host_part, refuse_foreign_code
-from p2pfl.app.host.course_text import (
-    first_model,
-    withheld_start,
-)
-from p2pfl.app.host.entering import Joiner
+from p2pfl.app.course.permission import bare_part, host_part
+from p2pfl.app.host.course_text import first_model, withheld_start
 from p2pfl.app.host.founding import Founder
-from p2pfl.app.host.joining import OwnSeat
-from p2pfl.app.host.offers import course_to_play
+from p2pfl.app.host.joining.first_model import FirstModelServer, has_first, stored_first
+from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.host.joining.resume import StoredRun, begun, concluded
+from p2pfl.app.host.joining.steps import Offered
 from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.own_code import (
-    FirstModelServer,
-    OwnCode,
-    has_first,
-    stored_first,
-)
+from p2pfl.app.host.participants import participant_for
 from p2pfl.app.host.replaced_runs import following
-from p2pfl.app.host.resume import StoredRun, begun, concluded
-from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun
-from p2pfl.app.host.service.contact import remember
+from p2pfl.app.host.run_opening import Enrolled, OwnCode, RunOpener, as_begun
+from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.site_data import SiteData, terms_of
 from p2pfl.app.host.source_files import SourceServer, sources_of
-from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.terminal.console import Display
-from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError
 from p2pfl.node.node import Node
 
-__all__ = ["Enrolled", "Enrolment", "refuse_foreign_code"]
+__all__ = ["Enrolled", "Enrolment"]
 
 _ALONE_SECONDS = 15.0  # for nodes that are restarted at the same time as this one
 
@@ -59,29 +49,34 @@ class Enrolment:
         config: Config[Any] | None,
         data: LocalData,
         display: Display,
-        vetting: PolicyCheck | None = None,
+        policy: PolicyCheck | None = None,
         code: OwnCode | None = None,
     ) -> None:
         """`config`: its own course file, if it has one; `code`: its own code, if that trains."""
         self.node, self.options, self.config, self.data, self.display = node, options, config, data, display
-        self.vetting = vetting or PolicyCheck(node, options, display)
-        self.vetting.own_train = data.train
+        self.policy = policy or PolicyCheck(node, options, display)
+        self.policy.own_train = data.train
         self.site = SiteData(options, data, display, own_course=config is not None, own_code=code is not None)
-        self.opener = RunOpener(node, options, display, self.vetting, self.site, config, data, code)
-        self.founder, self.joiner = Founder(self.opener), Joiner(self.opener)
+        self.opener = RunOpener(self.policy, self.site, config, code)
+        self.founder = Founder(self.opener)
 
     async def enrol(self) -> Enrolled:
-        """Become the hub of a course, or join or resume a run. Raises UserError, CourseError."""
-        enrolled = await self._enrol()
-        setup, seat_allocator = enrolled.setup, self.founder.seat_allocator
-        if terms_of(setup.config).is_hubless:
-            try:
+        """Become the hub of a course, or join or resume a run. Raises UserError, CourseError.
+
+        If it fails or is cancelled, it leaves nothing open. Otherwise the caller closes the result.
+        """
+        try:
+            enrolled = await self._enrol()
+            setup, allocator = enrolled.setup, self.founder.seat_allocator
+            if terms_of(setup.config).is_hubless:
                 await self._admit_newcomers(enrolled)
-            except BaseException:
-                enrolled.close()
-                raise
-        elif seat_allocator is not None and setup.model.layout.numel and not setup.parts:
-            self._serve_first_model(setup, lambda peer: seat_allocator.seat_of(peer) is not None)
+            elif (
+                allocator is not None and not setup.algorithm.of_tables and not setup.parts and setup.model.layout.numel
+            ):
+                self._serve_first_model(setup, lambda peer: allocator.seat_of(peer) is not None)
+        except BaseException:
+            self.opener.files.close()
+            raise
         return enrolled
 
     async def completed(self, enrolled: Enrolled) -> Enrolled:
@@ -90,18 +85,13 @@ class Enrolment:
             return enrolled
         from p2pfl.app.course.building.fedgcn import with_neighbour_sums  # noqa: PLC0415 - only graphs need it
 
-        node, mark = self.node, enrolled.kept.mark
+        node, mark, journal = self.node, enrolled.kept.mark, enrolled.kept.journal
         if enrolled.courier not in node.roles:  # the sums need all sites, so these must get the course meanwhile
             node.add(enrolled.courier)
         await node.members.announce(seat=mark.seat, run=mark.run, grant=mark.grant)
-        remembering = asyncio.create_task(remember(node, mark, enrolled.kept.folder))
-        try:
-            async with following(node, mark.run, enrolled.kept.journal, ()):
-                setup = await with_neighbour_sums(
-                    node, enrolled.setup, mark.seat, enrolled.kept.journal, self.options.floors
-                )
-        finally:
-            remembering.cancel()
+        with remembering(node, mark, enrolled.kept.folder):
+            async with following(node, mark.run, journal, ()):
+                setup = await with_neighbour_sums(node, enrolled.setup, mark.seat, journal, self.options.floors)
         return replace(enrolled, setup=setup)
 
     def _serve_first_model(self, setup: Setup, may_have: Callable[[str], bool]) -> None:
@@ -120,45 +110,30 @@ class Enrolment:
     async def _enrol(self) -> Enrolled:
         if self.config is not None and not self.options.peers:
             return await self.founder.found(self.config)
-        if (over := await self._conclude()) is not None:
-            return over
-        before = begun(self.options, self.node.id, self._own_hash)
-        left = await asyncio.to_thread(self._resumable, before)  # needs no permission yet: a new run may replace it
+        own_hash = None if self.config is None else course_hash(self.config)
+        if (over := await asyncio.to_thread(concluded, self.options, self.node.id, own_hash)) is not None:
+            return await self._conclude(over)
+        left = begun(self.options, self.node.id, own_hash)
+        # The others may have finished, or be lost for good. With a fixed server, only the server has committed rounds.
+        has_rounds = left is not None and await asyncio.to_thread(left.journal.last) is not None
         try:
-            async with asyncio.timeout(None if left is None else _ALONE_SECONDS):
-                course = await course_to_play(
-                    self.node, self.options, self.display.line, before, drafts=True, chosen=self.config is not None
-                )
+            async with asyncio.timeout(_ALONE_SECONDS if has_rounds else None):
+                course = (await self.opener.offer(left, chosen=self.config is not None)).course
         except TimeoutError:
             assert left is not None, "there is no limit otherwise"
             self.display.line("no peer offers the course; this node resumes its own run")
             return await self.founder.found(self._stored(left))
-        return await self.joiner.join(course)
+        offered = Offered(course, begun(self.options, self.node.id, course.hash, course.run))
+        return await self.opener.join(offered, partial(participant_for, self.opener))
 
-    @property
-    def _own_hash(self) -> str | None:
-        """The hash of this host's own course file, if it has one."""
-        return None if self.config is None else course_hash(self.config)
-
-    def _resumable(self, before: StoredRun | None) -> StoredRun | None:
-        """The unfinished run of this node, if it can resume even though no peer offers its course.
-
-        The others may have finished, or be lost for good. With a fixed server, only the server has committed rounds.
-        """
-        return None if before is None or before.journal.last() is None else before
-
-    async def _conclude(self) -> Enrolled | None:
+    async def _conclude(self, before: StoredRun) -> Enrolled:
         """Resume a run that had finished its last round before this node was killed."""
-        before = await asyncio.to_thread(concluded, self.options, self.node.id, self._own_hash)
-        if before is None:
-            return None
-        mark, (config, like) = before.mark, as_begun(self._stored(before), before)
+        seat, (config, like) = before.mark.seat, as_begun(self._stored(before), before)
         if (first := await asyncio.to_thread(stored_first, before)) is not None:
-            setup = await self.opener.bare(config, mark.seat, first, DataSchema() if like is None else like.kind)
+            setup = await self.opener.bare(config, seat, first, like)
         else:
-            setup = await self.site.read(config, mark.seat, like, blank=self.site.is_absent(config, mark.seat))
-        own = OwnSeat(mark.seat, mark.grant)
-        return await self.opener.opened(setup, await self.opener.told(setup, mark.run, own, before), own, before)
+            setup = await self.site.read(config, seat, like, blank=self.site.is_absent(config, seat))
+        return await self.opener.enrolled(await self.opener.seated(setup, before.mark.run, before.own, before), setup)
 
     def _stored(self, before: StoredRun) -> Config[Any]:
         """The course of this host's stored run. It may come from a peer, so it needs the same permission again."""

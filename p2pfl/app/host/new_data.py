@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pfl.app.course.build import Setup
+from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.site_data import SiteData, terms_of
-from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.terminal.words import counted
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.specs import BUILT_IN_DATA, names_function

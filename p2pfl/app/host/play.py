@@ -12,11 +12,10 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Protocol, runtime_checkable
 
-from p2pfl.app.host.offers import is_hubless
-from p2pfl.app.host.registrar import CourseServer
+from p2pfl.app.host.joining.offers import CourseServer, is_hubless
+from p2pfl.app.host.joining.resume import OpenRun, begun, resume_run
 from p2pfl.app.host.replaced_runs import following
-from p2pfl.app.host.resume import OpenRun, begun, resume_run
-from p2pfl.app.host.service.contact import remember
+from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.divergence import LossHistory, diverging
 from p2pfl.app.runs.method_results import outcome_line, print_hash_note, print_result
@@ -86,16 +85,15 @@ async def play(
     node.add(*(role for role in playing if role not in node.roles))  # a hub may be sending its course already
     node.dispatch.expecting = False
     await node.members.announce(seat=kept.mark.seat, run=kept.mark.run, grant=kept.mark.grant)
-    remembering = asyncio.create_task(remember(node, kept.mark, kept.folder))
     try:
-        async with following(node, kept.mark.run, kept.journal, playing, hubless[0].registrar if hubless else ""):
-            await (_run_until_left(node, playing) if hubless else node.run())
+        with remembering(node, kept.mark, kept.folder):
+            async with following(node, kept.mark.run, kept.journal, playing, hubless[0].hub if hubless else ""):
+                await (_run_until_left(node, playing) if hubless else node.run())
     except asyncio.CancelledError:
         if stopped is not None and kept.folder.is_endless:
             await stopped(recording.played(began))
         raise
     finally:
-        remembering.cancel()
         for round in sorted(recording.reported):  # rounds that another node has ended
             kept.folder.metrics(**asdict(RoundEnded(round, 1, recording.of_training(round))))
     return recording.played(began)
@@ -151,7 +149,7 @@ def print_saved_report(
     Such a run needs no other nodes. `course`: consider only a course with this hash.
     """
     before = begun(options, peer, course)
-    if before is None or not (results := before.figures) or is_endless(before.course):
+    if before is None or not (results := before.report) or is_endless(before.course):
         return None
     with resume_run(display, before).folder as folder:
         _tell(display, folder, results)

@@ -1,213 +1,168 @@
-"""Opens a run on a host, whether it founds or joins it: reads its data, opens its folder and its privacy ledger."""
+"""Loads a course on a host, whether it founds or joins it: reads its data, opens its folder and its privacy ledger."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.bare import prepare_bare
 from p2pfl.app.course.building.seats import told_kind
-from p2pfl.app.course.config import Config, course_hash, to_mapping
-from p2pfl.app.course.references import seal_code
-from p2pfl.app.course.run_files import host_trains, store_host_train
-from p2pfl.app.host.course_text import (
-    first_model,
-    text_of,
-)
-from p2pfl.app.host.joining import OwnSeat
-from p2pfl.app.host.offers import store_course, stored_text
-from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.own_code import (
-    OwnCode,
-    has_first,
-    store_first,
-)
-from p2pfl.app.host.registrar import CourseServer, CourseText
-from p2pfl.app.host.resume import OpenRun, StoredRun, begin, resume_run
-from p2pfl.app.host.site_data import SiteData, terms_of
-from p2pfl.app.host.vetting import PolicyCheck
+from p2pfl.app.course.config import Config, to_mapping, with_host_trains
+from p2pfl.app.course.identity import has_former_split
+from p2pfl.app.course.own_code import OWN_MODEL
+from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
+from p2pfl.app.host.course_text import first_model, read_course, text_of
+from p2pfl.app.host.joining.driver import Joiner
+from p2pfl.app.host.joining.first_model import has_first, store_first
+from p2pfl.app.host.joining.offers import CourseText, stored_text
+from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.host.joining.resume import OpenRun, StoredRun
+from p2pfl.app.host.joining.seats import OwnSeat
+from p2pfl.app.host.joining.steps import Ready, Seated
+from p2pfl.app.host.options import NodeOptions
+from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.runs.agreement import Agreement
-from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.status.budget import budget_warning, refuse_spent
-from p2pfl.app.terminal.console import Display
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
+from p2pfl.data.sources import SOURCES
 from p2pfl.data.specs import OwnExport
-from p2pfl.errors import PolicyError, require
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.learn.training.per_seat import HostTrain, as_options
-from p2pfl.node.node import Node
+from p2pfl.learn.training.per_seat import as_options
 
-__all__ = ["Enrolled", "RunOpener", "as_begun"]
+__all__ = ["Enrolled", "OwnCode", "RunOpener", "as_begun"]
 
-OpenT = TypeVar("OpenT")
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class OwnCode:
+    """The code with which a site trains and evaluates. It reads the data itself."""
+
+    fit: Callable[..., Any]
+    score: Callable[..., Any] | None
+    check: Callable[[CourseText], None]
+    """Raises ConfigError if the code's model does not fit the `layout` and `frozen` of a course."""
+    entered: Callable[[CourseText, OpenRun, Sequence[int]], None]
+    """Called when the site has a seat, with all seats that train."""
+    first: Callable[[], FirstModel] | None = None
+    """Gives the model that the code has begun with, if it has one."""
+    hooks: bool = False
+    """Whether `fit` applies the corrections of gradients; see ArrayFunctions."""
+    path: str = ""
+    """The import path of `fit`, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)
-class Enrolled:
-    """A host that is ready for a run: its course, the role that passes the course on, and its stored run."""
+class Enrolled(Ready):
+    """A host that is ready for a run, with its prepared course."""
 
     setup: Setup
-    courier: CourseServer
-    kept: OpenRun
-    export: OwnExport = field(default_factory=OwnExport)
+    export: OwnExport
     """The differences between this host's table and the course's."""
-
-    def close(self) -> None:
-        """Close the run folder and the privacy ledgers."""
-        self.kept.folder.close()
-        _close_ledgers(self.setup)
+    close: Callable[[], None]
+    """Closes the run folder and the privacy ledgers."""
 
 
-@dataclass(frozen=True, slots=True)
-class RunOpener:
-    """The steps that founding a run and joining one have in common."""
+class RunOpener(Joiner):
+    """The joiner of a host that prepares courses, with what founding a run and joining one have in common."""
 
-    node: Node
     options: NodeOptions
-    display: Display
-    vetting: PolicyCheck
-    site: SiteData
-    config: Config[Any] | None
-    """The host's own course file, if it has one."""
-    data: LocalData
-    code: OwnCode | None
-    """The site's own code, if that trains."""
+
+    def __init__(self, policy: PolicyCheck, site: SiteData, config: Config[Any] | None, code: OwnCode | None) -> None:
+        """`config`: the host's own course file, if it has one; `code`: the site's own code, if that trains."""
+        super().__init__(policy)
+        self.site, self.data, self.config, self.code = site, site.data, config, code
+
+    def has_external_model(self, config: Config[Any]) -> bool:
+        """Whether this host takes part in a course without building its model and reading its data."""
+        return self.code is not None or config.model.name == OWN_MODEL
+
+    def own_part(self, course: CourseText, before: StoredRun | None = None) -> Config[Any]:
+        """Read a peer's course, with this host's data source. Raises ConfigError for code that is not allowed here."""
+        allowed = self.options.code
+        if self.config is not None:
+            refuse_other_course(self.config, course.hash, course.text)
+            allowed = (*allowed, self.config.course.name)
+        agreed, source = read_course(course, allowed), self.data.source
+        with_host_trains(agreed, {holders_of(agreed)[0]: self.data.train} if self.data.train else {})  # only checks
+        if self.has_external_model(agreed):
+            return replace(bare_part(agreed, self.config, self.options.code), data=agreed.data)
+        if (self.options.without_data or self.options.dry_run) and not source and agreed.data.source not in SOURCES:
+            source = NO_FILE
+        config = host_part(agreed, self.config, source, self.options.code, self.data.start)
+        data = replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
+        return replace(config, data=replace(data, former_split=before is not None and has_former_split(before.course)))
 
     async def prepared(
         self, config: Config[Any], seat: int, like: ExpectedSchema | None, *, describes: bool = False
     ) -> Setup:
         """Read this host's data, and check the course against them. Raises PolicyError, and other UserErrors."""
         setup = await self.site.read(config, seat, like)
-        self.vetting.check(terms_of(config), await asyncio.to_thread(self.site.facts, setup, seat, describes=describes))
+        self.policy.check(terms_of(config), await asyncio.to_thread(self.site.facts, setup, seat, describes=describes))
         return setup
 
-    async def bare(self, config: Config[Any], seat: int, first: FirstModel, kind: DataSchema) -> Setup:
-        return await asyncio.to_thread(prepare_bare, config, seat, first, kind)
+    async def bare(
+        self, config: Config[Any], seat: int, first: FirstModel, like: ExpectedSchema | None = None
+    ) -> Setup:
+        """Prepare the course around its first model, without data."""
+        return await asyncio.to_thread(prepare_bare, config, seat, first, DataSchema() if like is None else like.kind)
 
-    async def told(self, setup: Setup, run: str, own: OwnSeat, before: StoredRun | None = None) -> CourseText:
-        """The course as this node sends it to peers: the hub's own text, if this node has stored it."""
+    async def seated(self, setup: Setup, run: str, own: OwnSeat, before: StoredRun | None) -> Seated:
+        """Seat a node that no peer has offered the course. It passes on the hub's own text, if it has stored that."""
         if before is not None and (stored := stored_text(before.journal)) is not None:
-            return stored
-        hub = self.node.id if own.grant is None else own.grant.registrar
+            return Seated(stored, own, before)
         blank = not len(setup.dataset.test_indices)  # a client has described the data
         kind = (
             told_kind(setup.config, setup.dataset) if blank or setup.parts else self.site.description(setup, own.seat)
         )
-        return self.announced(await asyncio.to_thread(text_of, setup, hub, run, kind))
+        return Seated(await self.announced(setup, own.hub or self.node.id, run, kind), own, before)
 
-    def announced(self, course: CourseText) -> CourseText:
-        """The course with the trial that it is, if any, and with the hub's signature."""
+    async def announced(self, setup: Setup, hub: str, run: str, kind: DataSchema) -> CourseText:
+        """The complete course for other nodes, with the trial that it is, if any, and with the hub's signature."""
+        course = await asyncio.to_thread(text_of, setup, hub, run, kind)
         return replace(course, trial=self.options.trial).signed(self.node.transport.signer)
 
-    async def opened(
-        self, setup: Setup, course: CourseText, own: OwnSeat, before: StoredRun | None, *, received: bool = False
-    ) -> Enrolled:
-        """Open the folder of a new or resumed run; see `enrolled`."""
-        setup = await self.bounded(setup, own.seat, course.run, new=before is None)
-        try:
-            kept = await self.folder(setup.config, course.run, own, before)
-        except BaseException:
-            _close_ledgers(setup)
-            raise
-        return await self.enrolled(setup, course, kept, received=received)
+    async def folder(self, seated: Seated, config: Config[Any]) -> OpenRun:
+        """Open the folder of the run; see `open`."""
+        return await self.open(seated, to_mapping(config), sealed=self.config is not None)
 
-    async def enrolled(self, setup: Setup, course: CourseText, kept: OpenRun, *, received: bool) -> Enrolled:
-        """Store the hosts' agreement about their data. `received`: others have shaped the course, so it is stored."""
-        export = await asyncio.to_thread(
-            self.site.export, setup.config, None if setup.has_external_model else kept.mark.seat
-        )
-        enrolled, kind = Enrolled(setup, CourseServer(course), kept, export), course.kind
+    async def enrolled(self, seated: Seated, setup: Setup) -> Enrolled:
+        """Open the privacy ledger and the folder, and store the hosts' agreement about their data.
+
+        Raises PolicyError if the run is new on this host, and the budget allows none of its rounds.
+        """
+        seat, kind, is_external = seated.own.seat, seated.course.kind, setup.has_external_model
+        if setup.budgets is not None:
+            setup = await self.files.open(partial(self._with_ledger, seated, setup))
+        ready = seated.ready(kept := await self.folder(seated, setup.config))
+        export = await asyncio.to_thread(self.site.export, setup.config, None if is_external else seat)
         if not setup.parts:  # with this host's own values in place of withheld ones
             general = setup.at(None).dataset
             kind = replace(kind, features=general.features, classes=general.classes)
-        try:
-            enrolled = replace(enrolled, setup=setup.with_host_train(kept.mark.seat, self.data.train))
-            if setup.has_external_model and not has_first(kept):
-                await store_first(kept.journal, first_model(setup))
-            await Agreement(kind, setup.config.data.standardise, setup.config.data.prepare).keep(kept.journal)
-            if received:
-                await store_course(kept.journal, course)
-        except BaseException:
-            enrolled.close()
-            raise
+        own = setup.with_host_train(seat, self.data.train)
+        if is_external and not has_first(kept):
+            await store_first(kept.journal, first_model(setup))
+        await Agreement(kind, setup.config.data.standardise, setup.config.data.prepare).keep(kept.journal)
         if self.data.train:
             self.display.line(f"this site trains with {as_options(self.data.train)}, as course.hosts_may_set allows")
-        return enrolled
+        return Enrolled(ready.courier, kept, own, export, self.files.close)
 
-    async def folder(self, config: Config[Any], run: str, own: OwnSeat, before: StoredRun | None) -> OpenRun:
-        """Open the folder of a resumed run, or make a new one."""
-
-        def opened() -> OpenRun:
-            if before is not None:
-                _check_host_train(before, self.data.train)
-                return resume_run(self.display, before)
-            mark = RunMark(run, course_hash(config), self.node.id, own.seat, grant=own.grant, former_tiers=False)
-            kept = begin(self.options, self.vetting.marked(mark), to_mapping(config))
-            if self.config is not None:
-                seal_code(kept.folder.path, to_mapping(config))
-            return kept
-
-        kept = await _unless_cancelled(opened, lambda kept: kept.folder.close())
-        try:
-            self.vetting.sent.open(kept.folder)  # before any data leave
-            if before is None:
-                store_host_train(kept.folder.path, own.seat, self.data.train)
-        except BaseException:
-            kept.folder.close()
-            raise
-        return kept
-
-    async def bounded(self, setup: Setup, seat: int, run: str, *, new: bool) -> Setup:
-        """Connect the course to the privacy ledger of this host's data.
-
-        Raises PolicyError if the run is `new` on this host, and the budget allows none of its rounds.
-        """
-        if (budgets := setup.budgets) is None:
-            return setup
-
-        def opened() -> Setup:
-            kept = budgets.kept(self.options.ledgers)
-            for sentence in self.options.ledgers.adopt_older():
-                self.display.line(sentence)
-            account, rounds = kept.account(seat, setup.data_of(seat), run), setup.config.course.rounds
-            try:
-                if new:
-                    refuse_spent(account, rounds)
-            except PolicyError:
-                kept.close()
-                raise
-            if sentence := budget_warning(account, rounds):
-                self.display.line(f"WARNING: {sentence}")
-                self.display.row("warning", text=sentence)
-            return replace(setup, budgets=kept)
-
-        return await _unless_cancelled(opened, _close_ledgers)
-
-
-def _check_host_train(before: StoredRun, own: HostTrain) -> None:
-    """Raise ConfigError if a host would resume a run with other settings than those that the hub has recorded."""
-    then = host_trains(before.path).get(before.mark.seat, {})
-    had = f"with {as_options(then)}" if then else "without --train options"
-    require(then == own, f"this host began {before.path} {had}; resume it in the same way, or join anew with --fresh")
-
-
-def _close_ledgers(setup: Setup) -> None:
-    if setup.budgets is not None:
-        setup.budgets.close()
-
-
-async def _unless_cancelled(work: Callable[[], OpenT], close: Callable[[OpenT], None]) -> OpenT:
-    """Open something on another thread. If this task is cancelled meanwhile, close what the thread has opened."""
-    opening = asyncio.create_task(asyncio.to_thread(work))
-    try:
-        return await asyncio.shield(opening)
-    except asyncio.CancelledError:
-        close(await opening)
-        raise
+    def _with_ledger(self, seated: Seated, setup: Setup, held: ExitStack) -> Setup:
+        assert setup.budgets is not None, "the course has noise"
+        budgets, seat, rounds = setup.budgets.kept(self.options.ledgers), seated.own.seat, setup.config.course.rounds
+        held.callback(budgets.close)
+        for sentence in self.options.ledgers.adopt_older():
+            self.display.line(sentence)
+        account = budgets.account(seat, setup.data_of(seat), seated.course.run)
+        if seated.before is None:
+            refuse_spent(account, rounds)
+        if sentence := budget_warning(account, rounds):
+            self.policy.warn(sentence)
+        return replace(setup, budgets=budgets)
 
 
 def as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any], ExpectedSchema | None]:

@@ -36,14 +36,14 @@ from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.former_defaults import with_stored_defaults
+from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.new_data import NewData
 from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.own_code import OwnCode
 from p2pfl.app.host.play import Played, play, print_saved_report, report, report_result
+from p2pfl.app.host.run_opening import OwnCode
 from p2pfl.app.host.service.newcomer_port import join_lines
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
-from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.method_results import result_figures

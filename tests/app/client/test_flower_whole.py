@@ -19,8 +19,7 @@ from p2pfl.app.client.flower.course import AppCourse, app_breaches
 from p2pfl.app.client.flower.project import FlowerProject, arguments_of
 from p2pfl.app.client.flower.roles import AppClient, AppServer, Deliver, Delivered, Handled, as_bytes, as_tensors
 from p2pfl.app.commands.main import main
-from p2pfl.app.host.offers import course_to_play
-from p2pfl.app.host.registrar import CourseServer, CourseText
+from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_offer
 from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.status.stored import saved_status
@@ -292,7 +291,7 @@ async def test_the_wrong_command_for_a_hub_names_the_right_one(name, flower, nam
         options = ProcessOptions(peers=hub.addresses)
         async with Node(transport=network.transport("seat0000001"), peers=hub.addresses) as node:
             with pytest.raises(ConfigError, match=named):
-                await course_to_play(node, options, print, None, flower=flower)
+                await fetch_offer(node, options, print, None, flower=flower)
 
 
 def test_a_hub_keeps_the_texts_of_its_file_to_itself(project):

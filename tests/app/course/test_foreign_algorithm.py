@@ -16,9 +16,8 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.config import course_hash, course_text, from_mapping, load_config, stored_course, to_mapping
 from p2pfl.app.host.doctor.doctor import _hash_of
 from p2pfl.app.host.former_defaults import with_stored_defaults
-from p2pfl.app.host.offers import checked_tables
-from p2pfl.app.host.registrar import CourseText
-from p2pfl.app.host.resume import begin
+from p2pfl.app.host.joining.offers import CourseText, checked_tables
+from p2pfl.app.host.joining.resume import begin
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
@@ -109,7 +108,7 @@ TRUSTED = {  # by module, the origin of the tables that it reads
     "app.commands.init": "options",
     "app.course.config": "files, which it checks itself",
     "app.host.course_text": "peers, checked there",
-    "app.host.entering": "the name of an algorithm that has been read before",
+    "app.host.participants": "the name of an algorithm that has been read before",
     "app.simulation.api": "a user's program",
     "app.tuning.options": "a course that has been read before",
     "app.tuning.worker": "the same",

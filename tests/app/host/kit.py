@@ -13,11 +13,15 @@ from torch import Tensor
 
 from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
+from p2pfl.app.host.joining.offers import CourseText, ask_hub
+from p2pfl.app.host.joining.seats import OwnSeat
+from p2pfl.app.host.joining.steps import Offered
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.terminal.console import Display
 from p2pfl.compute.inline import Inline
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
+from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import HoldsModel
@@ -99,6 +103,13 @@ class Sites:
         if task.done():
             task.result()
         return task
+
+
+async def take_seat(node: Node, course: CourseText, train: HostTrain | None = None) -> OwnSeat:
+    """Ask the hub for a seat, without any check of the course."""
+    accepted = Offered(course).accept(())
+    answer = await ask_hub(node, course.hub, accepted.seat_request(node.name, None, train or {}))
+    return accepted.seated(answer, node.transport.signer).own
 
 
 async def played(sites: Sites, files: Mapping[int, str], **options: Any) -> dict[int, Tensor]:

@@ -14,8 +14,8 @@ from p2pfl.app.site.policy_file import read_policy
 from p2pfl.errors import PolicyError
 from p2pfl.node.node import Node
 from p2pfl.privacy.host_ledgers import HostLedgers
+from tests.app.host.joining.test_policy_check import Heard
 from tests.app.host.kit import Sites, course, patients
-from tests.app.host.test_vetting import Heard
 from tests.app.traps import Trap
 
 
@@ -23,7 +23,7 @@ async def page(sites: Sites, node: Node, data: str = "", **policy: Any) -> tuple
     """The printed text on one line, and whether the site would join."""
     enrolment, joins = sites.enrolment(node, data, dry_run=True, **policy), False
     with suppress(PolicyError):
-        enrolment.vetting.show(*await review_course(enrolment))
+        enrolment.policy.show(*await review_course(enrolment))
         joins = True
     return " ".join(" ".join(sites.lines.pop(node.name)).split()), joins
 

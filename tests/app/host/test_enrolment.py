@@ -15,12 +15,13 @@ from safetensors.torch import save_file
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import Config, course_hash, from_mapping, to_mapping
-from p2pfl.app.host import run_opening
 from p2pfl.app.host.course_text import check_model, text_of
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
+from p2pfl.app.host.joining import driver
+from p2pfl.app.host.joining.offers import CourseText, FetchCourse
+from p2pfl.app.host.joining.resume import OpenRun, begin
+from p2pfl.app.host.joining.seats import Join
 from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.registrar import CourseText, FetchCourse, Join
-from p2pfl.app.host.resume import OpenRun, begin
 from p2pfl.app.runs.run_folder import unfinished
 from p2pfl.app.terminal.console import Display
 from p2pfl.data.schema import DataSchema
@@ -97,7 +98,7 @@ async def test_who_is_interrupted_while_its_run_folder_is_made_leaves_it_free(
         cancelled.wait(10)
         return made[0]
 
-    monkeypatch.setattr(run_opening, "begin", interrupted)
+    monkeypatch.setattr(driver, "begin", interrupted)
     async with site.node("hub") as hub:
         loop = asyncio.get_running_loop()
         enrolling = asyncio.create_task(site.enrol(hub))

@@ -11,11 +11,9 @@ import torch
 import p2pfl
 from p2pfl.app.course.config import load_config
 from p2pfl.app.course.run_files import host_trains
-from p2pfl.app.host.joining import take_seat
 from p2pfl.app.host.options import LocalData, host_command
-from p2pfl.app.host.registrar import Join
 from p2pfl.errors import ConfigError, PolicyError
-from tests.app.host.kit import Sites, course, played
+from tests.app.host.kit import Sites, course, played, take_seat
 
 ALLOWS = {"hosts_may_set": ["batch_size", "lr", "steps"], "rounds": 2}
 OWN = {1: {"batch_size": 8, "lr": 0.03}, 2: {}, 3: {"steps": 2}}
@@ -42,7 +40,7 @@ async def test_a_setting_that_the_course_does_not_list_is_refused_by_host_and_hu
             await sites.enrol(node, LocalData(train={"epochs": 2}))
         for own, field in (({"epochs": 2}, "epochs"), ({"steps": 0.5}, "steps"), ({"batch_size": 0}, "batch_size")):
             with pytest.raises(ConfigError, match=field):
-                await take_seat(node, hub.id, text.run, Join(text.hash, "site", None, own))
+                await take_seat(node, text, own)
     assert not list(tmp_path.glob("*/*/hosts.json"))
 
 

@@ -31,7 +31,7 @@ async def site(tmp_path, source=""):
         enrolment = sites.enrolment(node, min_rows=10)
         enrolled = await enrolment.enrol()
         try:
-            async with NewData(enrolled.setup, 0, enrolment.site, enrolment.vetting).watched():
+            async with NewData(enrolled.setup, 0, enrolment.site, enrolment.policy).watched():
                 await asyncio.sleep(1)
                 sites.lines["hub"].clear()
                 yield enrolled.setup.learner(0, Inline()), sites.lines["hub"]

@@ -8,8 +8,8 @@ import orjson
 from safetensors.numpy import load_file
 
 from p2pfl.app.course.config import from_mapping, to_mapping
+from p2pfl.app.host.joining.resume import begin
 from p2pfl.app.host.play import play, print_saved_report, report
-from p2pfl.app.host.resume import begin
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display

@@ -11,8 +11,7 @@ import torch
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.host.enrolment import Enrolled
-from p2pfl.app.host.offers import stored_text
-from p2pfl.app.host.registrar import FetchCourse
+from p2pfl.app.host.joining.offers import FetchCourse, stored_text
 from p2pfl.errors import ConfigError, PolicyError, RemoteError
 from tests.app.host.kit import Sites, course, patients
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,24 +16,24 @@ from p2pfl.app.client.flower.project import FlowerProject, Setting, arguments_of
 from p2pfl.app.client.flower.roles import AppClient, AppServer
 from p2pfl.app.client.flower.simulation import tell_result
 from p2pfl.app.course.identity import agreed_hash, differences
-from p2pfl.app.host.joining import take_seat
-from p2pfl.app.host.offers import checked_tables, course_to_play, readable, store_course
+from p2pfl.app.host.joining.driver import Joiner, Participant
+from p2pfl.app.host.joining.offers import CourseServer, CourseText, checked_tables, readable
+from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.host.joining.resume import OpenRun, begin, begun
+from p2pfl.app.host.joining.seats import SeatAllocator, hub_seat
+from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.host.play import Played, play
-from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, next_number
-from p2pfl.app.host.resume import OpenRun, begin, begun, resume_run
 from p2pfl.app.host.service.network_access import directions, offer
 from p2pfl.app.host.service.process import NodeProcess, ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
-from p2pfl.app.host.vetting import PolicyCheck
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.app.runs.tracker_processes import tracked
-from p2pfl.app.site.rules import refuse
+from p2pfl.app.site.rules import Breach
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.compute.daemons import Daemons
 from p2pfl.errors import CourseError
 from p2pfl.node.node import Node
-from p2pfl.node.records import Grant
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["AppHub", "AppSite", "Quorum"]
@@ -77,16 +78,14 @@ class AppHub:
         with ExitStack() as held:  # the node writes to the folder until it has stopped
             async with self._process.up() as node:
                 signer = node.transport.signer
-                assert signer is not None, "a host has a key"
                 course = CourseText(orjson.dumps(tables).decode(), agreed_hash(tables), node.id, run).signed(signer)
-                grant = Grant.signed(signer, next_number(), run=run, seat=0, holder=node.id)
-                never_resumed = RunMark(run, course.hash, node.id, 0, ended=True, grant=grant)
+                never_resumed = RunMark(run, course.hash, node.id, 0, ended=True, grant=hub_seat(run, 0, signer).grant)
                 kept = begin(self._options, never_resumed, tables)
                 held.enter_context(kept.folder)
                 held.enter_context(tracked(kept.folder.path, self._options.track, self._display.line))
-                registrar = Registrar(course.hash, nodes + 1, 0, {}, node.members, run_name=run, signer=signer)
-                registrar.when_full = "start the hub again, which frees all seats; a higher --nodes adds more"
-                registrar.removed = lambda peer_id: node.peer(peer_id).removed
+                allocator = SeatAllocator(course.hash, nodes + 1, 0, {}, node.members, run_name=run, signer=signer)
+                allocator.when_full = "start the hub again, which frees all seats; a higher --nodes adds more"
+                allocator.removed = lambda peer_id: node.peer(peer_id).removed
                 appoint_managers(node, node.id, course.text, run)
                 node.dispatch.barred = _barred()
                 facts = replace(_facts(self._course, 0), view="server", above=None, below=range(1, nodes + 1))
@@ -94,7 +93,7 @@ class AppHub:
                 self._invite()
                 self._display.row("course", hash=course.hash, run=run, course=tables)
                 server = _Serving(self._app, self._quorum, run_id_of(run), self._project.run_config)
-                played = await play(node, kept, self._display, (CourseServer(course), registrar, server))
+                played = await play(node, kept, self._display, (CourseServer(course), allocator, server))
             _report(kept, self._process, played)
         return kept.folder
 
@@ -136,7 +135,7 @@ class AppSite:
         self._process = NodeProcess(options, bar=False)  # the app prints
         self._process.node.announce_pauses()  # and may hold the GIL
         self._display = self._process.display
-        self._vetting = PolicyCheck(self.node, options, self._display, self._process.board.sent)
+        self._joiner = Joiner(PolicyCheck(self.node, options, self._display, self._process.board.sent))
         self.node.dispatch.barred = _barred()
 
     @property
@@ -147,21 +146,27 @@ class AppSite:
     async def preview(self) -> None:
         """Print the terms of the course, without joining it. Raises UserError if this site would refuse it."""
         async with self._process.up():
-            _, course = await self._offer()
+            offered = await self._offer()
+        site = _AppParticipant(self._joiner, self._project, offered)
+        found = site.review()
         for line in _TERMS:
             self._display.line(line)
-        self._display.row("terms", text="\n".join(_TERMS), breaches=list(map(asdict, app_breaches(self._options))))
-        self._accept(course)
+        self._display.row("terms", text="\n".join(_TERMS), breaches=list(map(asdict, found)))
+        await site.confirm(offered.accept(found))
+        for breach in found:
+            self._joiner.policy.warn(breach.sentence)
 
     async def run(self) -> RunFolder:
         """Answer the ServerApp until it ends. Returns the run folder. Raises CourseError if either app has failed."""
         from p2pfl.app.client.flower.grid import ClientRunner  # noqa: PLC0415 - needs flwr
 
-        with ExitStack() as held:  # the node writes to the folder until it has stopped
+        with closing(self._joiner.files), ExitStack() as held:  # the node writes to the folder until it has stopped
             async with self._process.up() as node:
-                text, course = await self._offer()
-                kept, run_config = await self._join(text, course)
-                held.enter_context(kept.folder)
+                read = partial(_AppParticipant, self._joiner, self._project)
+                ready = await self._joiner.join(await self._offer(), read)
+                text, kept = ready.courier.course, ready.kept
+                course = _app_course(text)
+                run_config = course.run_config_at(self._project)
                 seat, thread = kept.mark.seat, Daemons(1)
                 held.callback(thread.shutdown, wait=False)
                 context = {"run_config": run_config, "node_config": course.node_config(seat, self._node_config)}
@@ -170,46 +175,41 @@ class AppSite:
                 client = AppClient(runner, thread, kept.journal)
                 self._display.line(f"seat {seat}")
                 self._process.board.begin(_facts(course, seat), kept.folder)
-                played = await play(node, kept, self._display, (CourseServer(text), client))
+                played = await play(node, kept, self._display, (ready.courier, client))
                 _check_end(client, kept.folder)
             _report(kept, self._process, played)
         return kept.folder
 
-    async def _offer(self) -> tuple[CourseText, AppCourse]:
-        left = begun(self._options, self.node.id)
-        text = await course_to_play(self.node, self._options, self._display.line, left, flower=True)
-        with readable():
-            course = msgspec.convert(checked_tables(text)["course"], AppCourse)
-        self._display.line(f"Flower app {course.app[:100]!r} {text.hash[:8]}, with {course.nodes} nodes")
-        self._display.row("course", hash=text.hash, run=text.run, course=course.tables)
-        return text, course
+    async def _offer(self) -> Offered:
+        return await self._joiner.offer(begun(self._options, self.node.id), flower=True)
 
-    def _accept(self, course: AppCourse) -> dict[str, Setting]:
-        """Check the course against the policy and the project. Returns the run_config."""
-        found, project = app_breaches(self._options), self._project
-        refuse(found)
-        run_config, warnings = course.run_config_at(project), [breach.sentence for breach in found]
-        if course.version != project.version:
-            warnings.append(f"the hub has version {course.version[:40]!r} of the app, this site {project.version!r}")
-        for sentence in warnings:
-            self._display.line(f"WARNING: {sentence}")
-            self._display.row("warning", text=sentence)
+
+class _AppParticipant(Participant[Ready]):
+    """What the site of a Flower app does between the steps of joining. Such a course is never a draft."""
+
+    def __init__(self, joiner: Joiner, project: FlowerProject, offered: Offered) -> None:
+        self.joiner, self.project, self.text, self.course = joiner, project, offered.course, _app_course(offered.course)
+
+    def review(self) -> Sequence[Breach]:
+        text, course, display = self.text, self.course, self.joiner.display
+        display.line(f"Flower app {course.app[:100]!r} {text.hash[:8]}, with {course.nodes} nodes")
+        display.row("course", hash=text.hash, run=text.run, course=course.tables)
+        return app_breaches(self.joiner.options)
+
+    async def confirm(self, accepted: Accepted) -> None:
+        version, project, run_config = self.course.version, self.project, self.course.run_config_at(self.project)
+        if version != project.version:
+            self.joiner.policy.warn(f"the hub has version {version[:40]!r} of the app, this site {project.version!r}")
         if changed := differences(run_config, project.run_config):
-            self._display.line(f"the hub sets {changed}")
-        return run_config
+            self.joiner.display.line(f"the hub sets {changed}")
 
-    async def _join(self, text: CourseText, course: AppCourse) -> tuple[OpenRun, dict[str, Setting]]:
-        """Ask the hub for a seat. A restarted site keeps its seat and its folder."""
-        node, options = self.node, self._options
-        before = begun(options, node.id, run=text.run)
-        async with self._vetting.declining(text.registrar, new=before is None):
-            run_config = self._accept(course)
-        if before is not None:
-            return resume_run(self._display, before), run_config
-        own = await take_seat(node, text.registrar, text.run, Join(text.hash, node.name, options.seat))
-        kept = begin(options, RunMark(text.run, text.hash, node.id, own.seat, grant=own.grant), course.tables)
-        await store_course(kept.journal, text)
-        return kept, run_config
+    async def load(self, seated: Seated) -> Ready:
+        return seated.ready(await self.joiner.open(seated, self.course.tables))
+
+
+def _app_course(text: CourseText) -> AppCourse:
+    with readable():
+        return msgspec.convert(checked_tables(text)["course"], AppCourse)
 
 
 def _barred() -> set[Reveals | None]:

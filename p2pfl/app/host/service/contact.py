@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
@@ -13,7 +14,7 @@ from p2pfl.app.runs.run_folder import RunFolder, RunMark, unfinished
 from p2pfl.errors import JournalError
 from p2pfl.node.node import Node
 
-__all__ = ["remember", "remembered"]
+__all__ = ["remembered", "remembering"]
 
 log = logging.getLogger("p2pfl.app")
 _MAX_ADDRESSES = 16
@@ -34,8 +35,17 @@ def _stored(mark: RunMark) -> dict[str, str]:
     return dict.fromkeys(mark.addresses, "") | dict(zip(mark.addresses, mark.owners, strict=False))
 
 
-async def remember(node: Node, mark: RunMark, folder: RunFolder) -> None:
-    """Store the addresses of the other nodes whenever they change. Runs until it is cancelled."""
+@contextmanager
+def remembering(node: Node, mark: RunMark, folder: RunFolder) -> Iterator[None]:
+    """Store the addresses of the other nodes whenever they change during the block."""
+    task = asyncio.create_task(_remember(node, mark, folder))
+    try:
+        yield
+    finally:
+        task.cancel()
+
+
+async def _remember(node: Node, mark: RunMark, folder: RunFolder) -> None:
     while True:
         found, stored = _addresses(node), _stored(mark)
         if mark.grant is None:  # without a hub, former neighbours may be all that a restarted node can dial

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import orjson
 
 from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.host.service.contact import _addresses, remember, remembered
+from p2pfl.app.host.service.contact import _addresses, remembered
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.membership import Member
@@ -22,11 +22,10 @@ async def test_where_the_others_are_is_written_down(tmp_path: Path) -> None:
     with RunFolder(tmp_path, COURSE, "mine") as folder:
         folder.mark(MARK)
         async with make(network, "a", settings=QUIET) as node:
-            remembering = asyncio.create_task(remember(node, MARK, folder))
-            async with make(network, "b", peers=["a"], listen="b", settings=QUIET):
-                await until(lambda: bool(node.members.get("b")))
-                await asyncio.sleep(5)
-            remembering.cancel()
+            with remembering(node, MARK, folder):
+                async with make(network, "b", peers=["a"], listen="b", settings=QUIET):
+                    await until(lambda: bool(node.members.get("b")))
+                    await asyncio.sleep(5)
         assert orjson.loads((folder.path / "run.json").read_bytes())["addresses"] == ["memory:b"]
         assert remembered(tmp_path, "a") == {}, "a process is at it"
     assert remembered(tmp_path, "a") == {"memory:b": "b"}

@@ -12,9 +12,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.host.offers import course_to_play, store_course
-from p2pfl.app.host.registrar import CourseServer, CourseText
-from p2pfl.app.host.resume import begin, begun
+from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_offer, store_course
+from p2pfl.app.host.joining.resume import begin, begun
 from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accept, hub_key
 from p2pfl.app.host.service.process import NodeProcess, ProcessOptions
@@ -79,7 +78,7 @@ class Hosts:
             options = ProcessOptions(**given | {"runs": self.base / "new/runs"})
             process = NodeProcess(options, bar=False)
         async with asyncio.timeout(30), process.up() as node:
-            return await course_to_play(node, options, say, begun(options, node.id), **more)
+            return await fetch_offer(node, options, say, begun(options, node.id), **more)
 
 
 @pytest.fixture

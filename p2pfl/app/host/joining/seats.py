@@ -1,124 +1,62 @@
-"""Roles that send the course to joining nodes and assign seats to them."""
+"""Gives seats to nodes. In an open course among peers nobody does, and each node claims its own."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from itertools import chain
+from typing import NamedTuple
 
-import msgspec
-
-from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.crypto.signing import Signer
-from p2pfl.data.schema import DataSchema, is_withheld
-from p2pfl.errors import ConfigError, CourseError
+from p2pfl.errors import ConfigError, require
 from p2pfl.journal.journal import Journal
-from p2pfl.learn.arrays import Laid
-from p2pfl.learn.state_entries import StateEntry
 from p2pfl.learn.training.per_seat import HostTrain, check_host_train
 from p2pfl.node.events import Trouble
 from p2pfl.node.membership import Grant, Membership
+from p2pfl.node.overlay.seats import default_seat
 from p2pfl.node.peer import Peer
-from p2pfl.node.records import Verify
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = [
-    "CourseServer", "CourseText", "Decline", "FetchCourse", "Join", "Registrar", "Seated", "SiteDeclined",
-    "next_number",
-]  # fmt: skip
+__all__ = ["Decline", "Join", "OwnSeat", "SeatAllocator", "SeatAnswer", "SiteDeclined", "claim_seat", "hub_seat"]
 
 _MAX_NAMED = 3
+_MAX_SEAT = 2**31 - 1
 _OPEN_SEATS = 1_000_000  # keeps the numbers of seats short
 _MAX_QUOTED = 200  # characters of a peer
 _SEATS = "seats"
 _LAST = "last"  # the key of the last grant's number among the seats
 
 
-class CourseText(Message, reveals=Reveals.COURSE):
-    """A course file as JSON, its hash, and the peer id of the node that gives seats."""
+class OwnSeat(NamedTuple):
+    """The seat of this host in a run, and the signed grant that proves it to others; see RunMark."""
 
-    text: str
-    hash: str
-    registrar: str
-    run: str  # the name of this run, as one course may be run many times
-    layout: Laid = ()
-    """Name, shape and strides of each parameter in the model's vector, for clients without torch. Empty if the course
-    needs torch, because its clients do more than train the model that they receive."""
-    frozen: str = ""
-    """A digest of the model's frozen parameters. They are not sent, so all hosts must have the same."""
-    shape: str = ""
-    """A digest of the layout of the model's vector, which depends on the data. Empty if every node has its own
-    model."""
-    columns: list[str] = field(default_factory=list)
-    """The names of the data's columns, if they have names."""
-    classes: list[str] = field(default_factory=list)
-    """The names of the classes, in the order of their numbers."""
-    data: DataSchema | None = None
-    """The rest of the description of the data, for hosts without data. None in a first draft, from an older p2pfl, and
-    where every host has columns of its own."""
-    draft: bool = False
-    """Whether the course is incomplete: the hub has no data, and waits for a client to describe its own. Or, if `data`
-    is given, the sites are preparing their data together."""
-    signature: str = ""
-    """The hub's signature of all other fields, so that any node can pass the course on. Empty from an older
-    p2pfl, and where ids prove nothing."""
-    state: tuple[StateEntry, ...] = ()
-    """The model's state dict, for clients that load a whole one. Empty if it has just the arrays of `layout`, in that
-    order."""
-    first: str = ""
-    """The hash of the first weights, in an open course among peers. There a newcomer gets them from any node."""
-    public: str = ""
-    """A digest of the examples of data.public."""
-    trial: AnnouncedTrial | None = None
-    """The search of which this run is a trial, if any."""
-
-    def for_peer(self, *, placeholders: bool) -> CourseText:
-        """This course. Raises CourseError if it has placeholders or common figures, and the peer is too old."""
-        if not placeholders and self.data is not None and (self.draft or self.data.rows or self.data.label_scale):
-            mend = "upgrade the asking host, or start the hub with --data.prepare alone"
-            raise CourseError(f"the sites prepare their data together, which needs a newer p2pfl; {mend}")
-        if not placeholders and any(map(is_withheld, (*self.columns, *self.classes))):
-            raise CourseError("the course withholds rare values, which needs a newer p2pfl; upgrade the asking host")
-        return self
-
-    def describing(self, kind: DataSchema) -> CourseText:
-        """The same course with this description of the data."""
-        rest = replace(kind, features=(), classes=())
-        return replace(self, columns=list(kind.features), classes=list(kind.classes), data=rest)
-
-    def signed(self, signer: Signer | None) -> CourseText:
-        """The same course, signed if `signer` belongs to its hub."""
-        if signer is None or signer.peer_id != self.registrar:
-            return self
-        return replace(self, signature=signer.sign(self._content))
-
-    def is_genuine(self, verify: Verify) -> bool:
-        """Whether the hub has signed exactly this course."""
-        return verify(self.registrar, self._content, self.signature)
+    seat: int
+    grant: Grant | None
 
     @property
-    def _content(self) -> bytes:
-        """The signed bytes. Empty fields are left out, so that a later version can add some."""
-        fields = msgspec.to_builtins(replace(self, signature=""))
-        fields["data"] = {name: value for name, value in (fields["data"] or {}).items() if value}
-        given = {name: value for name, value in fields.items() if value}
-        return b"p2pfl course v1\0" + msgspec.json.encode(given, order="sorted")
-
-    @property
-    def kind(self) -> DataSchema:
-        """The complete description of the data, as far as it is known."""
-        return replace(self.data or DataSchema(), features=tuple(self.columns), classes=tuple(self.classes))
+    def hub(self) -> str:
+        """The id of the node that gave the seat; empty if it is not signed."""
+        return "" if self.grant is None else self.grant.registrar
 
 
-class FetchCourse(Request[CourseText], reveals=Reveals.NOTHING):
-    """Send me the course. `placeholders`: I can match withheld values to my own."""
+def hub_seat(run: str, seat: int, signer: Signer | None) -> OwnSeat:
+    """The seat that the hub of a new run gives to itself."""
+    return OwnSeat(seat, signer and Grant.signed(signer, _next_number(), run=run, seat=seat, holder=signer.peer_id))
 
-    placeholders: bool = False
+
+def claim_seat(run: str, peer_id: str, wanted: int | None, taken: Collection[int | None] = ()) -> OwnSeat:
+    """The seat of a new node: the one that its user wants, or one that follows from its id. Raises ConfigError."""
+    if wanted is None:
+        return OwnSeat(default_seat(run, peer_id), None)
+    require(0 <= wanted <= _MAX_SEAT, f"--seat is {wanted}; it must lie in 0 to {_MAX_SEAT}")
+    mend = "choose another one, or omit --seat"
+    require(wanted not in taken, f"--seat is {wanted}, which a linked node has already; {mend}")
+    return OwnSeat(wanted, None)
 
 
-class Seated(Message, reveals=Reveals.NODE):
+class SeatAnswer(Message, tag="Seated", reveals=Reveals.NODE):
     """The answer to Join: a seat, or the reason for a refusal."""
 
     seat: int | None
@@ -128,7 +66,7 @@ class Seated(Message, reveals=Reveals.NODE):
     an older p2pfl began."""
 
 
-class Join(Request[Seated], reveals=Reveals.NODE):
+class Join(Request[SeatAnswer], reveals=Reveals.NODE):
     """Give me a seat. `hash`: of the course as I have read it; `seat`: the seat that I want, if any."""
 
     hash: str
@@ -160,19 +98,8 @@ class SiteDeclined(Trouble):
         return f"WARNING: {self.peer} refuses the course, which breaks these rules of its policy: {self.rules}"
 
 
-class CourseServer:
-    """Sends the course to nodes that ask for it."""
-
-    def __init__(self, course: CourseText) -> None:
-        self.course = course
-
-    @FetchCourse.handler
-    async def fetch(self, request: FetchCourse, peer: Peer) -> CourseText:
-        return self.course.for_peer(placeholders=request.placeholders)
-
-
 @dataclass
-class Registrar:
+class SeatAllocator:
     """Gives seats to nodes.
 
     A returning node gets its old seat, a member of the topology file its own, others a free one.
@@ -209,7 +136,7 @@ class Registrar:
         self._holders[self.own_seat] = "this node"
 
     @Join.handler
-    async def join(self, request: Join, peer: Peer) -> Seated:
+    async def join(self, request: Join, peer: Peer) -> SeatAnswer:
         if request.hash != self.hash:
             return _refused(
                 f"this node's course has the hash {request.hash[:8]}, but the peers' course has {self.hash[:8]}; leave "
@@ -232,7 +159,7 @@ class Registrar:
         self._holders[seat] = peer.id
         grant = self._grant(seat, peer.id)
         await self._save()
-        return Seated(seat, grant=grant)
+        return SeatAnswer(seat, grant=grant)
 
     @Decline.handler
     async def decline(self, request: Decline, peer: Peer) -> Declined:
@@ -279,7 +206,7 @@ class Registrar:
     def _grant(self, seat: int, holder: str) -> Grant | None:
         if self.signer is None:
             return None
-        self._last = next_number(self._last)
+        self._last = _next_number(self._last)
         return Grant.signed(self.signer, self._last, run=self.run_name, seat=seat, holder=holder)
 
     def _why_not(self, seat: int, name: str, peer_id: str) -> str:
@@ -322,7 +249,7 @@ class Registrar:
         return first if first is None else next((at for at in chain((first,), free) if not self.members.at(at)), first)
 
 
-def next_number(last: int = 0) -> int:
+def _next_number(last: int = 0) -> int:
     """The number of a new grant.
 
     It is higher than all before, even if the journal is lost or the clock was set back.
@@ -330,5 +257,5 @@ def next_number(last: int = 0) -> int:
     return max(time.time_ns(), last + 1)
 
 
-def _refused(why: str) -> Seated:
-    return Seated(None, why)
+def _refused(why: str) -> SeatAnswer:
+    return SeatAnswer(None, why)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.host.resume import begin, begun, concluded, left_behind, resume_run
+from p2pfl.app.host.joining.resume import begin, begun, concluded, left_behind, resume_run
 from p2pfl.app.host.service.contact import remembered
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
@@ -39,7 +39,7 @@ async def test_a_run_that_was_begun_is_gone_on_with_behind_its_last_round(tmp_pa
     assert concluded(options, "me") == found
     with (last := resume_run(QUIET, found)).folder:
         last.folder.report({"seat": 3})
-    assert found.figures["seat"] == 3
+    assert found.report["seat"] == 3
     last.folder.end()
     assert begun(options, "me") is None
 

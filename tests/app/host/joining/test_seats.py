@@ -7,7 +7,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from p2pfl.app.host.registrar import CourseServer, CourseText, FetchCourse, Join, Registrar
+from p2pfl.app.host.joining.offers import CourseServer, CourseText, FetchCourse
+from p2pfl.app.host.joining.seats import Join, SeatAllocator
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.journal.disk import Folder
@@ -19,37 +20,37 @@ def peer(name: str) -> Any:
     return SimpleNamespace(id=name)
 
 
-def registrar(n: int = 4, others: Sequence[Member] = (), **named: int) -> Registrar:
-    members = Membership(Member("registrar", "", ()))
+def allocator(n: int = 4, others: Sequence[Member] = (), **named: int) -> SeatAllocator:
+    members = Membership(Member("allocator", "", ()))
     members.learn(others)
-    return Registrar("right", n, 0, named, members)
+    return SeatAllocator("right", n, 0, named, members)
 
 
-async def seat(of: Registrar, who: str, name: str = "", wanted: int | None = None) -> int | str:
+async def seat(of: SeatAllocator, who: str, name: str = "", wanted: int | None = None) -> int | str:
     """The seat, or why there is none."""
     seated = await of.join(Join("right", name, wanted), peer(who))
     return seated.refusal if seated.seat is None else seated.seat
 
 
 async def test_free_seats_are_given_in_order_and_kept() -> None:
-    seat_allocator = registrar()
+    seat_allocator = allocator()
     assert [await seat(seat_allocator, who) for who in ("a", "b", "a", "c", "b")] == [1, 2, 1, 3, 2]
 
 
 async def test_seats_that_another_registrar_gave_come_last() -> None:
     """As where the first node is lost, and another goes on with its run."""
-    seat_allocator = registrar(others=[Member("a", "", (), 1), Member("c", "", (), 3)])
+    seat_allocator = allocator(others=[Member("a", "", (), 1), Member("c", "", (), 3)])
     assert [await seat(seat_allocator, who) for who in ("b", "new", "newer")] == [2, 1, 3]
 
 
 async def test_all_seats_taken() -> None:
-    seat_allocator = registrar(2)
+    seat_allocator = allocator(2)
     await seat(seat_allocator, "a")
     assert "all 2 seats are taken; raise topology.n, or set topology.open" in str(await seat(seat_allocator, "b"))
 
 
 async def test_a_wanted_seat() -> None:
-    seat_allocator = registrar()
+    seat_allocator = allocator()
     assert await seat(seat_allocator, "a", wanted=3) == 3
     assert "seat 3 is taken" in str(await seat(seat_allocator, "b", wanted=3))
     assert "seat 0 is taken" in str(await seat(seat_allocator, "b", wanted=0))
@@ -57,14 +58,14 @@ async def test_a_wanted_seat() -> None:
 
 
 async def test_names_keep_their_seats_from_others() -> None:
-    seat_allocator = registrar(north=1, south=3)
+    seat_allocator = allocator(north=1, south=3)
     assert await seat(seat_allocator, "a") == 2
     assert await seat(seat_allocator, "b", name="south") == 3
     assert await seat(seat_allocator, "c", name="north") == 1
 
 
 async def test_the_first_node_that_takes_a_name_keeps_it() -> None:
-    seat_allocator = registrar(north=1, south=3)
+    seat_allocator = allocator(north=1, south=3)
     assert await seat(seat_allocator, "a", name="north") == 1
     assert str(await seat(seat_allocator, "b", name="north")).startswith(
         "the name 'north' belongs to the node a, which used"
@@ -75,7 +76,7 @@ async def test_the_first_node_that_takes_a_name_keeps_it() -> None:
 
 
 async def test_a_name_can_belong_to_an_id() -> None:
-    seat_allocator = registrar(north=1, south=3)
+    seat_allocator = allocator(north=1, south=3)
     seat_allocator.ids = {1: "a"}
     assert "gives the name 'north' to the node a; use the --identity" in str(
         await seat(seat_allocator, "b", name="north")
@@ -88,9 +89,9 @@ async def test_a_seat_is_granted_anew_with_a_higher_number(tmp_path: Path) -> No
     signer = IdentitySigner(Identity.generate())
     journal = Journal(Folder(tmp_path), "run")
 
-    def restarted(*gone: str) -> Registrar:
+    def restarted(*gone: str) -> SeatAllocator:
         members = Membership(Member(signer.peer_id))
-        return Registrar("right", 2, 0, {}, members, journal, gone, run_name="run", signer=signer)
+        return SeatAllocator("right", 2, 0, {}, members, journal, gone, run_name="run", signer=signer)
 
     grants = []
     for seat_allocator, who in ((restarted(), "a"), (restarted(), "a"), (restarted("a"), "b")):
@@ -103,18 +104,18 @@ async def test_a_seat_is_granted_anew_with_a_higher_number(tmp_path: Path) -> No
 
 
 async def test_another_course_is_refused() -> None:
-    seated = await registrar().join(Join("wrong", "", None), peer("a"))
+    seated = await allocator().join(Join("wrong", "", None), peer("a"))
     assert seated.seat is None
     assert "has the hash wrong, but the peers' course has right" in seated.refusal
 
 
 async def test_a_courier_passes_the_course_on() -> None:
-    course = CourseText("{}", "right", "registrar", "run")
+    course = CourseText("{}", "right", "allocator", "run")
     assert await CourseServer(course).fetch(FetchCourse(), peer("a")) is course
 
 
 async def test_the_seat_of_a_removed_node_is_not_waited_for_and_goes_to_another() -> None:
-    seat_allocator = registrar(3)
+    seat_allocator = allocator(3)
     assert [await seat(seat_allocator, who) for who in "ab"] == [1, 2]
     seat_allocator.removed = lambda peer_id: peer_id == "a"
     assert [seat_allocator.given_up(place) for place in range(3)] == [False, True, False]

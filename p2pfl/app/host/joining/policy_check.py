@@ -1,4 +1,4 @@
-"""Holds a course against the policy of this site, and tells the hub of a refusal. Nothing here needs torch."""
+"""Holds a course against the policy of this site, and tells the hub of a refusal."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ from dataclasses import asdict, dataclass, field, replace
 import orjson
 
 from p2pfl.app.course.catalogue import FLOWER
-from p2pfl.app.host.joining import ask_registrar
-from p2pfl.app.host.offers import checked_tables, readable
-from p2pfl.app.host.registrar import CourseText, Decline
-from p2pfl.app.host.resume import interrupted
+from p2pfl.app.host.joining.offers import CourseText, ask_hub, checked_tables, is_hubless, readable
+from p2pfl.app.host.joining.resume import interrupted
+from p2pfl.app.host.joining.seats import Decline
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.app.runs.run_folder import RunMark, finished_trials
 from p2pfl.app.site.disclosures import barred
@@ -44,22 +43,31 @@ class PolicyCheck:
     display: Display
     sent: SentRecord = field(default_factory=SentRecord)
     warnings: list[str] = field(default_factory=list)
-    """The sentences of rules that are broken, but do not bind."""
+    """Those that have been printed."""
     own_train: HostTrain = field(default_factory=dict)
     """The values of [train] that this host sets for itself. The policy judges a course with them."""
     trial: AnnouncedTrial | None = None
     """The trial that the node runs, if the course is one of a search."""
 
-    def check(self, terms: Terms, site: SiteFacts) -> None:
-        """Raise PolicyError if the course breaks the policy. Once the seat is known, print each warning once.
+    def review(self, terms: Terms, site: SiteFacts, offered: CourseText | None = None) -> list[Breach]:
+        """The rules that a course breaks. Those that only warn count once the seat is known.
 
-        From then on, the node sends only the kinds of messages that this course has.
+        From then on, the node sends only the kinds of messages that this course has. `offered`: see `changes`.
         """
+        if offered is not None:
+            if changes := self.changes(terms, offered):
+                return changes
+            self.trial = offered.trial
         found = breaches(self.options, terms.with_train(self.own_train), site)
-        refuse(found)
-        self.node.dispatch.barred = barred(self.options, terms)
-        for breach in found if site.seat is not None else ():
-            self._warn(breach.sentence)
+        if not any(breach.binding for breach in found):
+            self.node.dispatch.barred = barred(self.options, terms)
+        return [breach for breach in found if breach.binding or site.seat is not None]
+
+    def check(self, terms: Terms, site: SiteFacts) -> None:
+        """Raise PolicyError if the course breaks the policy, and print its warnings; see `review`."""
+        refuse(found := self.review(terms, site))
+        for breach in found:
+            self.warn(breach.sentence)
 
     async def ask_user(self, terms: Terms, site: SiteFacts) -> None:
         """On a terminal, ask before this site joins a course that shows single rows. Raises PolicyError for a no."""
@@ -67,7 +75,7 @@ class PolicyCheck:
         if not shown or site.own_course or self.options.search or not can_ask(self.display):
             return
         for sentence in shown:
-            self._warn(sentence)
+            self.warn(sentence)
         if not await confirm(self.display, "Take part all the same?"):
             raise PolicyError("this site has not joined; --single-rows joins without the question", ("single_rows",))
 
@@ -75,7 +83,8 @@ class PolicyCheck:
         """Whether a warning has said this already."""
         return any(note in sentence for sentence in self.warnings)
 
-    def _warn(self, sentence: str) -> None:
+    def warn(self, sentence: str) -> None:
+        """Print a warning, unless it has been printed before."""
         if sentence not in self.warnings:
             self.warnings.append(sentence)
             self.display.line(f"WARNING: {sentence}")
@@ -86,14 +95,6 @@ class PolicyCheck:
         if not terms.sums:
             return self.options.floors
         return replace(self.options.floors, needs_masks=True, record=self.options.ledgers.sums(run, self.node.id))
-
-    def check_change(self, terms: Terms, course: CourseText) -> None:
-        """Raise PolicyError if a course would replace this node's unfinished run, and protects less.
-
-        The same holds for a trial of a search that the user has not accepted.
-        """
-        refuse(self.changes(terms, course))
-        self.trial = course.trial
 
     def marked(self, mark: RunMark) -> RunMark:
         """The mark of a new run, with its place in the search, if any."""
@@ -110,7 +111,10 @@ class PolicyCheck:
         return {mark.trial: mark for _, mark in finished_trials(self.options.runs, self.options.search, self.node.id)}
 
     def changes(self, terms: Terms, course: CourseText) -> list[Breach]:
-        """The breaches for `check_change`."""
+        """The breaches of a course that would replace this node's unfinished run and protects less.
+
+        Also those of a trial of a search that the user has not accepted. All of them bind.
+        """
         found, accepted = self._weakening(terms, course), self.options.search
         if course.trial is not None or accepted:
             with readable():
@@ -159,18 +163,15 @@ class PolicyCheck:
         return hashlib.blake2b(signature.encode(), digest_size=32).digest()
 
     @asynccontextmanager
-    async def declining(self, hub: str, *, new: bool, if_linked: bool = False) -> AsyncIterator[None]:
-        """Tell the hub which rules made the block refuse its course. `new`: a seat that it gave is free again.
-
-        `if_linked`: do not dial the hub for that, because it may be gone for good.
-        """
+    async def declining(self, course: CourseText, *, new: bool) -> AsyncIterator[None]:
+        """Tell the hub which rules made the block refuse its course. `new`: a seat that it gave is free again."""
         try:
             yield
         except PolicyError as error:
-            if if_linked and not self.node.peer(hub).connected:
+            if is_hubless(course) and not self.node.peer(course.hub).connected:  # its author may be gone for good
                 raise
             # an older hub does not know the request
             with suppress(ConfigError, LinkError, RemoteError, TimeoutError), self.sent.written_to(self.options.runs):
                 async with asyncio.timeout(_DECLINE_SECONDS):
-                    await ask_registrar(self.node, hub, Decline(error.rules, frees_seat=new))
+                    await ask_hub(self.node, course.hub, Decline(error.rules, frees_seat=new))
             raise

@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import orjson
 import pytest
 
 from p2pfl.app.course.config import course_hash, from_mapping, to_mapping
 from p2pfl.app.course.identity import agreed_hash
-from p2pfl.app.host.joining import OwnSeat, fetch_course, take_seat
-from p2pfl.app.host.registrar import CourseServer, CourseText, Join, Registrar, Seated
+from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_course
+from p2pfl.app.host.joining.seats import Join, OwnSeat, SeatAllocator, SeatAnswer
 from p2pfl.errors import ConfigError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.membership import Member, Membership
 from p2pfl.node.peer import Peer
+from tests.app.host.kit import take_seat
 from tests.node.kit import QUIET, make
 
 LAYOUT = (("weight", (2, 3), (3, 1)), ("bias", (2,), (1,)))
 
 
-def of_two_seats() -> Registrar:
-    return Registrar("right", 2, 0, {}, Membership(Member("hub")))
+def of_two_seats() -> SeatAllocator:
+    return SeatAllocator("right", 2, 0, {}, Membership(Member("hub")))
 
 
 @pytest.mark.parametrize("source", ["digits", "./mine.csv", "/data/{seat}.npz"])
@@ -43,9 +45,9 @@ async def test_course_and_seat_come_from_who_has_them() -> None:
     ):
         await hub.members.announce(seat=0)
         assert await fetch_course(node, lines.append) == course
-        assert await take_seat(node, course.registrar, "run", Join("right", "a", None)) == OwnSeat(1, None)
+        assert await take_seat(node, course) == OwnSeat(1, None)
         with pytest.raises(ConfigError, match="leave --course out"):
-            await take_seat(node, course.registrar, "run", Join("wrong", "a", None))
+            await take_seat(node, replace(course, hash="wrong"))
     assert all("idle cannot send the course" in line for line in lines)
 
 
@@ -95,7 +97,7 @@ async def test_a_named_peer_is_known_although_it_has_dialled_first() -> None:
 
 @pytest.mark.parametrize("killed", ["before it gives the seat", "once it has given it"])
 async def test_who_gives_the_seats_may_be_lost_meanwhile(killed: str) -> None:
-    network, registrar = MemoryNetwork(), of_two_seats()
+    network, allocator = MemoryNetwork(), of_two_seats()
 
     class Dying:
         """The first time the link is cut instead of an answer; then it gives no seats yet."""
@@ -103,19 +105,19 @@ async def test_who_gives_the_seats_may_be_lost_meanwhile(killed: str) -> None:
         times = 0
 
         @Join.handler
-        async def join(self, ask: Join, peer: Peer) -> Seated:
+        async def join(self, ask: Join, peer: Peer) -> SeatAnswer:
             self.times += 1
             if self.times > 1:
-                return await registrar.join(ask, peer)
+                return await allocator.join(ask, peer)
             if killed == "once it has given it":
-                await registrar.join(ask, peer)
+                await allocator.join(ask, peer)
             network.cut("hub", "a")
             await asyncio.Event().wait()
             raise AssertionError
 
     async with make(network, "hub", Dying()) as hub, make(network, "a", peers=["hub"]) as node:
         await hub.members.announce(seat=0)
-        assert await take_seat(node, "hub", "run", Join("right", "a", None)) == OwnSeat(1, None)
+        assert await take_seat(node, CourseText("{}", "right", "hub", "run")) == OwnSeat(1, None)
         assert hub.dispatch.failures == 0
 
 
@@ -123,7 +125,7 @@ async def test_who_gives_the_seats_may_not_be_ready_yet() -> None:
     network = MemoryNetwork()
     async with make(network, "hub") as hub, make(network, "a", peers=["hub"]) as node:
         hub.dispatch.expecting = True
-        asking = asyncio.create_task(take_seat(node, "hub", "run", Join("right", "a", None)))
+        asking = asyncio.create_task(take_seat(node, CourseText("{}", "right", "hub", "run")))
         await asyncio.sleep(1)
         hub.add(of_two_seats())
         await hub.members.announce(seat=0)

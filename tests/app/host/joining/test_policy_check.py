@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.host.registrar import SiteDeclined
+from p2pfl.app.host.joining.seats import SiteDeclined
 from p2pfl.errors import PolicyError
 from p2pfl.node.events import Event
 from p2pfl.node.node import Node

@@ -1,24 +1,23 @@
-"""Gets the first model of a course to sites that train with their own code, and from such a site to a hub without one.
-
-Nothing here needs torch.
-"""
+"""Gets the first model to sites that train with their own code, and from such a site to a hub that has none."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any, TypeVar
+from dataclasses import dataclass, replace
+from typing import TypeVar
 
 import msgspec
 import numpy as np
 
-from p2pfl.app.host.joining import ask_registrar, offer_data
-from p2pfl.app.host.offers import vouched
-from p2pfl.app.host.registrar import CourseText
-from p2pfl.app.host.resume import OpenRun, StoredRun
-from p2pfl.errors import ConfigError, CourseError, LinkClosed, RemoteError, RunReplaced, UserError, require
+from p2pfl.app.host.joining.offers import CourseText, ask_hub, contacts
+from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.host.joining.pooled_statistics import DataOffers, offer_data
+from p2pfl.app.host.joining.resume import OpenRun, StoredRun
+from p2pfl.app.site.rules import SiteFacts
+from p2pfl.app.site.terms import Terms
+from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RunReplaced, UserError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Floats, Laid, vector_hash
 from p2pfl.learn.first_model import FirstModel, check_layout
@@ -31,32 +30,14 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = [
-    "FetchLayout", "FetchWeights", "FirstModelServer", "FirstWeights", "ModelLayout", "OwnCode", "complete_draft",
-    "fetch_layout", "fetch_weights", "has_first", "store_first", "stored_first",
+    "FetchLayout", "FetchWeights", "FirstModelServer", "FirstWeights", "ModelLayout", "fetch_layout", "fetch_weights",
+    "first_of_client", "first_of_contact", "has_first", "offer_model", "store_first", "stored_first",
 ]  # fmt: skip
 
 AnswerT = TypeVar("AnswerT", bound=Message)
 
 _ANSWER_SECONDS = 1.0  # for a refusal to reach the hub, before this node ends
 _LAYOUT, _WEIGHTS = "first-layout", "first-weights"  # entries of the journal
-
-
-@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
-class OwnCode:
-    """The code with which a site trains and evaluates. It reads the data itself."""
-
-    fit: Callable[..., Any]
-    score: Callable[..., Any] | None
-    check: Callable[[CourseText], None]
-    """Raises ConfigError if the code's model does not fit the `layout` and `frozen` of a course."""
-    entered: Callable[[CourseText, OpenRun, Sequence[int]], None]
-    """Called when the site has a seat, with all seats that train."""
-    first: Callable[[], FirstModel] | None = None
-    """Gives the model that the code has begun with, if it has one."""
-    hooks: bool = False
-    """Whether `fit` applies the corrections of gradients; see ArrayFunctions."""
-    path: str = ""
-    """The import path of `fit`, if it has one."""
 
 
 class ModelLayout(Message, reveals=Reveals.FIRST_MODEL):
@@ -126,40 +107,87 @@ class FirstModelServer:
         return FirstWeights(Tensors(_schema(len(params)), (params.data,)))
 
 
-async def complete_draft(
-    node: Node, draft: CourseText, first: Callable[[], FirstModel] | None, allow: Callable[[], None]
+async def offer_model(
+    policy: PolicyCheck, draft: CourseText, first: Callable[[], FirstModel] | None, terms: Terms, site: SiteFacts
 ) -> CourseText:
     """Wait, with a seat, until the hub has completed its draft. It may ask this site for the first model meanwhile.
 
-    `first`: see OwnCode; `allow`: raises PolicyError if the model must not leave. Raises UserError if the hub has ended
-    for lack of this model.
+    `first`: gives the model of the site's own code, if it has one. Raises UserError if the hub has ended for lack of
+    this model, which includes that the policy does not let it leave.
     """
 
     def given() -> FirstModel:
-        require(
-            first is not None,
-            "the hub has no model, and p2pfl client has none to give; name one in the course file, as model.name = "
-            "'./task.py:Net', or let a script with p2pfl.join join first",
-        )
-        assert first is not None, "see above"
-        allow()
+        if first is None:
+            raise ConfigError(
+                "the hub has no model, and p2pfl client has none to give; name one in the course file, as model.name = "
+                "'./task.py:Net', or let a script with p2pfl.join join first"
+            )
+        policy.check(terms, replace(site, gives_model=True))
         return first()
 
-    server = FirstModelServer(given, lambda peer_id: peer_id == draft.registrar and not done)
-    done = draft.data is not None  # then the hub builds the model for these data
+    node, server = policy.node, FirstModelServer(given, lambda peer_id: peer_id == draft.hub and not done)
+    done = not draft.lacks_description  # then the hub builds the model for these data
     if not done and not any(isinstance(role, FirstModelServer) for role in node.roles):
         node.add(server)
     try:
-        async with asyncio.timeout(None) as limit:  # an offer outlasts the end of its hub
-            clock = asyncio.get_running_loop().time
-            server.refused = lambda: None if done else limit.reschedule(clock() + _ANSWER_SECONDS)
-            return await vouched(node, await offer_data(node, draft, None), draft.registrar)
+        with policy.sent.written_to(policy.options.runs):  # the run has no folder yet
+            async with asyncio.timeout(None) as limit:  # an offer outlasts the end of its hub
+                clock = asyncio.get_running_loop().time
+                server.refused = lambda: None if done else limit.reschedule(clock() + _ANSWER_SECONDS)
+                return await offer_data(node, draft, None)
     except (TimeoutError, LinkClosed, RemoteError, RunReplaced):
         if server.refusal is not None:
             raise server.refusal from None
         raise
     finally:
         done = True
+
+
+async def first_of_client(
+    node: Node, collected: DataOffers, named: Callable[[], FirstModel | None], say: Callable[[str], None]
+) -> FirstModel | None:
+    """Wait, as the hub, for the first seat that trains. None if the node there describes its data.
+
+    Otherwise it has its own code, and the model is the one that `named` builds, or else that of the node.
+    """
+    drafts, seat = collected.drafts, collected.drafts.holders[0]
+    with node.waiting(f"the client in seat {seat}, which describes its data or brings the model"):
+        while drafts.course.lacks_description:
+            if seat not in collected.offers:
+                await node.change()
+                continue
+            if (first := await asyncio.to_thread(named)) is not None:
+                return first
+            client = node.peer(collected.offers.pop(seat).peer)
+            with suppress(LinkError):  # it offers again over its next link
+                first = await fetch_weights(client, await fetch_layout(client, is_hub=False), is_hub=False)
+                say(f"the course begins with the model of the client in seat {seat}")
+                return first
+    return None
+
+
+async def first_of_contact(
+    node: Node,
+    course: CourseText,
+    check: Callable[[ModelLayout], Awaitable[None]],
+    own: Callable[[], FirstModel] | None,
+) -> FirstModel:
+    """Fetch the first model of an open course from any of its nodes. Raises CourseError.
+
+    `check`: may refuse the layout, before the weights are fetched; `own`: see `fetch_weights`.
+    """
+    with node.waiting("a link to a node of the course"):
+        while True:
+            looked = node.changes
+            for peer in contacts(node, course.run):
+                with suppress(LinkError):
+                    await check(told := await fetch_layout(peer, is_hub=False))
+                    first = await fetch_weights(peer, told, own, is_hub=False)
+                    if await asyncio.to_thread(vector_hash, first.params) == course.first:
+                        return first
+                    signed = f"the first weights of {peer.label} are not those that the course's author has signed"
+                    raise CourseError(f"{signed}; name another node with --peers")
+            await node.change(looked)
 
 
 async def fetch_layout(peer: Peer, *, is_hub: bool) -> ModelLayout:
@@ -227,7 +255,7 @@ def stored_first(before: StoredRun | None) -> FirstModel | None:
 
 
 async def _ask(peer: Peer, request: Request[AnswerT], *, is_hub: bool) -> AnswerT:
-    return await (ask_registrar(peer.node, peer.id, request) if is_hub else peer.ask(request))
+    return await (ask_hub(peer.node, peer.id, request) if is_hub else peer.ask(request))
 
 
 def _schema(numel: int) -> Schema:

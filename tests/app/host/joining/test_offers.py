@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.host.course_text import draft_of
-from p2pfl.app.host.inquiry import DescribeData, FetchDraft
-from p2pfl.app.host.offers import stored_text
-from p2pfl.app.host.registrar import CourseServer, CourseText, FetchCourse
+from p2pfl.app.host.joining.description import DescribeData
+from p2pfl.app.host.joining.offers import CourseServer, CourseText, FetchCourse, FetchDraft, stored_text
 from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner, verify_signed

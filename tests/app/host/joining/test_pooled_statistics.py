@@ -9,15 +9,15 @@ import pytest
 import torch
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.host.joining import fetch_course, offer_data, take_seat
+from p2pfl.app.host.joining.offers import FetchCourse, fetch_course
+from p2pfl.app.host.joining.pooled_statistics import offer_data
 from p2pfl.app.host.options import LocalData
-from p2pfl.app.host.registrar import FetchCourse, Join
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.errors import AggregationAborted, ConfigError, PolicyError, RemoteError, RunReplaced
 from p2pfl.rounds.sums.adder import SumAdder
 from p2pfl.wire.reveals import Reveals
-from tests.app.host.kit import Sites, course, patients
+from tests.app.host.kit import Sites, course, patients, take_seat
 
 TRAINS = {"course": {"server_trains": True}, "topology": {"n": 3}}
 
@@ -150,7 +150,7 @@ async def test_the_hub_does_not_wait_for_code_that_reads_its_own_data(tmp_path):
             await a.peer(hub.id).ask(FetchCourse())
         with pytest.raises(RemoteError, match="seat"):
             await offer_data(a, draft, None)
-        await take_seat(a, hub.id, draft.run, Join(draft.hash, "a", None))
+        await take_seat(a, draft)
         kind = (await offer_data(a, draft, None)).kind
         assert kind == kind_of((await founding).setup.dataset) and kind.scaling and kind.label_scale is None
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from p2pfl.app.host.inquiry import DescribeData, DraftServer, FetchDraft
-from p2pfl.app.host.registrar import CourseText
+from p2pfl.app.host.joining.description import DescribeData, DraftServer
+from p2pfl.app.host.joining.offers import CourseText, FetchDraft
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError
 

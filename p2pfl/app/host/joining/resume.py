@@ -1,16 +1,20 @@
-"""Finds and resumes the unfinished run of a host, or begins a new one. Nothing here needs torch."""
+"""Finds and resumes the unfinished run of a host, or begins a new one."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import orjson
 
 from p2pfl.app.course.identity import agreed_hash, differences
 from p2pfl.app.course.run_files import REPORT
+from p2pfl.app.host.joining.seats import OwnSeat
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import (
     RunFolder,
@@ -22,6 +26,7 @@ from p2pfl.app.runs.run_folder import (
     unfinished,
 )
 from p2pfl.app.terminal.console import Display
+from p2pfl.errors import JournalError, LinkClosed
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Commit, Journal
 from p2pfl.journal.json_lines import object_of
@@ -29,7 +34,11 @@ from p2pfl.journal.ledger import Ledger
 from p2pfl.rounds.endless import is_endless
 from p2pfl.rounds.server.update_cache import UPDATE
 
-__all__ = ["OpenRun", "StoredRun", "begin", "begun", "concluded", "interrupted", "left_behind", "resume_run"]
+__all__ = [
+    "OpenRun", "RunFiles", "StoredRun", "begin", "begun", "concluded", "interrupted", "left_behind", "resume_run",
+]  # fmt: skip
+
+OpenT = TypeVar("OpenT")
 
 
 class StoredRun(NamedTuple):
@@ -39,7 +48,12 @@ class StoredRun(NamedTuple):
     mark: RunMark
 
     @property
-    def figures(self) -> dict[str, Any]:
+    def own(self) -> OwnSeat:
+        """The seat that this node has in the run."""
+        return OwnSeat(self.mark.seat, self.mark.grant)
+
+    @property
+    def report(self) -> dict[str, Any]:
         """The contents of report.json; empty if it does not exist yet."""
         return object_of(self.path / REPORT)
 
@@ -60,6 +74,30 @@ class OpenRun(NamedTuple):
     mark: RunMark
     folder: RunFolder
     journal: Journal
+
+
+class RunFiles:
+    """Owns the files and locks of one run, so that a task that is cancelled at any `await` leaves none open."""
+
+    def __init__(self) -> None:
+        self._held, self._opening, self._is_closed = ExitStack(), threading.Lock(), False
+
+    async def open(self, work: Callable[[ExitStack], OpenT]) -> OpenT:
+        """Open something on another thread. `work` puts it on the stack at once, because its result may be lost."""
+
+        def unless_closed() -> OpenT:
+            with self._opening:
+                if self._is_closed:
+                    raise LinkClosed("this node is stopping")
+                return work(self._held)
+
+        return await asyncio.to_thread(unless_closed)
+
+    def close(self) -> None:
+        """Wait for a thread that is opening something, and close everything. Nothing can be opened afterwards."""
+        with self._opening:
+            self._is_closed = True
+            self._held.close()
 
 
 def begun(options: ProcessOptions, peer: str, course: str | None = None, run: str | None = None) -> StoredRun | None:
@@ -133,7 +171,11 @@ def begin(options: ProcessOptions, mark: RunMark, course: Mapping[str, Any]) -> 
     set_aside(options.runs, options.run)
     mark = replace(mark, peers=options.peers)
     folder = RunFolder(options.runs, course, options.run)
-    folder.mark(mark)
+    try:
+        folder.mark(mark)
+    except JournalError:
+        folder.close()
+        raise
     return OpenRun(mark, folder, Journal(Folder(folder.path), mark.run, Ledger(folder.path, endless=folder.is_endless)))
 
 

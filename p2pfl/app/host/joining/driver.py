@@ -1,0 +1,128 @@
+"""Takes a site through the steps of joining. It asks peers and the disk; a `Participant` adds what differs by site."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from typing import Any, Protocol, TypeVar
+
+from p2pfl.app.course.references import seal_code
+from p2pfl.app.course.run_files import host_trains, store_host_train
+from p2pfl.app.host.joining.offers import CourseText, ask_hub, contacts, fetch_offer, store_course
+from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.host.joining.resume import OpenRun, RunFiles, StoredRun, begin, begun, resume_run
+from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
+from p2pfl.app.runs.run_folder import RunMark
+from p2pfl.app.site.rules import Breach
+from p2pfl.errors import CourseError, PolicyError, require
+from p2pfl.learn.training.per_seat import HostTrain, as_options
+
+__all__ = ["Joiner", "Participant"]
+
+ReadyT_co = TypeVar("ReadyT_co", bound=Ready, covariant=True)
+
+
+class Participant(Protocol[ReadyT_co]):
+    """What one kind of site does between the steps, in the order of these methods. Each may refuse by a UserError."""
+
+    def review(self) -> Sequence[Breach]:
+        """Show the course, and find the rules that it breaks. This reads no data."""
+
+    async def confirm(self, accepted: Accepted) -> None:
+        """Check all else that can be known without a seat."""
+        return
+
+    async def complete(self, seated: Seated) -> CourseText:
+        """Give the hub what its draft lacks, and wait for the complete course."""
+        raise CourseError("the hub has not completed its course; install the same p2pfl on both hosts")
+
+    async def check_model(self, course: CourseText) -> None:
+        """Compare the model of the site's own code with that of the complete course."""
+        return
+
+    async def load(self, seated: Seated) -> ReadyT_co:
+        """Load data and model, and open the run."""
+
+
+class Joiner:
+    """Gets one node into one run. Whoever makes it closes its `files`."""
+
+    def __init__(self, policy: PolicyCheck) -> None:
+        self.policy, self.node, self.options, self.display = policy, policy.node, policy.options, policy.display
+        self.files = RunFiles()
+        self._kept: OpenRun | None = None
+
+    async def offer(self, left: StoredRun | None, *, flower: bool = False, chosen: bool = False) -> Offered:
+        """Wait until a peer offers a course; see `fetch_offer`."""
+        course = await fetch_offer(self.node, self.options, self.display.line, left, flower=flower, chosen=chosen)
+        return Offered(course, begun(self.options, self.node.id, run=course.run))
+
+    async def join(self, offered: Offered, read: Callable[[Offered], Participant[ReadyT_co]]) -> ReadyT_co:
+        """Join an offered course. If the site refuses it at any step, the hub is told.
+
+        `read`: reads the course for this kind of site, and refuses code that its user has not allowed.
+        """
+        is_new = offered.before is None
+        async with self.policy.declining(offered.course, new=is_new):
+            try:
+                site = read(offered)
+                ready = await site.load(await self._seated(offered, site))
+            except PolicyError:
+                if is_new and self._kept is not None:
+                    self._kept.folder.end()  # the hub gives the seat to another node
+                raise
+        await store_course(ready.kept.journal, ready.courier.course)
+        return ready
+
+    async def _seated(self, offered: Offered, site: Participant[Ready]) -> Seated:
+        breaches = site.review()
+        accepted = offered.accept(breaches)
+        for breach in breaches:
+            self.policy.warn(breach.sentence)
+        await site.confirm(accepted)
+        if not accepted.course.draft:
+            await site.check_model(accepted.course)  # first, so that a model which does not fit takes no seat
+            return await self._take_seat(accepted)
+        seated = await self._take_seat(accepted)
+        seated = seated.completed(await site.complete(seated))
+        await site.check_model(seated.course)
+        return seated
+
+    async def _take_seat(self, accepted: Accepted) -> Seated:
+        node, course, policy = self.node, accepted.course, self.policy
+        taken = [peer.seat for peer in contacts(node, course.run)]
+        if (seated := accepted.seated_alone(node.id, self.options.seat, taken)) is not None:
+            return seated
+        request = accepted.seat_request(self.options.name, policy.wanted_seat(), policy.own_train)
+        return accepted.seated(await ask_hub(node, course.hub, request), node.transport.signer)
+
+    async def open(self, seated: Seated, tables: Mapping[str, Any], *, sealed: bool = False) -> OpenRun:
+        """Open the folder of a resumed run, or make one for the course with these tables, unless that is done.
+
+        `sealed`: whether the course is the user's own, so that its code needs no permission later.
+        """
+        course, (seat, grant), before, train = seated.course, seated.own, seated.before, self.policy.own_train
+
+        def opened(held: ExitStack) -> OpenRun:
+            if before is not None:
+                _check_host_train(before, train)
+                held.enter_context((kept := resume_run(self.display, before)).folder)
+                return kept
+            mark = RunMark(course.run, course.hash, self.node.id, seat, grant=grant, former_tiers=False)
+            held.enter_context((kept := begin(self.options, self.policy.marked(mark), tables)).folder)
+            store_host_train(kept.folder.path, seat, train)
+            if sealed:
+                seal_code(kept.folder.path, tables)
+            return kept
+
+        if self._kept is None:
+            self._kept = await self.files.open(opened)
+            self.policy.sent.open(self._kept.folder)  # before any data leave
+        return self._kept
+
+
+def _check_host_train(before: StoredRun, own: HostTrain) -> None:
+    """Raise ConfigError if a host would resume a run with other settings than those that the hub has recorded."""
+    then = host_trains(before.path).get(before.mark.seat, {})
+    had = f"with {as_options(then)}" if then else "without --train options"
+    require(then == own, f"this host began {before.path} {had}; resume it in the same way, or join anew with --fresh")

@@ -1,0 +1,190 @@
+"""What a host does between the steps of joining: one that reads its own data, and one with an external model."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.bare import check_own_model
+from p2pfl.app.course.building.seats import hides_figures
+from p2pfl.app.course.config import Config, from_mapping, seat_tables, to_mapping
+from p2pfl.app.course.identity import differences
+from p2pfl.app.course.own_code import refuse_own_code
+from p2pfl.app.host.course_text import check_model, likeness_of
+from p2pfl.app.host.joining.description import describe_data, refuse_older_hub
+from p2pfl.app.host.joining.driver import Participant
+from p2pfl.app.host.joining.first_model import (
+    ModelLayout,
+    fetch_layout,
+    fetch_weights,
+    first_of_contact,
+    offer_model,
+    stored_first,
+)  # fmt: skip
+from p2pfl.app.host.joining.offers import CourseText, contacts, fetch_course, is_hubless, later_state
+from p2pfl.app.host.joining.pooled_statistics import JointPreparation, offer_data
+from p2pfl.app.host.joining.resume import OpenRun
+from p2pfl.app.host.joining.steps import Accepted, Offered, Seated
+from p2pfl.app.host.run_opening import Enrolled, RunOpener
+from p2pfl.app.host.service.contact import remembering
+from p2pfl.app.host.site_data import holders_of, terms_of
+from p2pfl.app.host.source_files import different_sources
+from p2pfl.app.site.rules import Breach
+from p2pfl.app.status.budget import refuse_spent
+from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.specs import is_table
+from p2pfl.errors import CourseError
+from p2pfl.learn.first_model import FirstModel
+from p2pfl.privacy.account import Account
+
+__all__ = ["participant_for"]
+
+
+def participant_for(opener: RunOpener, offered: Offered) -> Participant[Enrolled]:
+    """Read an offered course. Raises NeedsPermission if it names code that the user has not allowed."""
+    config = opener.own_part(offered.course, offered.before)
+    return (_ExternalModelHost if opener.has_external_model(config) else _DataHost)(opener, offered, config)
+
+
+class _Host(Participant[Enrolled]):
+    """What both kinds of host do before they have a seat."""
+
+    def __init__(self, opener: RunOpener, offered: Offered, config: Config[Any]) -> None:
+        self.opener, self.offered, self.config, self.terms = opener, offered, config, terms_of(config)
+        self.node, self.options, self.policy, self.site = opener.node, opener.options, opener.policy, opener.site
+
+    def review(self) -> Sequence[Breach]:
+        config, course, before, display = self.config, self.offered.course, self.offered.before, self.opener.display
+        named = replace(config, topology=replace(config.topology, text=""))  # the text of the file may be long
+        said = differences(to_mapping(named), to_mapping(from_mapping({"course": {"name": config.course.name}})))
+        display.line(f"course {config.course.name} {course.hash[:8]}: {said or 'all settings at their defaults'}")
+        display.row("course", hash=course.hash, run=course.run, course=to_mapping(config))
+        seat = self.options.seat if before is None else before.mark.seat
+        return self.policy.review(self.terms, self.site.before_reading(config, seat, course.columns), course)
+
+    async def confirm(self, accepted: Accepted) -> None:
+        if accepted.before is None:
+            await self.policy.ask_user(self.terms, self.site.before_reading(self.config, self.options.seat))
+
+
+class _DataHost(_Host):
+    """A host that builds the course's model, and reads its data unless it only aggregates."""
+
+    _setup: Setup | None = None  # once it has read its data to complete a draft
+
+    async def confirm(self, accepted: Accepted) -> None:
+        config, course, options = self.config, accepted.course, self.options
+        source, counts = config.data.source, bool(self.terms.sums) or options.min_rows is not None or course.draft
+        limited = config.privacy.per_example and bool(options.example_epsilon_max) and not config.nodes
+        alike = config.partition.scheme == "own" and is_table(Path(source)) and "{seat}" not in source
+        reads = accepted.before is None and not (options.without_data or seat_tables(config).with_data)
+        if reads and alike and (counts or limited):  # a table is quick to read twice
+            any_seat = holders_of(config)[0]
+            setup = await self.site.read(config, any_seat, likeness_of(course))
+            facts = self.site.facts(setup, any_seat, describes=course.lacks_statistics)
+            self.policy.check(self.terms, replace(facts, seat=options.seat))
+            if limited:
+                await asyncio.to_thread(self._check_budget, setup, any_seat, course.run)
+        await super().confirm(accepted)
+
+    def _check_budget(self, setup: Setup, seat: int, run: str) -> None:
+        """Raise PolicyError if the budget of this host's examples allows no round."""
+        assert setup.budgets is not None, "the course has noise"
+        with self.options.ledgers.of_data(seat, create=False, unit="example") as ledger:
+            refuse_spent(Account(ledger, setup.budgets.plan(seat), run), setup.config.course.rounds)
+
+    async def complete(self, seated: Seated) -> CourseText:
+        config, course, seat, holders = self.config, seated.course, seated.own.seat, holders_of(self.config)
+        trains = seat in holders and not self.site.is_absent(config, seat)
+        if course.lacks_description and trains and seat == holders[0]:
+            setup = await self.opener.prepared(config, seat, ExpectedSchema.unknown(), describes=True)
+            refuse_older_hub(self.node, course, ours := self.site.description(setup, seat))
+            await self.opener.folder(seated, config)  # it records what leaves
+            course = await describe_data(self.node, course, ours, pools=self.site.is_raw(setup))
+            self._setup = setup if course.kind == ours else None  # before a restart it may have described other data
+        kept = await self.opener.folder(seated, config)
+        if course.lacks_description:
+            told = await fetch_course(
+                self.node, self.opener.display.line, self.options.peers, (course.run, course.hash)
+            )
+            course = await later_state(self.node, course, told)
+        return await self._pool(course, kept, trains=trains) if course.lacks_statistics else course
+
+    async def _pool(self, draft: CourseText, kept: OpenRun, *, trains: bool) -> CourseText:
+        """Take part in the joint preparation. A node that does not train only waits."""
+        config, seat, kind = self.config, kept.mark.seat, None
+        if trains:
+            raw = self._setup = self._setup or await self.opener.prepared(
+                config, seat, likeness_of(draft), describes=True
+            )
+            if not self.site.is_raw(raw):
+                raise CourseError("the hub asks for pooled statistics, but its course does not pool such data")
+            pooling = JointPreparation(self.node, draft, self.options.rows, hides_figures(config))
+            await pooling.contribute(raw.dataset, kept.journal, self.policy.floors(self.terms, draft.run))
+            kind = self.site.description(raw, seat)
+        self.opener.display.line(f"seat {seat} waits for the other sites, to prepare the data together")
+        with remembering(self.node, kept.mark, kept.folder):
+            return await offer_data(self.node, draft, kind)
+
+    async def load(self, seated: Seated) -> Enrolled:
+        course, seat, setup, like = seated.course, seated.own.seat, self._setup, likeness_of(seated.course)
+        config = self.opener.own_part(course, seated.before)  # the hub may have settled what its draft left open
+        if setup is None and self.site.is_absent(config, seat):
+            setup = await self.site.read(config, seat, like, blank=True)
+        elif setup is not None and self.site.is_raw(setup):
+            setup = await self.site.read(config, seat, like, raw=setup)
+        setup = setup or await self.opener.prepared(config, seat, like)
+        other, whose = course.hub, "the hub"
+        if is_hubless(course) and (linked := contacts(self.node, course.run)):
+            other, whose = linked[0].id, linked[0].label
+        for name in await different_sources(self.node, other, config):
+            self.policy.warn(f"{name} differs from that of {whose}, so results may differ; use the same file on all")
+        await asyncio.to_thread(check_model, setup, course)
+        return await self.opener.enrolled(seated, setup)
+
+
+class _ExternalModelHost(_Host):
+    """A host with the site's own code, or in a seat that only aggregates. The first model comes from a peer."""
+
+    _first: FirstModel | ModelLayout  # a hub sends the weights only to a node with a seat
+
+    @property
+    def _own_first(self) -> Callable[[], FirstModel] | None:
+        return None if self.opener.code is None else self.opener.code.first
+
+    async def confirm(self, accepted: Accepted) -> None:
+        await super().confirm(accepted)
+        seat = self.options.seat
+        if self.opener.code is None:
+            check_own_model(self.config, trains=seat is None or seat in holders_of(self.config))
+        else:
+            refuse_own_code(to_mapping(self.config), hooks=self.opener.code.hooks)
+
+    async def complete(self, seated: Seated) -> CourseText:
+        facts = self.site.before_reading(self.config, self.options.seat)
+        return await offer_model(self.policy, seated.course, self._own_first, self.terms, facts)
+
+    async def check_model(self, course: CourseText) -> None:
+        first = await asyncio.to_thread(stored_first, self.offered.before)
+        if first is None and is_hubless(course):
+            self._first = await first_of_contact(self.node, course, partial(self._compare, course), self._own_first)
+        else:
+            self._first = first or await fetch_layout(self.node.peer(course.hub), is_hub=True)
+            await self._compare(course, self._first)
+
+    async def _compare(self, course: CourseText, told: FirstModel | ModelLayout) -> None:
+        if (code := self.opener.code) is not None:
+            await asyncio.to_thread(code.check, replace(course, layout=told.layout, frozen=told.frozen))
+
+    async def load(self, seated: Seated) -> Enrolled:
+        course, seat, first = seated.course, seated.own.seat, self._first
+        config = self.opener.own_part(course)
+        self.policy.check(terms_of(config), self.site.before_reading(config, seat, course.columns))
+        if isinstance(first, ModelLayout):
+            first = await fetch_weights(self.node.peer(course.hub), first, self._own_first, is_hub=True)
+        return await self.opener.enrolled(seated, await self.opener.bare(config, seat, first, likeness_of(course)))

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import orjson
 
 from p2pfl.app.course.config import from_mapping, to_mapping
-from p2pfl.app.host.service.contact import _addresses, remembered
+from p2pfl.app.host.service.contact import _addresses, remembered, remembering
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.membership import Member

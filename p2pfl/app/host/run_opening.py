@@ -75,7 +75,7 @@ class RunOpener(Joiner):
     def __init__(self, policy: PolicyCheck, site: SiteData, config: Config[Any] | None, code: OwnCode | None) -> None:
         """`config`: the host's own course file, if it has one; `code`: the site's own code, if that trains."""
         super().__init__(policy)
-        self.site, self.data, self.config, self.code = site, site.data, config, code
+        self.site, self.options, self.data, self.config, self.code = site, site.options, site.data, config, code
 
     def has_external_model(self, config: Config[Any]) -> bool:
         """Whether this host takes part in a course without building its model and reading its data."""

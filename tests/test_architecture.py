@@ -17,13 +17,13 @@ import pytest
 ROOT = Path(__file__).parents[1]
 
 LAYERS = (
-    ("atomic", "bounds", "errors", "renamed", "text"),
+    ("atomic", "bounds", "errors", "moved", "renamed", "text"),
     ("wire", "crypto", "topology"),
     ("link", "data"),
     ("node", "learn", "aggregators", "privacy", "compute", "journal"),
     ("rounds",),
     ("algorithms",),
-    ("courses", "attacks"),  # courses: import paths of the first release
+    ("attacks",),
     ("sim",),
     ("app",),
     ("integrations",),
@@ -236,15 +236,6 @@ def _refuse_cycles(graph: dict[str, set[str]]) -> None:
 FRONT_DOORS = {
     "app.course.build", "data.expected_schema", "data.files", "data.in_memory", "data.sources",
 }  # fmt: skip
-# Each keeps a public import path for a module that lives elsewhere.
-FORWARDS = {
-    "app.build",
-    "app.catalogue",
-    "app.config",
-    "app.results.trackers",
-    "app.simulate",
-    "rounds.server.messages",
-}
 
 
 def test_no_two_folders_import_each_other() -> None:
@@ -252,7 +243,7 @@ def test_no_two_folders_import_each_other() -> None:
     packages = {module.name: module.package.split(".") for module in MODULES}
     graph: dict[str, set[str]] = {}
     for module in MODULES:
-        if module.name not in COMPOSITION_ROOTS | FRONT_DOORS | FORWARDS:
+        if module.name not in COMPOSITION_ROOTS | FRONT_DOORS:
             for name, _, _ in module.ours:
                 here, there = [*packages[module.name], "*"], [*packages[name], "*"]
                 depth = next((i for i, (a, b) in enumerate(zip(here, there, strict=False), 1) if a != b), 0)
@@ -269,15 +260,10 @@ APP = (
 
 @each_module
 def test_folders_of_the_app_import_downwards(module: Module) -> None:
-    if module.package.startswith("app.") and module.name not in FORWARDS:
+    if module.package.startswith("app."):
         for name, _, _ in module.ours:
             if name.startswith("app."):
                 assert APP.index(name.split(".")[1]) >= APP.index(module.name.split(".")[1]), f"it imports {name}"
-
-
-@each_module
-def test_the_source_imports_no_forwarding_module(module: Module) -> None:
-    assert not FORWARDS & {name for name, _, _ in module.ours}
 
 
 def test_a_folder_has_at_most_25_modules() -> None:

@@ -27,13 +27,16 @@ MOVED = {
     "app.exits": "app.terminal.exit_codes",
     "app.host.added_settings": "app.course.identity",
     "app.host.agreement": "app.runs.agreement",
+    "app.host.inquiry": "app.host.joining.description",
     "app.host.inviting": "app.host.service.network_access",
     "app.host.preset": "app.host.options",
     "app.host.twins": "app.host.service.duplicate_identity",
+    "app.host.vetting": "app.host.joining.policy_check",
     "app.host.{array_client,client_thread,forked_children,keyword_options,training_loop}": "app.client.*",
     "app.host.{contact,folder_identities,interruption,invitation}": "app.host.service.*",
     "app.host.{isolation_timeout,link_options,logs,supervisor,version_info}": "app.host.service.*",
     "app.host.{monitor,progress,prometheus}": "app.status.*",
+    "app.host.{offers,resume}": "app.host.joining.*",
     "app.identity_options": "app.host.service.link_options",
     "app.lines": "journal.json_lines",
     "app.live.members": "app.status.peers",
@@ -43,7 +46,6 @@ MOVED = {
     "app.live.{sent,sentences,simulated,status,stored,stored_runs,token_file,troubles}": "app.status.*",
     "app.metrics": "app.status.prometheus",
     "app.node_options": "app.host.options",
-    "app.registrar": "app.host.registrar",
     "app.results": "app.runs.summaries",
     "app.results.compare": "app.runs.summaries",
     "app.results.json_lines": "journal.json_lines",
@@ -164,8 +166,8 @@ MOVED = {
     "app.course.build:{attack_notes,compression_notes,data_notes}": "app.course.building.notes:*",
     "app.course.build:{privacy_notes,scaling_figures,topology_notes}": "app.course.building.notes:*",
     "app.course.catalogue:COURSES": ":ALGORITHMS",
-    "app.host.inquiry:Inquiry": "app.host.inquiry:DraftServer",
-    "app.host.vetting:Vetting": "app.host.vetting:PolicyCheck",
+    "app.host.inquiry:Inquiry": "app.host.joining.description:DraftServer",
+    "app.host.vetting:Vetting": "app.host.joining.policy_check:PolicyCheck",
     "app.simulation:simulate": ":simulate",
     "courses.course:Course": "algorithms:Algorithm",
     "courses.course:Place": "algorithms:SeatContext",
@@ -223,7 +225,7 @@ def _old_modules() -> set[str]:
 
 @cache
 def _old_packages() -> set[str]:
-    return {module[:end] for module in _old_modules() for end, letter in enumerate(module) if letter == "."}
+    return {module.rpartition(".")[0] for module in _old_modules()}
 
 
 def moved_attribute(module: str, name: str) -> Any:

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from p2pfl.link.address import Address
 
 __all__ = [
-    "Bounded", "ChecksAddresses", "CloseCode", "DialsBack", "DialsHearsay", "Finishing", "Homebound", "Link",
-    "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "Mountable", "Punching", "Receiver",
+    "Bounded", "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay", "Finishing", "Homebound",
+    "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "Mountable", "Punching", "Receiver",
     "Transport", "Tunnelling", "error_of_close",
 ]  # fmt: skip
 
@@ -65,6 +65,22 @@ class Receiver(Protocol):
 
         Called exactly once, with LinkClosed after a goodbye from either end, or else with the error.
         """
+
+
+class DeafReceiver:
+    """The receiver of a link that is closed before it is used. It drops all that arrives, and agrees to no tensors."""
+
+    def admit(self, head: bytes, sizes: tuple[int, ...]) -> bool | None:
+        return None
+
+    def packet_received(self, packet: Packet) -> None:
+        pass
+
+    def packet_refused(self, packet: Packet, error: MessageError) -> None:
+        pass
+
+    def link_closed(self, error: LinkError) -> None:
+        pass
 
 
 class Link(Protocol):

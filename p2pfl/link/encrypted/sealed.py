@@ -21,7 +21,7 @@ from p2pfl.errors import (
     MessageError,
     RemoteProtocolError,
 )
-from p2pfl.link.base import CloseCode, LinkLimits, LinkStatistics, MessageSocket, Receiver, error_of_close
+from p2pfl.link.base import CloseCode, DeafReceiver, LinkLimits, LinkStatistics, MessageSocket, Receiver
 from p2pfl.link.encrypted.channel import MAX_RECORDS, RECORD_OVERHEAD, SecureChannel
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.tcp.endpoints import Endpoints
@@ -40,7 +40,7 @@ from p2pfl.wire.packet import Packet
 from p2pfl.wire.transfer import ReceivedPart, SentPart, TransferId
 from p2pfl.wire.writer import FrameWriter
 
-__all__ = ["CloseCode", "MessageSocket", "SealedLink", "error_of_close"]
+__all__ = ["BATCH_BYTES", "SealedLink"]
 
 GOODBYE_SECONDS = 2.0  # time that close() waits for the other end
 _TURN = 32  # messages of one link that are handled before the event loop runs other tasks
@@ -360,20 +360,11 @@ class SealedLink:
         return f"<SealedLink {self.local[:10]} {'->' if self.initiator else '<-'} {self.remote[:10]} {state}>"
 
 
-class _Nobody:
+class _Nobody(DeafReceiver):
     """The receiver of a link that is closed before a node has started it."""
 
     def admit(self, head: bytes, sizes: tuple[int, ...]) -> bool:
         raise RemoteProtocolError("the link is closing")
-
-    def packet_received(self, packet: Packet) -> None:
-        pass
-
-    def packet_refused(self, packet: Packet, error: MessageError) -> None:
-        pass
-
-    def link_closed(self, error: LinkError) -> None:
-        pass
 
 
 def _without_frames(error: LinkError) -> LinkError:

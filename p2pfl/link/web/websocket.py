@@ -35,7 +35,7 @@ from p2pfl.errors import (
     VersionMismatch,
 )
 from p2pfl.link.address import PATH, Address, is_loopback, parse_address
-from p2pfl.link.base import Link, LinkLimits, MessageSocket
+from p2pfl.link.base import CloseCode, Link, LinkLimits, MessageSocket
 from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.handshake import (
     VERSIONS,
@@ -48,7 +48,7 @@ from p2pfl.link.encrypted.handshake import (
     return_greeting,
     shake,
 )
-from p2pfl.link.encrypted.sealed import CloseCode, SealedLink
+from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.revocation import Revocation
 from p2pfl.link.tcp.admission import Doorkeeper, Turned

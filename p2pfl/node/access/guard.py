@@ -18,6 +18,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import ImpossibleValue, LinkError, NotAdmitted, require
+from p2pfl.link.base import DeafReceiver, Link
 from p2pfl.node.access.access_list import AccessList, Entry
 from p2pfl.node.access.statements import Admission, Removal
 from p2pfl.node.events import PeerRefused, Trouble
@@ -28,9 +29,7 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.session import Session
 
 if TYPE_CHECKING:
-    from p2pfl.link.base import Link
     from p2pfl.node.node import Node
-    from p2pfl.wire.packet import Packet
 
 __all__ = ["SHOWN", "AccessDigest", "AccessGuard", "AccessNews", "RemovalUnconfirmed", "SiteRemoved"]
 
@@ -178,7 +177,7 @@ class AccessGuard:
             return False
         told = "" if self._may_admit_later(link) else why  # a reason would make a new node give up
         node.dispatch.release(link.remote, notice := self._notice(link.remote, told))
-        link.start(_Deaf())
+        link.start(DeafReceiver())
         link.send(Session(asyncio.get_running_loop().time(), node.settings.session).tell(notice))
         node.spawn(link.close())
         node.emit(PeerRefused(link.remote, why))
@@ -295,19 +294,3 @@ class AccessGuard:
 
 def _shown(link: Link) -> Admission | None:
     return Admission.parse(link.remote_caps.get(SHOWN), link.remote)
-
-
-class _Deaf:
-    """The receiver of a refused link. It drops all that arrives."""
-
-    def admit(self, head: bytes, sizes: tuple[int, ...]) -> bool | None:
-        return None
-
-    def packet_received(self, packet: Packet) -> None:
-        pass
-
-    def packet_refused(self, packet: Packet, error: Exception) -> None:
-        pass
-
-    def link_closed(self, error: LinkError) -> None:
-        pass

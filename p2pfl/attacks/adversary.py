@@ -55,10 +55,9 @@ class Adversary:
         Only attackers, and seats that measure the success of a backdoor, get a special one.
         """
         if learner.seat in self.spec.seats:
-            assert learner.shard is not None, "only seats with examples attack"
-            shard = replace(learner.shard, dataset=self._poison(learner.shard.dataset))
+            shard = replace(learner.training_shard, dataset=self._poison(learner.training_shard.dataset))
             values = _values(learner) | {"shard": shard, "own_test": learner.measured}
-            return Attacker(**values, adversary=self, clean=learner.shard)
+            return Attacker(**values, adversary=self, clean=learner.training_shard)
         if self.spec.name == "backdoor" and learner.test is not None:
             return BackdoorProbe(**_values(learner), triggered=self._trigger(learner.test.dataset))
         return learner

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
+from functools import partial
+from typing import Any
 
-from p2pfl.compute.around import ComputeDecorator
+from p2pfl.compute.around import Watched
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.compute.worker_pool import WorkersBroken
 
 __all__ = ["Attempts"]
-
-ResultT = TypeVar("ResultT")
 
 
 class Attempts:
@@ -30,41 +29,15 @@ class Attempts:
 
     def on(self, seat: int, compute: Compute) -> Compute:
         """Wrap a compute, to record the trainings of this seat."""
-        return _Watched(self, seat, compute)
+        return Watched(compute, partial(self._note, seat))
 
-    def note(self, seat: int, job: Job[object], result: object) -> None:
-        """Record the result of a job, or its error."""
-        if not isinstance(job, FitJob):
-            return
-        self.broken = str(result) if isinstance(result, WorkersBroken) else ""
-        if isinstance(result, Exception):
-            self._failures[seat] = f"{type(result).__name__}: {result}"
-        else:
-            self._trained.add(seat)
+    async def _note(self, seat: int, done: Sequence[tuple[Job[Any], Any]]) -> None:
+        for result in (result for job, result in done if isinstance(job, FitJob)):
+            self.broken = str(result) if isinstance(result, WorkersBroken) else ""
+            if isinstance(result, Exception):
+                self._failures[seat] = f"{type(result).__name__}: {result}"
+            else:
+                self._trained.add(seat)
 
     def __repr__(self) -> str:
         return f"<Attempts of {len(self._trained | self._failures.keys())} seats>"
-
-
-class _Watched(ComputeDecorator):
-    """Records how the jobs of one seat end."""
-
-    def __init__(self, attempts: Attempts, seat: int, compute: Compute) -> None:
-        self._attempts = attempts
-        self._seat = seat
-        super().__init__(compute)
-
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        try:
-            result = await self._compute.run(job)
-        except Exception as error:
-            self._attempts.note(self._seat, job, error)
-            raise
-        self._attempts.note(self._seat, job, result)
-        return result
-
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
-        results = await self._compute.run_all(jobs)
-        for job, result in zip(jobs, results, strict=True):
-            self._attempts.note(self._seat, job, result)
-        return results

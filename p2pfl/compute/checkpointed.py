@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import Any
 
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.learn.training.progress import Checkpoints
 
 __all__ = ["Checkpointed"]
-
-ResultT = TypeVar("ResultT")
 
 
 class Checkpointed(ComputeDecorator):
@@ -24,15 +22,9 @@ class Checkpointed(ComputeDecorator):
         self._checkpoints = checkpoints
         self._found = found
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await self._compute.run(self._with_checkpoints(job))
-
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
-        return await self._compute.run_all([self._with_checkpoints(job) for job in jobs])
-
-    def _with_checkpoints(self, job: Job[ResultT]) -> Job[ResultT]:
+    async def _changed(self, job: Job[Any]) -> Job[Any]:
         if not isinstance(job, FitJob):
             return job
         if self._checkpoints.path(job).exists():
             self._found(job.round)
-        return cast("Job[ResultT]", replace(job, checkpoints=self._checkpoints))
+        return replace(job, checkpoints=self._checkpoints)

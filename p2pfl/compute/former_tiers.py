@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import Any
 
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import FitJob, Job
@@ -12,20 +11,11 @@ from p2pfl.learn.training.backends import former_tier
 
 __all__ = ["FormerTiers"]
 
-ResultT = TypeVar("ResultT")
-
 
 class FormerTiers(ComputeDecorator):
     """Names the tier of each training for which `auto` chose another one up to 0.2.0."""
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await super().run(_as_before(job))
-
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
-        return await super().run_all([_as_before(job) for job in jobs])
-
-
-def _as_before(job: Job[ResultT]) -> Job[ResultT]:
-    if not isinstance(job, FitJob) or (tier := former_tier(job.model, job.spec)) is None:
-        return job
-    return cast("Job[ResultT]", replace(job, spec=replace(job.spec, tier=tier.name)))
+    async def _changed(self, job: Job[Any]) -> Job[Any]:
+        if not isinstance(job, FitJob) or (tier := former_tier(job.model, job.spec)) is None:
+            return job
+        return replace(job, spec=replace(job.spec, tier=tier.name))

@@ -21,7 +21,17 @@ from p2pfl.learn.training.placement import evaluate_there
 from p2pfl.learn.training.private import PrivateSteps, clipped_sum
 from p2pfl.learn.training.train import Fit, FitResult
 
-__all__ = ["CipherJob", "ClippedSumJob", "Compute", "EvaluateJob", "FeaturesJob", "FitJob", "Job", "OutputsJob"]
+__all__ = [
+    "CallJob",
+    "CipherJob",
+    "ClippedSumJob",
+    "Compute",
+    "EvaluateJob",
+    "FeaturesJob",
+    "FitJob",
+    "Job",
+    "OutputsJob",
+]
 
 ResultT_co = TypeVar("ResultT_co", covariant=True)
 ResultT = TypeVar("ResultT")
@@ -156,15 +166,19 @@ class ClippedSumJob:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class CipherJob(Generic[ResultT]):
-    """Work on ciphertexts. It uses keys and secret random numbers, so it is never sent to another process."""
+class CallJob(Generic[ResultT]):
+    """Any other computation. It is never sent to another process."""
 
     call: Callable[[], ResultT]
     examples: int
-    result_bytes: ClassVar[int] = 0
+    result_bytes: int = 0
 
     def __call__(self) -> ResultT:
         return self.call()
+
+
+class CipherJob(CallJob[ResultT]):
+    """Work on ciphertexts. It uses keys and secret random numbers, but no model, so it can run on another thread."""
 
 
 class Compute(Protocol):

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
-from p2pfl.compute.around import ComputeDecorator
+from p2pfl.compute.around import ComputeDecorator, Watched
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.learn.model import Model
 from p2pfl.learn.training.flops import sketched_flops, training_flops
 
-__all__ = ["FlopMeter", "Watched"]
+__all__ = ["FlopMeter"]
 
-ResultT = TypeVar("ResultT")
 log = logging.getLogger("p2pfl.compute")
 
 _LARGE = 1 << 18  # numbers in a model or in a batch; with more, counting would block the event loop
@@ -44,8 +43,9 @@ class FlopMeter:
         return Watched(compute, partial(self._note_all, compute))
 
     async def _note_all(self, compute: Compute, done: Sequence[tuple[Job[Any], Any]]) -> None:
-        for job, _ in done:
-            await self.note(job, compute)
+        for job, result in done:
+            if not isinstance(result, Exception):
+                await self.note(job, compute)
 
     async def note(self, job: Job[object], compute: Compute | None = None) -> None:
         """Count a job that a compute has finished."""
@@ -87,25 +87,6 @@ def _count(job: FitJob, sketch: bool) -> float | None:
         if sketch:  # a batch that suits a device may take minutes on the CPU, and more memory than the host has
             return sketched_flops(job.model, job.shard.dataset)
         return training_flops(job.model, job.shard.dataset, job.spec.batch_size)
-    except Exception as error:  # noqa: BLE001 - an error in this figure must not end a run
+    except Exception as error:  # noqa: BLE001 - an error in this count must not end a run
         log.warning("the operations of %r cannot be counted: %s", job.model, error)
         return None
-
-
-class Watched(ComputeDecorator):
-    """Reports the finished jobs of a compute with their results, together for each call."""
-
-    def __init__(self, compute: Compute, told: Callable[[Sequence[tuple[Job[Any], Any]]], Awaitable[None]]) -> None:
-        super().__init__(compute)
-        self._told = told
-
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        result = await self._compute.run(job)
-        await self._told(((job, result),))
-        return result
-
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
-        results = await self._compute.run_all(jobs)
-        done = zip(jobs, results, strict=True)
-        await self._told([(job, result) for job, result in done if not isinstance(result, Exception)])
-        return results

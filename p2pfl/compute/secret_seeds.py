@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import Any
 
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.job import Compute, FitJob, Job
@@ -13,8 +12,6 @@ from p2pfl.learn.params import model_hash
 from p2pfl.learn.seeded import secret_seed
 
 __all__ = ["SecretSeeds"]
-
-ResultT = TypeVar("ResultT")
 
 
 class SecretSeeds(ComputeDecorator):
@@ -24,14 +21,8 @@ class SecretSeeds(ComputeDecorator):
         super().__init__(compute)
         self._secret = secret
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await super().run(await self._reseeded(job))
-
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
-        return await super().run_all([await self._reseeded(job) for job in jobs])
-
-    async def _reseeded(self, job: Job[ResultT]) -> Job[ResultT]:
+    async def _changed(self, job: Job[Any]) -> Job[Any]:
         if not isinstance(job, FitJob):
             return job
         start = await asyncio.to_thread(model_hash, job.params)
-        return cast("Job[ResultT]", replace(job, seed=secret_seed(self._secret, job.seed, start)))
+        return replace(job, seed=secret_seed(self._secret, job.seed, start))

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from p2pfl.bounds import choose
+from p2pfl.bounds import bounded, check_bounds, choose, one_of
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
@@ -93,9 +93,9 @@ class DataSpec:
     data set written by `save_to_disk` of Hugging Face's `datasets`, a graph in Planetoid's format (ind.cora.x and so
     on), or many graphs in that of TUDataset. Ratings are a .csv file with columns user, item and rating, or a folder of
     MovieLens."""
-    test_share: float = 0.2
+    test_share: float = bounded(0.2, above=0, below=1)
     """Share of the examples held out as the test part, if the source has none."""
-    subsample: float = 1.0
+    subsample: float = bounded(1.0, above=0, most=1)
     """Share of the examples that is kept, drawn by seed: for quick trials."""
     min_group: int = 1
     """Natural ids (such as roles or hospitals) with fewer training examples than this are left out."""
@@ -126,7 +126,7 @@ class DataSpec:
     """CSV: the values of a column in order, as in {sex = ["f", "m"]}, to encode it one-hot, or to number users and
     items. Other values count as "other". By default, every column that is not numeric is encoded by the values found,
     sorted."""
-    missing: str = "refuse"
+    missing: str = one_of("refuse", "drop", "fill")
     """CSV: the treatment of empty cells: `refuse` them, `drop` the row, or `fill` them (numbers by the column's mean,
     categories by all zeros; a row without a label is dropped)."""
     missing_values: tuple[str, ...] = ()
@@ -134,17 +134,17 @@ class DataSpec:
     `?`, `NA`, `N/A`, `NaN` and `null`, and among numbers also `None`, `-`, `n.a.`, `#DIV/0!` and similar ones."""
     names: tuple[str, ...] = ()
     """Tables: the names of the columns in order, for a file without a header."""
-    decimal: str = ""
+    decimal: str = one_of("", ".", ",")
     """Tables: the decimal mark, `.` or `,`. Needed only if the file does not show whether 1,250 is above a thousand or
     a little above one."""
     standardise: bool | Literal["auto"] = "auto"
     """Shift and scale every feature by its mean and standard deviation. `auto`: only tables with a feature far from 1,
     and labels far from 1; `true`: always; `false`: never."""
-    negatives: int = 0
+    negatives: int = bounded(0, least=0)
     """Ratings: above 0, only the user's choice counts, not its rating. This many items that the user did not choose are
     added for each that it chose, as zeros among ones. The test is to find every user's last choice among 99 others.
     Links: the number of pairs without a link that are drawn for each link."""
-    window: int = 80
+    window: int = bounded(80, least=1)
     """Text: the number of characters that the model sees before it predicts the next; with data.tokenizer, the number
     of tokens in a row. Longer texts are cut off for classification and instructions; otherwise they continue in the
     next row."""
@@ -152,13 +152,13 @@ class DataSpec:
     """Image folder: height and width that every image is scaled to."""
     colour: bool = False
     """Image folder: three channels instead of one."""
-    hops: int = 2
+    hops: int = bounded(2, least=0)
     """Graphs, for models that take no edges: the number of times that a node's features are averaged over the
     neighbours that its client knows."""
-    dates: str = ""
+    dates: str = one_of("", "day-first", "month-first", "year-first", "categories")
     """Tables: `day-first`, `month-first` or `year-first`. Needed only if the file does not show whether 01/02/2024 is
     in February or in January. `categories` reads dates like other texts, as releases before 0.3.0 did."""
-    prepare: str = "together"
+    prepare: str = one_of("together", "alone")
     """`together`: sites with files of their own pool their means, deviations and categories before round 1, a numeric
     label is scaled too, and a simulation divides a single file among them. `alone`: as releases before 0.3.0 did, whose
     nodes can join only then."""
@@ -178,7 +178,7 @@ class DataSpec:
     that of your `DataLoader`, or else torch's."""
     temperature: float = 0.1
     """Contrastive task: the cosines between views are divided by this number."""
-    train_per_class: int = 0
+    train_per_class: int = bounded(0, least=0)
     """Above 0: draw up to so many examples of each class for training, and test on all others. This replaces the parts
     of the source."""
     smiles: str = ""
@@ -213,27 +213,18 @@ class DataSpec:
 
     def __post_init__(self) -> None:
         require(bool(self.source), "data.source is empty; name a data set or a path")
-        require(0 < self.test_share < 1, f"data.test_share is {self.test_share}; it must lie between 0 and 1")
-        require(0 < self.subsample <= 1, f"data.subsample is {self.subsample}; it must lie in (0, 1]")
+        check_bounds(self, "data")
         kept = not self.label or self.label not in self.drop  # R and pandas write a column without a name
         require(kept, f"data.drop has {self.label!r}, which is data.label; remove it there")
         if not is_import_path(self.task):
             choose("data.task", self.task, (*TASK_NAMES, "a path such as ./mine.py:Task"))
-        choose("data.missing", self.missing, ("refuse", "drop", "fill"))
-        choose("data.decimal", self.decimal, ("", ".", ","))
-        choose("data.dates", self.dates, ("", "day-first", "month-first", "year-first", "categories"))
-        choose("data.prepare", self.prepare, ("together", "alone"))
         for pattern, kind in self.transform.items():
             choose(f"data.transform.{pattern}", kind, TRANSFORMS)
         for name, (low, high) in self.ranges.items():
             sentence = f"data.ranges.{name} is [{low}, {high}]; give two finite numbers, the smaller one first"
             require(0 < high - low < math.inf, sentence)
-        require(self.negatives >= 0, f"data.negatives is {self.negatives}; it must not be negative")
-        require(self.train_per_class >= 0, f"data.train_per_class is {self.train_per_class}; it must not be negative")
         share = isinstance(self.public, str) or 0 < self.public < 1
         require(share, f"data.public is {self.public}; give a share between 0 and 1, or the path of a file")
-        require(self.hops >= 0, f"data.hops is {self.hops}; it must not be negative")
-        require(self.window >= 1, f"data.window is {self.window}; it must be at least 1")
         readable = not self.text or bool(self.tokenizer)
         require(readable, f"data.text is {self.text!r}, but data.tokenizer is empty; set it to your model's name")
         has_text = bool(self.text) or self.source == "shakespeare"
@@ -364,43 +355,43 @@ class PartitionSpec:
     columns: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """columns: the columns of each seat, as in `{1 = ["income", "mean *"]}`, where * matches anything. Seat 0, which
     has the labels, gets the others. Empty: columns are spread evenly, in order."""
-    edges: str = "own"
+    edges: str = one_of("own", "sums", "neighbours")
     """Graphs: edges between clients are lost to both (`own`); or clients first send each other the sum of the features
     of a node's neighbours, if it has several at other clients (`sums`). For gcn, `neighbours` also sends the sums of
     these neighbours, so that two layers are as on the whole graph."""
-    alpha: float = 0.5
+    alpha: float = bounded(0.5, above=0)
     """dirichlet: concentration; small values are skewed, large ones even."""
-    classes_per_client: int = 2
+    classes_per_client: int = bounded(2, least=1)
     """classes: the largest number of classes that a client has."""
-    examples_per_client: int = 20
+    examples_per_client: int = bounded(20, least=1)
     """bootstrap: the number of examples that each client draws."""
-    sigma: float = 1.0
+    sigma: float = bounded(1.0, least=0)
     """lognormal: standard deviation of the logarithm of the clients' sizes."""
-    exponent: float = 1.5
+    exponent: float = bounded(1.5, least=0)
     """power: the client of rank r gets a share in proportion to r^-exponent."""
-    min_examples: int = 1
+    min_examples: int = bounded(1, least=0)
     """The smallest number of training examples that a client may get."""
-    holdout: float = 0.0
+    holdout: float = bounded(0.0, least=0, below=1)
     """Share of its examples that each client keeps for its own evaluation, and does not train on."""
     consistent: bool = False
     """Deal the test part to the clients too. Each client then has about the same proportions of classes in its
     training, holdout and test examples; with `natural`, its test part has its own ids. Clients then evaluate on their
     test part."""
-    shift: str = "none"
+    shift: str = one_of("none", "rotation", "noise", "scale")
     """Feature shift that grows with a client's seat: `none`, `rotation`, `noise`, `scale`."""
-    shift_strength: float = 0.0
+    shift_strength: float = bounded(0.0, least=0)
     """The shift at the last seat: rotation in degrees, noise as a standard deviation, scale as a relative change."""
-    concepts: int = 1
+    concepts: int = bounded(1, least=1)
     """Concept shift: clients belong to this many kinds, in turn. Each kind except the first permutes the classes in its
     own way, drawn by seed."""
-    drift_rounds: int = 0
+    drift_rounds: int = bounded(0, least=0)
     """Temporal drift: a feature shift grows over this many rounds, and a concept shift begins after them. 0: both are
     there from the start."""
     overlap: float = 0.0
     """Graphs: the share of the nodes that all clients hold."""
     drop_edges: float = 0.0
     """Graphs: the share of the edges among these nodes that is removed. Each is removed at one client."""
-    by: str = "label"
+    by: str = one_of("label", "group")
     """dirichlet: skew the classes (`label`), or the natural ids (`group`). Those of molecules are their scaffolds,
     unless data.group names others."""
 
@@ -409,20 +400,10 @@ class PartitionSpec:
         schemes = (*dealt, "scaffold", "own", "columns")
         if not is_import_path(self.scheme):
             choose("partition.scheme", self.scheme, (*schemes, "a path such as ./mine.py:by_region"))
-        choose("partition.edges", self.edges, ("own", "sums", "neighbours"))
+        check_bounds(self, "partition")
         self._check_overlap()
-        choose("partition.by", self.by, ("label", "group"))
         skewed = self.by == "label" or self.scheme == "dirichlet"
         require(skewed, f"partition.by is group, but partition.scheme is {self.scheme!r}; set it to 'dirichlet'")
-        choose("partition.shift", self.shift, ("none", "rotation", "noise", "scale"))
-        require(0 <= self.holdout < 1, f"partition.holdout is {self.holdout}; it must lie in [0, 1)")
-        require(self.alpha > 0, f"partition.alpha is {self.alpha}; it must be above 0")
-        for name in ("classes_per_client", "examples_per_client", "concepts"):
-            value = getattr(self, name)
-            require(value >= 1, f"partition.{name} is {value}; it must be at least 1")
-        for name in ("sigma", "exponent", "min_examples", "shift_strength", "drift_rounds"):
-            value = getattr(self, name)
-            require(value >= 0, f"partition.{name} is {value}; it must not be negative")
         idle = self.shift_strength > 0 and self.shift == "none"
         require(not idle, "partition.shift_strength is set, but partition.shift is none; set both or neither")
         nothing = self.drift_rounds > 0 and self.shift == "none" and self.concepts == 1

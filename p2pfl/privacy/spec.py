@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, fields
 
+from p2pfl.bounds import bounded, check_bounds, one_of
 from p2pfl.errors import require
 
 __all__ = ["COORDINATED", "DELTA", "GOSSIPING", "LARGE_DELTA", "PrivacySpec"]
@@ -31,7 +32,7 @@ class PrivacySpec:
     No amplification by sampling of nodes is claimed, because peers can see which nodes take part.
     """
 
-    mode: str = "plain"
+    mode: str = one_of(*_MODES, default="plain")
     """`plain`: no noise. `cdp`: the server, which is trusted, adds noise to the sum of clipped updates. `ldp`: each
     node adds noise to its own update. `ddp`: each client adds a share of the noise to a secure sum (course.privacy),
     and the server sees nothing else; it protects as long as no more clients collude with the server than
@@ -41,52 +42,43 @@ class PrivacySpec:
     clip: float = 1.0
     """The largest L2 norm of a whole update; the initial one if `quantile` adapts it. With `unit = "example"`, of one
     example's gradient."""
-    noise_multiplier: float = 0.0
+    noise_multiplier: float = bounded(0.0, least=0, below=math.inf)
     """Standard deviation of the noise, as a multiple of clip. Set either this or epsilon."""
-    epsilon: float = 0.0
+    epsilon: float = bounded(0.0, least=0, below=math.inf)
     """The epsilon for all rounds together. The noise multiplier follows from it."""
-    delta: float = 0.0
+    delta: float = bounded(0.0, least=0, below=1)
     """The delta for every epsilon. 0: 1e-5, or 1 / n^1.1 if that is smaller, for n nodes with data."""
-    epsilon_max: float = 0.0
+    epsilon_max: float = bounded(0.0, least=0, below=math.inf)
     """The largest epsilon of a node or a server, over all runs with the same data. It releases nothing that would
     exceed it. 0: no limit."""
-    participations: int = 0
+    participations: int = bounded(0, least=0, below=math.inf)
     """The largest number of rounds that a client takes part in. It rejects further ones. 0: no limit."""
-    adjacency: str = "zero-out"
+    adjacency: str = one_of(*_ADJACENCY, default="zero-out")
     """The change that must stay hidden. `zero-out`: a node's update is replaced by zero; `replace-one`: by any other
     update, which needs twice the noise."""
-    mechanism: str = "independent"
+    mechanism: str = one_of(*_MECHANISMS, default="independent")
     """With `cdp`: new noise for each round (`independent`), or noise from the nodes of a binary tree over the rounds
     (`tree`), which is better if each client takes part in few of many rounds."""
-    quantile: float = 0.0
+    quantile: float = bounded(0.0, least=0, below=1)
     """With `cdp`: adapts clip so that this share of the updates, such as 0.5, is not clipped. 0: clip is fixed."""
-    correlated: float = 10.0
+    correlated: float = bounded(10.0, least=0, below=math.inf)
     """With `decor`: standard deviation of the noise that cancels, as a multiple of the other noise."""
-    colluders: int = 1
+    colluders: int = bounded(1, least=0, below=math.inf)
     """With `decor`: the number of other nodes that may see all messages and share all they know. 0 counts as 1, because
     every neighbour knows the noise that it shares. With `ddp` on tables: the sites whose noise does not count."""
     deterministic_noise: bool = False
     """For tests only: the noise follows from the seed, and protects nobody. Hosts reject it."""
-    unit: str = "node"
+    unit: str = one_of(*_UNITS, default="node")
     """The thing that epsilon protects. `node`: a node with all its data. `example`: each example, or each person of
     data.person, by DP-SGD or in the sums of a table; it needs far less noise, and works with `ldp`
     and `ddp`."""
 
     def __post_init__(self) -> None:
-        named = {"mode": _MODES, "adjacency": tuple(_ADJACENCY), "mechanism": _MECHANISMS, "unit": _UNITS}
-        for name, choices in named.items():
-            value = getattr(self, name)
-            require(value in choices, f"privacy.{name} is {value!r}; it must be one of {', '.join(choices)}")
-        for name in ("noise_multiplier", "epsilon", "epsilon_max", "participations", "colluders", "correlated"):
-            value = getattr(self, name)
-            require(0 <= value < math.inf, f"privacy.{name} is {value}; it must be finite, and not negative")
+        check_bounds(self, "privacy")
         for name in ("clip", "noise_multiplier", "correlated"):
             value = getattr(self, name)
             fits = _LEAST <= value <= _MOST or (value == 0 and name != "clip")
             require(fits, f"privacy.{name} is {value}; it must lie between {_LEAST:g} and {_MOST:g}")
-        for name in ("delta", "quantile"):
-            value = getattr(self, name)
-            require(0 <= value < 1, f"privacy.{name} is {value}; it must lie in [0, 1)")
         if self.plain:
             given = [each.name for each in fields(self) if getattr(self, each.name) != each.default]
             require(not given, f"privacy.{', privacy.'.join(given)} is set, but privacy.mode is 'plain'; set the mode")

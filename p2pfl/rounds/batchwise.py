@@ -23,8 +23,7 @@ BY_BATCH = (PLAIN_SGD, Requirement({}, {"train.within_seconds": only(0)}, "it tr
 
 def by_batch(learner: Learner, round: int, *, use: str = "fit") -> Iterator[Learner]:
     """Yield one learner per batch of a round, in training order. Each holds only the examples of its batch."""
-    assert learner.shard is not None, "only seats with examples train"
-    shard = learner.shard.shifted()
+    shard = learner.training_shard.shifted()
     work = Work.of(len(shard), learner.train, learner.model.least)
     left = work.steps
     draw = torch.Generator().manual_seed(seed_of(learner.seed, use, round, learner.seat))

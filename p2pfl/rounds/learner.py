@@ -6,11 +6,11 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from torch import Tensor
 
-from p2pfl.compute.job import ClippedSumJob, Compute, EvaluateJob, FeaturesJob, FitJob, OutputsJob
+from p2pfl.compute.job import ClippedSumJob, Compute, EvaluateJob, FeaturesJob, FitJob, Job, OutputsJob
 from p2pfl.compute.speed import Speed
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import ComputeError, P2pflError, require
@@ -33,6 +33,7 @@ from p2pfl.wire.tensor import Schema, Tensors
 
 __all__ = ["LARGE", "Learner", "SeatExamples", "Variety", "seed_of"]
 
+ResultT = TypeVar("ResultT")
 log = logging.getLogger("p2pfl.rounds")
 
 LARGE = 1 << 18
@@ -89,6 +90,12 @@ class Learner:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "parts", Payload(self.model))
+
+    @property
+    def training_shard(self) -> Shard:
+        """`shard`, of a seat that trains."""
+        assert self.shard is not None, "only seats with examples train"
+        return self.shard
 
     @property
     def measured(self) -> Shard:
@@ -185,10 +192,9 @@ class Learner:
         Raises ComputeError if the training fails for any reason or takes longer than `train.limit_seconds`, and
         PrivacySpent if it is DP-SGD and the budget does not allow it.
         """
-        assert self.shard is not None, "only seats with examples train"
         spec, seed = train or self.train, seed_of(self.seed, use, round, self.seat)
         newer = self.newer.get(self.seat) if self.newer else None
-        shard, limit = ((newer and newer.shard) or self.shard).at(round), spec.limit_seconds
+        shard, limit = ((newer and newer.shard) or self.training_shard).at(round), spec.limit_seconds
         private = None if self.private is None else self.private.charged(shard, spec, round, seed)
         job = FitJob(params, self.model, shard, spec, seed, round, drift, memory, task=task, private=private)
         watchdog = asyncio.timeout(limit) if limit else None
@@ -207,25 +213,15 @@ class Learner:
 
     async def clipped_sum(self, params: Tensor, shard: Shard, steps: PrivateSteps) -> Tensor:
         """The sum of the clipped gradients of all examples, without noise. Raises ComputeError if this fails."""
-        try:
-            return await self.compute.run(ClippedSumJob(params, self.model, shard, steps))
-        except P2pflError:
-            raise
-        except Exception as error:  # the user's own model, loss and data may raise anything
-            raise ComputeError(f"computing the gradients failed: {_named(error)}") from error
+        return await self._run(ClippedSumJob(params, self.model, shard, steps), "computing the gradients")
 
     async def evaluate(self, params: Tensor, shard: Shard, *, own: bool = True) -> Evaluation:
         """Measure loss, accuracy and the user's own metrics on `shard`. `own=False` skips the user's own metrics.
 
         Raises ComputeError if the evaluation fails for any reason.
         """
-        try:
-            job = EvaluateJob(params, self.model, shard, self.metrics.own if own else (), round=self.round)
-            return await self.compute.run(job)
-        except P2pflError:
-            raise
-        except Exception as error:  # the user's own model and loss may raise anything
-            raise ComputeError(f"the evaluation failed: {_named(error)}") from error
+        job = EvaluateJob(params, self.model, shard, self.metrics.own if own else (), round=self.round)
+        return await self._run(job, "the evaluation")
 
     async def outputs(self, params: Tensor, shard: Shard, *, features: str = "", seed: int | None = None) -> Outputs:
         """The model's outputs for the examples of `shard`, which has some, without gradients.
@@ -233,19 +229,19 @@ class Learner:
         `features`: the name of a layer, whose inputs are wanted too. With a `seed`, the model runs as in a training;
         see `OutputsJob`. Raises ComputeError if this fails for any reason.
         """
-        return await self._outputs(OutputsJob(params, self.model, shard, features, seed))
+        return await self._run(OutputsJob(params, self.model, shard, features, seed), "computing the model's outputs")
 
     async def features(self, params: Tensor, shard: Shard, layer: str, seed: int | None = None) -> Outputs:
         """The result of `outputs` with the inputs of a layer, but without the values. Workers can compute it."""
-        return await self._outputs(FeaturesJob(params, self.model, shard, layer, seed))
+        return await self._run(FeaturesJob(params, self.model, shard, layer, seed), "computing the model's outputs")
 
-    async def _outputs(self, job: OutputsJob) -> Outputs:
+    async def _run(self, job: Job[ResultT], what: str) -> ResultT:
         try:
             return await self.compute.run(job)
         except P2pflError:
             raise
-        except Exception as error:  # the user's own model may raise anything
-            raise ComputeError(f"computing the model's outputs failed: {_named(error)}") from error
+        except Exception as error:  # the user's own model, loss and data may raise anything
+            raise ComputeError(f"{what} failed: {_named(error)}") from error
 
     async def figures(self, params: Tensor, shard: Shard) -> dict[str, float]:
         """The metrics of an evaluation, by name.

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.privacy.encoding import MAX_BITS, Encoding
 from p2pfl.privacy.thresholds import Resilience
 from p2pfl.rounds.common_settings import CommonSettings
@@ -42,22 +42,18 @@ class SecAggSpec:
     """
     most_loss: float = 0.0
     """Losses are clipped to this value. 0: automatic."""
-    most_examples: int = 0
+    most_examples: int = bounded(0, least=0)
     """Clients with more examples count as if they had this many. Sums are most exact if this is close to the real
     maximum. 0: automatic, from the rows of all sites if they have counted them.
     """
-    adversaries: float = 0.05
+    adversaries: float = bounded(0.05, least=0, below=1)
     """The share of clients that may work together with the server."""
-    dropouts: float = 0.1
+    dropouts: float = bounded(0.1, least=0, below=1)
     """The share of clients that may be lost during a session."""
 
     def __post_init__(self) -> None:
         Encoding(self.bits or MAX_BITS, self.clip or 1.0, self.most_loss or 1.0)  # checks those that are set
-        most = self.most_examples
-        require(most >= 0, f"course.secagg.most_examples is {most}; it must not be negative")
-        for name in ("adversaries", "dropouts"):
-            value = getattr(self, name)
-            require(0 <= value < 1, f"course.secagg.{name} is {value}; it must lie in [0, 1)")
+        check_bounds(self, "course.secagg")
 
     def with_fixed_bounds(self) -> SecAggSpec:
         """The table with `FIXED_BOUNDS` in place of automatic values."""
@@ -143,9 +139,9 @@ class HoodSpec:
     """The number of bits for an entry of a model, 8 to 24."""
     clip: float = 4.0
     """Entries of a model, multiplied by its mixing weight, are clipped to this value."""
-    colluders: int = 1
+    colluders: int = bounded(1, least=1)
     """The number of nodes that may combine their sums without finding out a model; 1: each node has only its own."""
-    window: int = 5
+    window: int = bounded(5, least=1)
     """The sums of this many consecutive rounds must not reveal a model, even if nobody trains in between. If this or
     `colluders` is more than 1, a node gets a sum only while all of its neighbours are linked. 1 checks each round
     separately, which protects less.
@@ -157,6 +153,4 @@ class HoodSpec:
 
     def __post_init__(self) -> None:
         Encoding(self.bits, self.clip)
-        for name in ("colluders", "window"):
-            value = getattr(self, name)
-            require(value >= 1, f"course.secagg.{name} is {value}; it must be at least 1")
+        check_bounds(self, "course.secagg")

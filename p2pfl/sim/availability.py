@@ -11,6 +11,7 @@ from random import Random
 
 import msgspec
 
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import decode_text
 
@@ -28,41 +29,31 @@ _COLUMNS = ["seat", "seconds", "online"]
 class AvailabilitySpec:
     """The table [availability] of a course file, used only in simulation. Servers stay online."""
 
-    online_seconds: float = 0.0
+    online_seconds: float = bounded(0.0, least=0, below=math.inf)
     """Mean duration of a node's online periods; 0: always online."""
-    offline_seconds: float = 0.0
+    offline_seconds: float = bounded(0.0, least=0, below=math.inf)
     """Mean duration of a node's offline periods; 0: never offline. An offline node loses its links and running jobs."""
-    day_swing: float = 0.0
+    day_swing: float = bounded(0.0, least=0, most=1)
     """Daily variation of the rate at which nodes come back: higher by this share at 2:00, lower by it at 14:00; 0:
     constant."""
-    start_hour: float = 0.0
+    start_hour: float = bounded(0.0, least=0, below=24)
     """Hour of the day at which the simulation begins."""
     trace: str = ""
     """A file with the online periods of nodes: rows `seat,seconds,online` (.csv), or objects with these keys
     (.jsonl)."""
-    replaced: float = 0.0
+    replaced: float = bounded(0.0, least=0, most=1)
     """In an open course among peers: the share of the nodes that are killed for good, one after the other. For each, a
     newcomer joins with the same data."""
-    split: float = 0.0
+    split: float = bounded(0.0, least=0, most=1)
     """In an open course among peers: the share of the rounds, in the middle of the run, in which even and odd seats
     cannot reach each other."""
 
     def __post_init__(self) -> None:
-        for name in ("replaced", "split"):
-            value = getattr(self, name)
-            require(0 <= value <= 1, f"availability.{name} is {value}; it must be between 0 and 1")
-        for name in ("online_seconds", "offline_seconds"):
-            value = getattr(self, name)
-            require(0 <= value < math.inf, f"availability.{name} is {value}; it must be 0 or more, and finite")
+        check_bounds(self, "availability")
         require(
             (self.online_seconds > 0) == (self.offline_seconds > 0),
             f"availability.online_seconds is {self.online_seconds} and availability.offline_seconds is "
             f"{self.offline_seconds}; set both above 0, or leave both out",
-        )
-        require(0 <= self.day_swing <= 1, f"availability.day_swing is {self.day_swing}; it must be between 0 and 1")
-        require(
-            0 <= self.start_hour < 24,
-            f"availability.start_hour is {self.start_hour}; it must be at least 0 and below 24",
         )
         require(
             not self.trace or Path(self.trace).suffix.lower() in _READERS,

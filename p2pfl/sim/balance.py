@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from p2pfl.algorithms.gossip.pushsum import MassLost, PushSumNode
+from p2pfl.compute.around import Watched
 from p2pfl.compute.job import Compute, FitJob, Job
-from p2pfl.compute.meter import Watched
 from p2pfl.node.events import Event, UpdateMissing
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.node import Gossiping
@@ -101,6 +101,7 @@ class Balance:
 
     async def _note(self, done: Sequence[tuple[Job[Any], Any]]) -> None:
         """Record the results of training, before the nodes use them."""
+        done = [(job, result) for job, result in done if not isinstance(result, Exception)]
         fitted = [(job, result) for job, result in done if isinstance(job, FitJob) and self._is_looked_at(job.round)]
         if not fitted:
             return

@@ -151,15 +151,15 @@ def test_a_trace_that_cannot_be_read_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("spec", "what"),
     [
-        ({"online_seconds": -1.0}, r"online_seconds is -1.0; it must be 0 or more"),
-        ({"offline_seconds": float("nan")}, r"offline_seconds is nan; it must be 0 or more, and finite"),
+        ({"online_seconds": -1.0}, r"online_seconds is -1.0; it must not be negative"),
+        ({"offline_seconds": float("nan")}, r"offline_seconds is nan; it must not be negative, and be finite"),
         ({"online_seconds": 5.0}, r"online_seconds is 5.0 and availability.offline_seconds is 0.0; set both above 0"),
         (
             {"offline_seconds": 5.0},
             r"online_seconds is 0.0 and availability.offline_seconds is 5.0; set both above 0",
         ),
-        ({"day_swing": 1.5}, r"day_swing is 1.5; it must be between 0 and 1"),
-        ({"start_hour": 24.0}, r"start_hour is 24.0; it must be at least 0 and below 24"),
+        ({"day_swing": 1.5}, r"day_swing is 1.5; it must lie in \[0, 1\]"),
+        ({"start_hour": 24.0}, r"start_hour is 24.0; it must lie in \[0, 24\)"),
         ({"trace": "who.txt"}, r"trace is 'who.txt'; name a file that ends in .csv or .jsonl"),
     ],
 )

@@ -173,8 +173,7 @@ class PensNode(AsyncGossip):
 
     async def _loss(self, params: Tensor) -> float:
         """The loss of a model on our training examples. Infinite if it is not a finite number."""
-        assert self._learner.shard is not None, "every seat has examples"
-        loss = (await self._learner.evaluate(params, self._learner.shard, own=False)).loss
+        loss = (await self._learner.evaluate(params, self._learner.training_shard, own=False)).loss
         return loss if math.isfinite(loss) else math.inf
 
     def _mail_of(self, seats: Collection[int]) -> list[Tensor]:

@@ -85,8 +85,7 @@ class ApflClient(Training):
             losses.append(torch.tensor(found.loss))
             sizes.append(found.num_examples)
         self._own, self._alpha = own, alpha
-        assert learner.shard is not None, "only seats with examples train"
-        return Trained(copy, len(learner.shard), mean_loss(losses, sizes))
+        return Trained(copy, len(learner.training_shard), mean_loss(losses, sizes))
 
     async def personal(self, learner: Learner, served: Tensor) -> Tensor:
         return served if self._own is None else torch.lerp(served, self._own, self._alpha)

@@ -16,8 +16,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from itertools import combinations
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,6 +26,7 @@ from torch.nn import functional
 
 from p2pfl.algorithms.personal.fedper import last_layers
 from p2pfl.bounds import bounded
+from p2pfl.compute.job import CallJob
 from p2pfl.data.dataset import Batch
 from p2pfl.errors import ComputeError, require
 from p2pfl.learn.import_path import failure_of
@@ -165,27 +167,15 @@ class SummaryContrast(WrappedTask):
         return self.inner.loss(own, batch) + self._weight * contrast
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _SummaryJob:
-    """Computes a model's summaries of some texts, without gradients."""
-
-    params: Tensor
-    model: Model
-    texts: Tensor
-    result_bytes: ClassVar[int] = 0
-
-    @property
-    def examples(self) -> int:
-        return len(self.texts) // 3
-
-    def __call__(self) -> Tensor:
-        module: Any = self.model.module
-        try:
-            with self.model.using(self.params, training=False, seed=0), torch.no_grad():
-                found: Tensor = module.summary(self.texts).reshape(len(self.texts) * module.width)
-                return found
-        except Exception as error:  # the user's own model may raise anything
-            raise ComputeError(f"the model's method summary failed: {failure_of(error)}") from error
+def _summaries(params: Tensor, model: Model, texts: Tensor) -> Tensor:
+    """A model's summaries of some texts, without gradients."""
+    module: Any = model.module
+    try:
+        with model.using(params, training=False, seed=0), torch.no_grad():
+            found: Tensor = module.summary(texts).reshape(len(texts) * module.width)
+            return found
+    except Exception as error:  # the user's own model may raise anything
+        raise ComputeError(f"the model's method summary failed: {failure_of(error)}") from error
 
 
 class StagedTraining(Partial):
@@ -200,7 +190,8 @@ class StagedTraining(Partial):
         found = await learner.fit(self._whole(learner, params), round, task=self._task(learner, summaries, round))
         parts = [self._shared.take(found.params)]
         if self._texts is not None:
-            parts.append(await learner.compute.run(_SummaryJob(found.params, learner.model, self._texts)))
+            job = CallJob(partial(_summaries, found.params, learner.model, self._texts), len(self._texts) // 3)
+            parts.append(await learner.compute.run(job))
         self._kept = self._private.take(found.params)
         return Trained(torch.cat(parts), found.num_examples, found.loss)
 

@@ -88,14 +88,13 @@ class Showing(OwnModelTraining):
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         head, model = self._head, learner.model
-        assert learner.shard is not None, "only seats with examples train"
         task = PulledTask(model.task, head, *self._parts(received), self._settings.pull)
         if learner.train.function:
             found = await replace(learner, model=task.in_loss(model)).fit(self.start(learner), round)
         else:
             found = await learner.fit(self.start(learner), round, task=task)
         seed = seed_of(learner.seed, "prototypes", 0, learner.seat)
-        outputs = await learner.features(found.params, learner.shard, head.name, seed)
+        outputs = await learner.features(found.params, learner.training_shard, head.name, seed)
         assert outputs.features is not None, "they were asked for"
         sums = class_sums(outputs.features, outputs.targets, head.classes, model.least)
         self.own = found.params
@@ -115,8 +114,7 @@ class Showing(OwnModelTraining):
 
 def _shares(learner: Learner, classes: int) -> Tensor:
     """The share of each class in the client's examples."""
-    assert learner.shard is not None, "only seats with examples train"
-    labels = learner.shard.labels
+    labels = learner.training_shard.labels
     return torch.bincount(labels, minlength=classes) / max(len(labels), 1)
 
 

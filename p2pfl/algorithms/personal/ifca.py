@@ -109,8 +109,7 @@ class Choosing(Training):
     @staticmethod
     async def _nearest(learner: Learner, models: Sequence[Tensor]) -> int:
         """The index of the model with the lowest loss on the training examples; the first one if several are equal."""
-        assert learner.shard is not None, "only seats with examples choose a cluster"
-        losses = [(await learner.evaluate(model, learner.shard, own=False)).loss for model in models]
+        losses = [(await learner.evaluate(model, learner.training_shard, own=False)).loss for model in models]
         return min(range(len(losses)), key=losses.__getitem__)
 
 

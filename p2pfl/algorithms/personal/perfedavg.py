@@ -76,16 +76,14 @@ class Meta(Training):
             params = torch.cat((params[: self._size] - lr * slope[: self._size], adapted.params[self._size :]))
             losses.append(torch.tensor(adapted.loss))
             sizes.append(adapted.num_examples)
-        assert learner.shard is not None, "only seats with examples train"
-        return Trained(params, len(learner.shard), mean_loss(losses, sizes))
+        return Trained(params, len(learner.training_shard), mean_loss(losses, sizes))
 
     async def _gradient(self, batch: Learner, params: Tensor, round: int, number: int) -> Tensor:
         found = await batch.fit(params, round, train=self._unit, use=f"gradient {number}")
         return params - found.params
 
     async def personal(self, learner: Learner, served: Tensor) -> Tensor:
-        assert learner.shard is not None, "only seats with examples adapt a model"
-        whole = replace(self._adapt, batch_size=max(len(learner.shard), 1))
+        whole = replace(self._adapt, batch_size=max(len(learner.training_shard), 1))
         return (await learner.fit(served, 0, train=whole, use="adapt")).params
 
 

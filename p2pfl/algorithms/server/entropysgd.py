@@ -74,8 +74,7 @@ class Wandering(Training):
             mean = torch.lerp(mean, at, settings.alpha)
             losses.append(torch.tensor(found.loss))
             sizes.append(found.num_examples)
-        assert learner.shard is not None, "only seats with examples train"
-        return Trained(mean, len(learner.shard), mean_loss(losses, sizes))
+        return Trained(mean, len(learner.training_shard), mean_loss(losses, sizes))
 
 
 def _entropysgd(learner: Learner, settings: EntropySgdSettings) -> Strategy:

@@ -16,15 +16,15 @@ trained by Adam, without dropout.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import ClassVar, Generic, TypeVar
 
 import torch
 from torch import Tensor
 
 from p2pfl.bounds import bounded
+from p2pfl.compute.job import CallJob
 from p2pfl.data.dataset import Shard
 from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import RemoteProtocolError, require
@@ -41,7 +41,6 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["FEDSAGE", "FedSageSettings"]
 
-ResultT = TypeVar("ResultT")
 _BETAS, _EPSILON = (0.9, 0.999), 1e-8  # of Adam
 
 
@@ -161,18 +160,6 @@ class Relaying(Seatwise):
         self._held = {int(name): as_tensor(state[name]) for name in state if name.isdecimal()}
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _GeneratorJob(Generic[ResultT]):
-    """Work on a generator, for the compute of a seat."""
-
-    work: Callable[[], ResultT]
-    examples: int
-    result_bytes: ClassVar[int] = 0
-
-    def __call__(self) -> ResultT:
-        return self.work()
-
-
 class Mending(Training):
     """The client's half."""
 
@@ -192,10 +179,10 @@ class Mending(Training):
             raise RemoteProtocolError(f"received a request that does not fit round {round + 1} of fedsage")
         params, part = received[: stages.model], received[stages.model :]
         if round < stages.averaging and round % 2:
-            gradients = await learner.compute.run(_GeneratorJob(partial(self._score, learner, part, round), len(shard)))
+            gradients = await learner.compute.run(CallJob(partial(self._score, learner, part, round), len(shard)))
             return Trained(torch.cat([params, *gradients]), len(shard), torch.nan)
         if self._generated is None:
-            job = _GeneratorJob(partial(self._fit, learner, part, round), len(shard) * stages.settings.generator_steps)
+            job = CallJob(partial(self._fit, learner, part, round), len(shard) * stages.settings.generator_steps)
             trained, loss, made = await learner.compute.run(job)
             self._steps += stages.settings.generator_steps
             if isinstance(made, Tensor):
@@ -211,7 +198,6 @@ class Mending(Training):
 
     def _fit(self, learner: Learner, foreign: Tensor, round: int) -> tuple[Tensor, float, Tensor | GeneratedNodes]:
         """Train the generator. Returns its state, its last loss, and its offer or, at the end, the generated nodes."""
-        assert learner.shard is not None, "only seats with examples train"
         settings, generator = self._stages.settings, self._stages.generator
         seed, graph = partial(seed_of, learner.seed, "fedsage", learner.seat), _impaired(learner, settings)
         state = self._trained
@@ -224,7 +210,7 @@ class Mending(Training):
             first, second = first.lerp(gradient, 1 - _BETAS[0]), second.lerp(gradient.square(), 1 - _BETAS[1])
             root = (second / (1 - _BETAS[1] ** step)).sqrt_().add_(_EPSILON)
             weights = weights.addcdiv(first, root, value=-settings.generator_lr / (1 - _BETAS[0] ** step))
-        state, store = torch.stack([weights, first, second]), _graph_of(learner.shard)
+        state, store = torch.stack([weights, first, second]), _graph_of(learner.training_shard)
         if round >= self._stages.averaging:
             return state, loss.item(), generator.generated(weights, store.x, store.edge_index, seed("generate"))
         embeddings = generator.embedded(weights, graph, seed("embed", round))
@@ -232,8 +218,7 @@ class Mending(Training):
 
     def _score(self, learner: Learner, offers: Tensor, round: int) -> Sequence[Tensor]:
         """The gradient for each other client."""
-        assert learner.shard is not None, "only seats with examples train"
-        stages, store, found = self._stages, _graph_of(learner.shard), []
+        stages, store, found = self._stages, _graph_of(learner.training_shard), []
         for other, offer in zip(stages.others(learner.seat), torch.split(offers, stages.offer), strict=True):
             weights, embeddings, there = torch.split(offer, [stages.generator.shared, EMBEDDED * WIDTH, 1])
             seed, graph = (
@@ -265,13 +250,13 @@ def _graph_of(shard: Shard) -> LinkedStore:
 
 def _impaired(learner: Learner, settings: FedSageSettings) -> ImpairedGraph:
     """The client's graph without a share of the nodes that it does not train on. They are the same in all rounds."""
-    assert learner.shard is not None, "only seats with examples train"
-    store, train = _graph_of(learner.shard), learner.shard.dataset.x[learner.shard.indices]
+    shard = learner.training_shard
+    store, train = _graph_of(shard), shard.dataset.x[shard.indices]
     draws = torch.Generator().manual_seed(seed_of(learner.seed, "fedsage", learner.seat, "hide"))
     others = torch.randperm(len(store.x), generator=draws)
     others = others[~torch.isin(others, train)]
     hidden = others[: round(settings.hide * len(others))]
-    return ImpairedGraph.of(store.x, store.edge_index, train, learner.shard.labels, hidden, settings.neighbours)
+    return ImpairedGraph.of(store.x, store.edge_index, train, shard.labels, hidden, settings.neighbours)
 
 
 def _fedsage(learner: Learner, settings: FedSageSettings, clients: int) -> Strategy:

@@ -14,6 +14,7 @@ from p2pfl.algorithms.tables.noisy.trees import NoisyBoost
 from p2pfl.algorithms.tables.preparing import learning_algorithm
 from p2pfl.algorithms.tables.tree_levels import TreeLearner, TreeRules
 from p2pfl.algorithms.tables.tree_sites import USUAL_BINS, USUAL_DEPTH, TreeSettings
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 
 __all__ = ["BOOST", "RowBoostSettings"]
@@ -33,15 +34,15 @@ class RowBoostSettings(TreeSettings):
     bins: int = 0
     """The most bins into which the numbers of a column are sorted. Splits lie between two bins. 0: as many as suit the
     rows of all sites; or 256, if `depth` is set."""
-    lr: float = 0.1
+    lr: float = bounded(0.1, above=0, most=1)
     """The learning rate: the share of each tree that is added. With noise, six times this, and at most 1."""
-    l2: float = 1.0
+    l2: float = bounded(1.0, least=0)
     """The strength with which the values of leaves are pulled towards zero: lambda of XGBoost."""
-    min_child_weight: float = 1.0
+    min_child_weight: float = bounded(1.0, least=0)
     """The smallest sum of second derivatives on each side of a split, as in XGBoost."""
     loss: Literal["squared", "absolute"] = "squared"
     """The loss of a regression. `absolute` aims at the median, so outliers matter less."""
-    patience: int = 0
+    patience: int = bounded(0, least=0)
     """Stop when so many trees have not lowered the loss on the held-out rows, and keep the best number. 0: never."""
 
     def __post_init__(self) -> None:
@@ -49,9 +50,6 @@ class RowBoostSettings(TreeSettings):
             object.__setattr__(self, "depth", self.depth or USUAL_DEPTH)
             object.__setattr__(self, "bins", self.bins or USUAL_BINS)
         TreeSettings.__post_init__(self)
-        require(0 < self.lr <= 1, f"course.lr is {self.lr}; it must lie in (0, 1]")
-        for name in ("l2", "min_child_weight", "patience"):
-            require(getattr(self, name) >= 0, f"course.{name} is {getattr(self, name)}; it must not be negative")
         require(not self.patience or self.holdout > 0, "course.patience needs held-out rows; raise course.holdout")
 
 

@@ -25,10 +25,11 @@ from p2pfl.algorithms.tables.outcomes import OutcomeSettings, own_limit, with_ev
 from p2pfl.algorithms.tables.preparing import TableLearner
 from p2pfl.algorithms.tables.questions import OF_PERSONS
 from p2pfl.algorithms.tables.records import other_values, sentences
+from p2pfl.bounds import bounded
 from p2pfl.data.changes import DataChange
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import listed
-from p2pfl.errors import CourseError, require
+from p2pfl.errors import CourseError
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.measuring import related_rows
 from p2pfl.learn.columns.persons import Persons, backed, persons_in
@@ -55,12 +56,8 @@ _NAMED_SHARE = 0.25  # a term is named as separating if its step is at least thi
 class RegressionSettings(OutcomeSettings):
     """The settings that `glm` and `cox` share (table [course])."""
 
-    l2: float = 0.0
+    l2: float = bounded(0.0, least=0, below=math.inf)
     """A ridge penalty: so many times the squares of the standardised coefficients are added to the deviance."""
-
-    def __post_init__(self) -> None:
-        OutcomeSettings.__post_init__(self)
-        require(0 <= self.l2 < math.inf, f"course.l2 is {self.l2}; it must be finite and not negative")
 
 
 class FitQuestion(Struct, kw_only=True, omit_defaults=True):

@@ -201,11 +201,8 @@ def server_algorithm(
     server = SeatwiseServer if traits.needs_each_update else server
     fits = compresses and server is Server  # compression needs updates that start from the model that was sent last
     if traits.invariants is None:
-        shared = (
-            ("I9",)
-            if traits.whole and traits.comparable_updates and not (remembers or traits.needs_each_update)
-            else ()
-        )
+        alike = traits.whole and traits.comparable_updates and not (remembers or traits.needs_each_update)
+        shared = ("I9",) if alike else ()
         traits = replace(traits, invariants=(("I1", "I2", "I10") if traits.rounds else ("I1",)) + shared)
     algorithm = Algorithm(
         name, settings, (server, Trainer), roles_of, clients_of, "star", star_needed, sleepers,

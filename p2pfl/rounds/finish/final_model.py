@@ -54,8 +54,7 @@ class FinalModel:
     async def _loss(self, shared: Tensor) -> float:
         """The loss of a model with these shared tensors on the examples that this node trains on; NaN if unknown."""
         learner = self._learner.at(self._settings.rounds - 1)
-        assert learner.shard is not None, "every node of a gossip course has examples"
-        metrics = await learner.figures(self._shared.put(self._gossip.params, shared), learner.shard)
+        metrics = await learner.figures(self._shared.put(self._gossip.params, shared), learner.training_shard)
         return metrics.get("loss", math.nan)
 
 

@@ -14,6 +14,7 @@ from p2pfl.errors import ComputeError
 from p2pfl.learn.specs import CLIENT
 from p2pfl.learn.training.per_seat import check_allowance
 from p2pfl.learn.training.train import FitResult
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.endless import lift_rounds
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import number
@@ -91,7 +92,7 @@ class GossipSettings:
         why = "the nodes' hashes differ, because gossip only brings their models close to each other"
         if self.endless:
             return why
-        if getattr(self, "privacy", "plain") != "plain":
+        if CommonSettings(self).has_secure_sums:
             return f'{why}; course.finish = "agree" would reveal what secure sums hide'
         return f'{why}; with course.finish = "agree", all end with the same'
 

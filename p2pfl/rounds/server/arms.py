@@ -85,11 +85,10 @@ class ArmResult(NamedTuple):
 async def try_arm(learner: Learner, params: Tensor, round: int, train: TrainSpec) -> ArmResult:
     """Train with these settings. A loss that more than doubles counts as doubled, and the model stays unchanged."""
     now = learner.at(round)
-    assert now.shard is not None, "only seats with examples train"
-    held = now.validation or now.shard
+    held = now.validation or now.training_shard
     before = (await learner.evaluate(params, held, own=False)).loss
     found = await learner.fit(params, round, train=train)
     after = (await learner.evaluate(found.params, held, own=False)).loss
     if after <= _WORST * before:
         return ArmResult(Trained(found.params, found.num_examples, found.loss), before, after)
-    return ArmResult(Trained(params, len(now.shard), before), before, _WORST * before)
+    return ArmResult(Trained(params, len(now.training_shard), before), before, _WORST * before)

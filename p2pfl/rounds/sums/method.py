@@ -7,7 +7,7 @@ from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 from typing import Literal, Protocol, runtime_checkable
 
-from p2pfl.errors import require
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.privacy.protocols.exact import Summand, SumWords, Total
@@ -20,24 +20,22 @@ class TableSettings:
     """The settings that all methods on tables share (table [course])."""
 
     name: str = ""
-    rounds: int = 100
+    rounds: int = bounded(100, least=1)
     """The maximum number of rounds."""
     _: KW_ONLY
     privacy: Literal["masked", "plain"] = "masked"
     """`masked`: whoever adds sees only the totals of all sites; this needs three sites. `plain`: it sees each site's
     sums."""
-    min_rows: int = MIN_ROWS
+    min_rows: int = bounded(MIN_ROWS, least=0)
     """The fewest rows behind a published value. Each site needs so many rows, and its policy can raise the limit."""
     server_trains: bool = False
     """Seat 0 has rows too, which count like those of any site."""
-    rejoin_seconds: float = 30.0
+    rejoin_seconds: float = bounded(30.0, least=0)
     """At the end, a node that is cut off has this much time to reconnect for the result. Until then, a lost site is
     awaited without a limit."""
 
     def __post_init__(self) -> None:
-        require(self.rounds >= 1, f"course.rounds is {self.rounds}; it must be at least 1")
-        require(self.min_rows >= 0, f"course.min_rows is {self.min_rows}; it must not be negative")
-        require(self.rejoin_seconds >= 0, f"course.rejoin_seconds is {self.rejoin_seconds}; it must not be negative")
+        check_bounds(self, "course")
 
     @property
     def exposed(self) -> str:

@@ -120,8 +120,7 @@ def row_names(table: Dataset) -> list[str]:
 
 
 def _table(context: SeatContext) -> Dataset:
-    assert context.learner.shard is not None, "every party holds columns"
-    return context.learner.shard.dataset
+    return context.learner.training_shard.dataset
 
 
 def _sealer(settings: VerticalSettings, draw: Draw, rows: int) -> Sealer:

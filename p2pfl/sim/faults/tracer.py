@@ -6,21 +6,19 @@ each seat in its coordinate: 0 if it was left out, twice as much if it was count
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 from torch import Tensor
 
 from p2pfl.compute.around import ComputeDecorator
-from p2pfl.compute.job import Compute, EvaluateJob, FitJob, Job
+from p2pfl.compute.job import CallJob, Compute, EvaluateJob, FitJob, Job
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.specs import metric_name
 from p2pfl.learn.training.train import FitResult
 
 __all__ = ["Tracer", "traces"]
-
-ResultT = TypeVar("ResultT")
 
 
 def traces(params: Tensor, initial: Tensor, n: int) -> Tensor:
@@ -29,48 +27,21 @@ def traces(params: Tensor, initial: Tensor, n: int) -> Tensor:
     return (params - initial)[: rounds * n].reshape(rounds, n)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Traced:
-    """Replaces a FitJob: takes as long, but only adds the mark."""
-
-    job: FitJob
-    coordinate: int
-
-    @property
-    def examples(self) -> int:
-        return self.job.examples
-
-    @property
-    def result_bytes(self) -> int:
-        return self.job.result_bytes
-
-    def __call__(self) -> FitResult:
-        params = self.job.params.clone()
-        params[self.coordinate] += 1
-        return FitResult(params, len(self.job.shard), 1 / (1 + self.job.round), 1)
+def _traced(job: FitJob, coordinate: int) -> FitResult:
+    """Replaces a training: only adds the mark."""
+    params = job.params.clone()
+    params[coordinate] += 1
+    return FitResult(params, len(job.shard), 1 / (1 + job.round), 1)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Glanced:
-    """Replaces an EvaluateJob: takes as long, but reads only one parameter of the model."""
-
-    job: EvaluateJob
-
-    @property
-    def examples(self) -> int:
-        return self.job.examples
-
-    @property
-    def result_bytes(self) -> int:
-        return self.job.result_bytes
-
-    def __call__(self) -> Evaluation:
-        own = {metric_name(path): 0.5 for path in self.job.own}
-        return Evaluation(abs(float(self.job.params[0])), 0.5, len(self.job.shard), own)
+def _glanced(job: EvaluateJob) -> Evaluation:
+    """Replaces an evaluation: reads only one parameter of the model."""
+    own = {metric_name(path): 0.5 for path in job.own}
+    return Evaluation(abs(float(job.params[0])), 0.5, len(job.shard), own)
 
 
 class Tracer(ComputeDecorator):
-    """The compute backend of one of `n` seats. It replaces training and evaluation jobs, and runs others unchanged."""
+    """The compute backend of one of `n` seats. Trainings and evaluations are replaced, but take as long."""
 
     def __init__(
         self, compute: Compute, seat: int, n: int, trains: Callable[[FitJob], None] = lambda job: None
@@ -81,21 +52,13 @@ class Tracer(ComputeDecorator):
         self._seat = seat
         self._n = n
 
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await self._compute.run(self._traced(job))
-
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
-        return await self._compute.run_all([self._traced(job) for job in jobs])
-
-    def _traced(self, job: Job[ResultT]) -> Job[ResultT]:
-        traced: Job[Any] = job
+    async def _changed(self, job: Job[Any]) -> Job[Any]:
         if isinstance(job, FitJob):
             self._trains(job)
             rounds = len(job.params) // self._n  # later rounds use the same coordinates again
-            traced = _Traced(job, job.round % rounds * self._n + self._seat)
-        elif isinstance(job, EvaluateJob):
-            traced = _Glanced(job)
-        return cast("Job[ResultT]", traced)
+            coordinate = job.round % rounds * self._n + self._seat
+            return CallJob(partial(_traced, job, coordinate), job.examples, job.result_bytes)
+        return CallJob(partial(_glanced, job), job.examples) if isinstance(job, EvaluateJob) else job
 
     def __repr__(self) -> str:
         return f"<Tracer of seat {self._seat} before {self._compute!r}>"

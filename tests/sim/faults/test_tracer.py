@@ -53,7 +53,7 @@ async def test_the_params_of_a_job_stay_and_its_cost_too() -> None:
     assert not isinstance(result, Exception)
     assert torch.equal(asked.params, before) and not torch.equal(result.params, before)
     assert result.num_examples == len(asked.shard) and result.loss == 0.5
-    traced = tracer._traced(asked)
+    traced = await tracer._changed(asked)
     assert (traced.examples, traced.result_bytes) == (asked.examples, asked.result_bytes)
 
 

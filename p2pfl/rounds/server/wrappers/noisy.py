@@ -196,9 +196,8 @@ class _Summing(_Rationed):
         self._private = PrivateTraining(shape.account)
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
-        assert learner.shard is not None, "only seats with examples train"
         self._require_round()
-        shard = learner.shard.at(round)
+        shard = learner.training_shard.at(round)
         steps = self._private.charged_sum(shard, round, seed_of(learner.seed, "sum", round, learner.seat))
         self._updates += 1
         return Trained(await learner.clipped_sum(received, shard, steps), shard.stated, math.nan)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.client.keyword_options import NodeKeywords
+from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate, Round, Rounds, join
 from p2pfl.errors import ConfigError, require
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from p2pfl.app.client.keyword_options import NodeKeywords
+from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate
 from p2pfl.integrations.exchange import Exchange
 

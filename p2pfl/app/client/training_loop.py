@@ -25,8 +25,9 @@ from p2pfl.app.client.client_thread import (
     TrainingReply,
     TrainingRequest,
 )
-from p2pfl.app.client.keyword_options import NodeKeywords, as_keywords, process_options
+from p2pfl.app.client.keyword_options import as_keywords, process_options
 from p2pfl.app.client.launched import Launched
+from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.own_model import OwnModel
 from p2pfl.app.host.service.process import SiteOptions
 from p2pfl.compute.array_functions import further_parameters

@@ -16,7 +16,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import nn
 
-from p2pfl.app.client.keyword_options import NodeKeywords
+from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.training_loop import Evaluate, Round, Rounds, join
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, require

@@ -32,7 +32,7 @@ from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.terminal.parser import parse
-from tests.reference.commands import declared, parsers
+from tests.reference.commands import NAMES, declared
 from tests.reference.fields import BLOCK
 from tests.reference.pages import described, written
 
@@ -202,7 +202,7 @@ def test_the_api_page_has_every_export_and_the_commands_page_every_command() -> 
     api, listed = ((ROOT / "docs" / page).read_text("utf-8") for page in ("api.md", "commands.md"))
     names = set(re.findall(r"^\| `(?:class |async )?(\w+)", api, re.MULTILINE))
     assert {*p2pfl.__all__, *algorithms.__all__} <= names
-    assert re.findall(r"^## p2pfl (.+)", listed, re.MULTILINE) == [name for name, _ in parsers()]
+    assert re.findall(r"^## p2pfl (.+)", listed, re.MULTILINE) == NAMES
 
 
 def test_every_algorithm_is_described() -> None:

@@ -247,7 +247,8 @@ class _Loader:
         self._source = source
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        spec.loader = self._source or self  # tools that read a module's files ask its loader
+        if self._source:
+            spec.loader = self._source  # tools that read a module's files ask its loader
         module = ModuleType(spec.name)
         vars(module)["__getattr__"] = partial(moved_attribute, spec.name)
         return module

@@ -22,11 +22,11 @@ from p2pfl.errors import (
     LinkTruncated,
     RemoteProtocolError,
 )
-from p2pfl.link.base import LinkLimits
+from p2pfl.link.base import CloseCode, LinkLimits, error_of_close
 from p2pfl.link.encrypted import sealed
 from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, offered_subprotocols
-from p2pfl.link.encrypted.sealed import CloseCode, SealedLink, error_of_close
+from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.trust import Open
 from p2pfl.wire.codec import encode, pack

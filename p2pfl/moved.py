@@ -161,7 +161,6 @@ MOVED = {
     "app.build:{Setup,prepare}": ":*",
     "app.catalogue:ALGORITHMS": ":ALGORITHMS",
     "app.config:{Config,TopologySpec,from_mapping,load_config}": ":*",
-    "app.course.build:build_topology": "app.course.building.seats:build_topology",
     "app.course.build:training_notes": "app.course.building.model_notes:training_notes",
     "app.course.build:{attack_notes,compression_notes,data_notes}": "app.course.building.notes:*",
     "app.course.build:{privacy_notes,scaling_figures,topology_notes}": "app.course.building.notes:*",

@@ -15,6 +15,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from p2pfl.app.commands.main import loading
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, entry_of
@@ -157,7 +158,8 @@ def init_command(arguments: list[str]) -> int:
     require(not file.exists(), f"{file} exists already; edit it, or name another folder")
     here = options.folder.resolve() == Path.cwd() or not options.algorithm.startswith(("./", "../"))
     require(here, f"--algorithm is {options.algorithm}, a file beside the course; run p2pfl init in its folder")
-    settings = _settings(options, given)
+    with loading():  # the algorithm
+        settings = _settings(options, given)
     if options.epsilon is not None:
         settings = _with_noise(settings, options, given)
     settings, setup, notes = _fitting(settings, options.nodes)

@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple, NoReturn
 
 import p2pfl
@@ -27,17 +27,15 @@ class Command(NamedTuple):  # `dataclasses` would take a fifth of the time of `p
     """The function that takes the arguments and returns the exit code, as module:name below p2pfl.app."""
     forms: Mapping[str, str]
     """A summary of the command, for each form of its arguments."""
-    torch: bool = False
-    """Whether its module loads torch."""
 
 
 _GROUPS = {
     "to begin with": {
-        "init": Command("commands.init:init_command", torch=True, forms={
+        "init": Command("commands.init:init_command", forms={
             "[FOLDER] [--data FILE]": "write a course file that fits your data",
             "--policy": "write policy.toml: the rules for what may leave this site",
         }),
-        "simulate": Command("commands.simulate:simulate_command", torch=True, forms={
+        "simulate": Command("commands.simulate:simulate_command", forms={
             "COURSE.toml [OPTIONS]": "run a course in one process, on virtual time",
         }),
         "host": Command("commands.host:hub_command", forms={
@@ -49,7 +47,7 @@ _GROUPS = {
         "status": Command("commands.status:status_command", forms={
             "[ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
         }),
-        "predict": Command("commands.predict:predict_command", torch=True, forms={
+        "predict": Command("commands.predict:predict_command", forms={
             "RUN DATA": "apply the model of a run to new data, as a CSV file",
         }),
     },
@@ -60,10 +58,10 @@ _GROUPS = {
         "report": Command("commands.report:report_command", forms={
             "RUN ...": "compare runs: a table, or a page with charts",
         }),
-        "evaluate": Command("commands.evaluate:evaluate_command", torch=True, forms={
+        "evaluate": Command("commands.evaluate:evaluate_command", forms={
             "RUN [--data DATA]": "measure the model of a run on labelled data",
         }),
-        "export": Command("commands.export:export_command", torch=True, forms={
+        "export": Command("commands.export:export_command", forms={
             "RUN": "write the model of a run as ONNX and as a torch program",
         }),
         "runs": Command("commands.runs:runs_command", forms={
@@ -79,7 +77,7 @@ _GROUPS = {
         "doctor": Command("host.doctor.doctor:doctor_command", forms={
             "--peers ADDRESS ...": "test the links to other nodes, and explain problems",
         }),
-        "node": Command("commands.node:run_host", torch=True, forms={
+        "node": Command("commands.node:run_host", forms={
             "[OPTIONS]": "run a node on this host (as python -m p2pfl.node)",
         }),
         "key": Command("commands.keys:key_command", {"FILE": "make a network key"}),
@@ -97,7 +95,7 @@ _GROUPS = {
             "host APP": "run its ServerApp, and show the others how to join",
             "join INVITATION APP": "run its ClientApp at this site",
         }),
-        "emulator": Command("inference.offsite:emulator_command", torch=True, forms={
+        "emulator": Command("inference.offsite:emulator_command", forms={
             "MODEL --to FOLDER": "write a part of a language model, whose ends sites can train",
         }),
     },
@@ -105,28 +103,28 @@ _GROUPS = {
         "sample": Command("commands.sample:sample_command", forms={
             "FILE.csv": "write a table of made-up patients, to try things with",
         }),
-        "data": Command("commands.preview:data_command", torch=True, forms={
+        "data": Command("commands.preview:data_command", forms={
             "show COURSE.toml": "how the data are partitioned among the clients",
         }),
         "topology": Command("commands.topology:topology_command", forms={
             "show FILE": "table, spectral gap and drawing of a topology",
             "list": "all built-in topologies and topology families",
         }),
-        "check": Command("commands.preview:check_command", torch=True, forms={
+        "check": Command("commands.preview:check_command", forms={
             "COURSE.toml | MODULE": "check the settings of a course, and draw its message flow",
         }),
-        "tune": Command("commands.tune:tune_command", torch=True, forms={
+        "tune": Command("commands.tune:tune_command", forms={
             "COURSE.toml --over ...": "search for the best settings of a course",
         }),
-        "audit": Command("audit.command:audit_command", torch=True, forms={
+        "audit": Command("audit.command:audit_command", forms={
             "COURSE.toml": "attack a simulated course, and show what its updates reveal",
         }),
-        "fuzz": Command("commands.fuzz:fuzz_command", torch=True, forms={
+        "fuzz": Command("commands.fuzz:fuzz_command", forms={
             "COURSE.toml | MODULE": "run a course with random faults, and check its guarantees",
         }),
     },
 }  # fmt: skip
-COMMANDS = {name: command for group in _GROUPS.values() for name, command in group.items()}
+COMMANDS = {name: _GROUPS[title][name] for title in _GROUPS for name in _GROUPS[title]}
 _PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status", "sample", "topology")
 """The commands that need neither the file locks nor the signals of POSIX."""
 
@@ -197,7 +195,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _called(command: Command, arguments: list[str]) -> int:
     module, _, name = command.function.partition(":")
     module = f"p2pfl.app.{module}"
-    with loading() if command.torch else _without_collections(module):
+    with loading(module):
         function: Callable[[list[str]], int] = getattr(importlib.import_module(module), name)
     try:
         return function(arguments)
@@ -208,24 +206,19 @@ def _called(command: Command, arguments: list[str]) -> int:
 
 
 @contextmanager
-def loading() -> Iterator[None]:
-    """Let an interrupt end the process at once in the block: torch takes seconds to load, and may swallow a SIGINT."""
-    before = signal.signal(signal.SIGINT, lambda number, frame: os._exit(Exit.INTERRUPTED))
-    try:
-        with _without_collections("torch"):
-            yield
-    finally:
-        signal.signal(signal.SIGINT, before)
+def loading(module: str = "torch") -> Iterator[None]:
+    """Prepare for a block that may load `module`, which can take seconds.
 
-
-@contextmanager
-def _without_collections(module: str) -> Iterator[None]:
-    """Turn garbage collection off while the block loads `module`. It would find nothing, in a tenth of the time."""
+    An interrupt ends the process at once, because torch may swallow a SIGINT while it loads. Garbage collection is off:
+    it would find nothing, in a tenth of the time.
+    """
     first = sys.modules.keys().isdisjoint((module, "torch"))  # else this runs within a program that has its own garbage
-    gc.disable()
-    try:
+    with ExitStack() as undo:
+        with suppress(ValueError):  # only the main thread has signals
+            before = signal.signal(signal.SIGINT, lambda number, frame: os._exit(Exit.INTERRUPTED))
+            undo.callback(signal.signal, signal.SIGINT, before)
+        gc.disable()
+        undo.callback(gc.enable)
         yield
-    finally:
         if first:
             gc.freeze()  # or the next collections would search all that was loaded
-        gc.enable()

@@ -6,6 +6,7 @@ import logging
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.app.commands.main import loading
 from p2pfl.app.course.config import Config
 from p2pfl.app.host.options import NODE, NodeOptions, Preset, host_command
 from p2pfl.app.host.service.process import HostProgram, Preview, run_program
@@ -27,7 +28,8 @@ def run_host(arguments: list[str], preset: Preset = NODE) -> int:
     death = supervise(arguments)
     if isinstance(death, Exit):
         return death
-    options, config, data = host_command(arguments, preset)
+    with loading():  # the algorithm of the course
+        options, config, data = host_command(arguments, preset)
     make_reproducible()
 
     def make(given: NodeOptions) -> HostProgram:

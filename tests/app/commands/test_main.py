@@ -224,28 +224,11 @@ def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: 
 
 
 def test_help_and_early_mistakes_need_no_torch(tmp_path: Path) -> None:
-    light = [name for name, command in COMMANDS.items() if not command.torch]
-    assert {
-        *[
-            "sample",
-            "host",
-            "join",
-            "invite",
-            "client",
-            "status",
-            "view",
-            "report",
-            "runs",
-            "doctor",
-            "topology",
-            "key",
-            "id",
-        ]
-    } <= {*light}
+    light = "sample host join invite remove client launch flower status view report runs doctor topology key id"
     program = f"""
 import contextlib, sys
 from p2pfl.app.commands.main import main
-for name in {light}:
+for name in {light.split()}:
     with contextlib.suppress(SystemExit):
         main([name, "--help"])
     assert "torch" not in sys.modules, name

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from p2pfl.app.course.identity import differences
-from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
+from p2pfl.app.course.own_code import refuse_own_code
+from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.host.joining.driver import Joiner, Participant
 from p2pfl.app.host.joining.first_model import has_first, offer_model
 from p2pfl.app.host.joining.offers import CourseText, checked_tables, readable, stored_text
@@ -39,7 +40,6 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.state_entries import StateEntry
-from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.node.node import Node
 from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
@@ -58,8 +58,7 @@ class JoinedCourse:
     seat: int
     settings: TrainSpec
     """The training settings of this seat."""
-    course: Mapping[str, Any]
-    """The whole course, as nested tables."""
+    shape: CourseShape
     folder: Path
     """The run folder."""
     trainers: Sequence[int]
@@ -221,31 +220,29 @@ class ArrayClient:
         try:
             self._check(course)
         except ConfigError as error:
-            if (name := checked_tables(course)["model"].get("name")) != ModelSpec().name:
+            if (name := course.terms.model_name) != ModelSpec().name:
                 raise
             mend = f"to take the model from the scripts, write model.name = {OWN_MODEL!r} in the hub's course file"
             raise ConfigError(f"{error}. The course has the built-in model {name}; {mend}") from error
 
     def _enter(self, course: CourseText, kept: OpenRun, trainers: Sequence[int]) -> None:
-        tables, seat = checked_tables(course), kept.mark.seat
-        for note in _scaling_notes(course, tables["data"].get("standardise")):
+        shape, seat = course.terms, kept.mark.seat
+        for note in _scaling_notes(course, shape.data.standardise):
             self._display.line(f"WARNING: {note}")
         if self._entered is not None:
-            self._entered(JoinedCourse(seat, _trains(tables)[seat], tables, kept.folder.path, trainers, course.state))
+            self._entered(JoinedCourse(seat, shape.trains[seat], shape, kept.folder.path, trainers, course.state))
 
     def _trainer(self, course: CourseText, kept: OpenRun) -> ArrayTrainer:
-        layout, tables = ArrayLayout(course.layout), checked_tables(course)
-        trains, terms = _trains(tables), Terms(tables)
-        seats = range(not terms.server_trains, terms.seats)
+        layout, terms, seat = ArrayLayout(course.layout), course.terms, kept.mark.seat
+        seats = range(not terms.settings.server_trains, terms.seats)
         self._enter(course, kept, OpenSeats(seats) if terms.is_open else seats)
-        role = Bfloat16ArrayTrainer if tables["model"].get("wire") == "bfloat16" else ArrayTrainer
-        trainer = role(self._fit, layout, trains, seed=tables["seed"], score=self._score, journal=kept.journal)
-        settings = tables["course"]
-        facts = replace(_facts(course, self._options), seat=kept.mark.seat, without_torch=True)  # this role uses none
+        role = Bfloat16ArrayTrainer if terms.wire == "bfloat16" else ArrayTrainer
+        trainer = role(self._fit, layout, terms.trains, seed=terms.seed, score=self._score, journal=kept.journal)
+        facts = replace(_facts(course, self._options), seat=seat, without_torch=True)  # this role uses none in any case
         self._policy.check(terms, facts)
         trainer.check_rows = lambda rows: self._policy.check(terms, replace(facts, rows=rows or None))
-        trainer.duties = AllowedRequests.of(settings["name"], settings["rounds"], settings.get("evaluate", "none"))
-        named = bool(self._path) and self._path == trains[kept.mark.seat].function
+        trainer.duties = AllowedRequests.of(terms.algorithm, terms.settings.rounds, terms.settings.evaluate)
+        named = bool(self._path) and self._path == terms.trains[seat].function
         trainer.secret = self._policy.secret(kept.mark, named_by_course=named)
         return trainer
 
@@ -308,11 +305,6 @@ def _has_torch() -> bool:
         return importlib.util.find_spec("torch") is not None
     except ImportError:
         return False
-
-
-def _trains(tables: Mapping[str, Any]) -> TrainSpecs:
-    train, nodes = msgspec.convert(tables["train"], TrainSpec), msgspec.convert(tables["nodes"], dict[str, NodeSpec])
-    return TrainSpecs.of(train, nodes, tables["metrics"]["groups"])
 
 
 def _scaling_notes(course: CourseText, standardise: object) -> list[str]:

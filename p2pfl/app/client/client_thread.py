@@ -156,12 +156,12 @@ class ClientThread:
     async def _main(self) -> None:
         self._loop, self._items, self._closing = asyncio.get_running_loop(), asyncio.Queue(), asyncio.Event()
         self._began.set_result(None)
-        playing = asyncio.create_task(self._play())
+        running = asyncio.create_task(self._run())
         await self._closing.wait()
-        playing.cancel()
-        await asyncio.wait([playing])
+        running.cancel()
+        await asyncio.wait([running])
 
-    async def _play(self) -> None:
+    async def _run(self) -> None:
         """Run the course to its end. If the server begins another run, join that one."""
         score = self._score if self._evaluates else None
         while True:

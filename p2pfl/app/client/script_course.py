@@ -7,12 +7,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import Config, check_config, course_hash, from_mapping, load_config, written_tables
-from p2pfl.app.course.own_code import OWN_MODEL
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import ModelSpec
+from p2pfl.rounds.common_settings import value_at
 from p2pfl.rounds.server.settings import FedAvgSettings
 
 __all__ = ["script_course"]
@@ -37,19 +37,20 @@ def script_course(file: Path | None, nodes: int, code: tuple[str, ...], offered:
         partition=type(written.partition)(),
         topology=replace(written.topology, n=nodes or written.topology.n),
     )
-    tables = {"course": {}} if file is None else written_tables(file)
+    tables = {} if file is None else written_tables(file)
     replaced = (name for name in ("model", "data", "partition") if getattr(written, name) != getattr(config, name))
     if unused := [f"[{name}]" for name in replaced if name in tables]:
         log.warning("the script brings the model and the data, so it does not use %s of %s", ", ".join(unused), file)
-    chosen = "server_trains" in tables["course"]
-    if chosen or not isinstance(config.course, FedAvgSettings) or entry_of(config.course.name).kind == "personal":
+    chosen = value_at(tables, "course", "server_trains") is not None
+    if chosen or not isinstance(config.course, FedAvgSettings) or _is_personal(config):
         return config
     try:
         check_config(training := replace(config, course=replace(config.course, server_trains=True)))
     except ConfigError:  # as with noise; the node says that it only aggregates
         return config
-    return config if _is_personal(config) else training
+    return training
 
 
 def _is_personal(config: Config[Any]) -> bool:
-    return bool(getattr(config.course, "private", ())) or config.course.finetuning(config.train) is not None
+    shape, is_finetuned = config.shape, config.course.finetuning(config.train) is not None
+    return shape.family == "personal" or bool(shape.settings.private) or is_finetuned

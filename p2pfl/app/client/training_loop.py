@@ -115,7 +115,7 @@ class Round:
         """`done`: called with the number of examples and the metrics."""
         self.number = training.round + 1
         """Counts from 1."""
-        self.rounds: int = entry.course["course"]["rounds"]
+        self.rounds: int = entry.shape.settings.rounds
         """The number of rounds of the course; 10**12 if it is endless."""
         self.seed = training.seed
         """The seed of this round and client. The default generators of Python, numpy and torch have been seeded with
@@ -286,7 +286,7 @@ class Rounds:
         match item:
             case JoinedCourse():
                 self._entry = item
-                if self._evaluate is None and item.course["course"].get("evaluate") in ("clients", "both"):
+                if self._evaluate is None and item.shape.settings.evaluate in ("clients", "both"):
                     log.warning(
                         "the course lets clients evaluate, but this client does not; to take part, use "
                         "p2pfl.join(..., evaluate=function)"

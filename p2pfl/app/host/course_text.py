@@ -9,21 +9,18 @@ from typing import Any
 import msgspec
 import orjson
 
-from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, course_hash, from_mapping, seat_tables, to_mapping
 from p2pfl.app.course.identity import as_released, check_names, is_local_source, portable
 from p2pfl.app.course.permission import with_sources
 from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.host.joining.offers import CourseText
-from p2pfl.app.site.terms import Terms
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import DataSpec
+from p2pfl.data.specs import BUILT_IN_DATA, DataSpec
 from p2pfl.errors import ConfigError, CourseError, require
-from p2pfl.learn.bare_model import BareModel
+from p2pfl.learn.arrays import vector_hash
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.learn.params import frozen_hash, model_hash
 from p2pfl.learn.state_entries import StateEntry, entries_of
 
 __all__ = ["check_model", "draft_of", "first_model", "likeness_of", "read_course", "text_of", "withheld_start"]
@@ -33,7 +30,7 @@ def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
     """The course for other nodes, as far as it is known without data. `hub`: the peer id of its hub."""
     source, own_data = _unnamed(config.data), bool(seat_tables(config).with_data)
     # Built-in data need no preparation, so older nodes can join.
-    prepare = "alone" if source in SOURCES and not own_data else config.data.prepare
+    prepare = "alone" if source in BUILT_IN_DATA and not own_data else config.data.prepare
     public = replace(
         with_sources(config, _unnamed),
         data=replace(config.data, source=source, files=(), prepare=prepare),
@@ -54,14 +51,16 @@ def _unnamed(spec: DataSpec) -> str:
 def text_of(setup: Setup, hub: str, run: str, kind: DataSchema) -> CourseText:
     """The complete course for other nodes, with this description of the data. It takes long for a large model."""
     draft, setup = draft_of(setup.config, hub, run), setup.at(None)
+    if setup.algorithm.of_tables:
+        return replace(draft, draft=False)
     unsent = _unsent(setup, started=bool(setup.config.model.start))
     course = replace(draft, layout=setup.plain_layout, frozen=unsent, draft=False)
     if course.layout:
         course = replace(course, state=_state(setup))
-    if setup.parts or setup.algorithm.of_tables:
+    if setup.parts:
         return course
-    if Terms(to_mapping(setup.config)).is_hubless:
-        course = replace(course, first=model_hash(setup.model.initial))
+    if setup.config.shape.is_hubless:
+        course = replace(course, first=vector_hash(setup.model.initial.numpy()))
     return replace(course.describing(kind), shape=setup.model.layout.digest, public=_public(setup))
 
 
@@ -70,6 +69,8 @@ def check_model(setup: Setup, course: CourseText) -> None:
 
     Of a seat's own model only the shared part matters, which `prepare` has compared with the general model.
     """
+    if setup.algorithm.of_tables:
+        return
     setup = setup.at(None)
     require(
         course.shape in ("", setup.model.layout.digest),
@@ -80,7 +81,7 @@ def check_model(setup: Setup, course: CourseText) -> None:
         course.public == _public(setup),
         "the examples of data.public on this host differ from those of the hub; use the same file on both",
     )
-    started = bool(orjson.loads(course.text)["model"].get("start"))
+    started = bool(course.terms.model_start)
     unsent = _unsent(setup, started=started)
     require(
         unsent == course.frozen or not started,
@@ -104,14 +105,19 @@ def _unsent(setup: Setup, *, started: bool) -> str:
     `started`: whether the course starts from existing weights. A server sends these to clients that train them all.
     """
     frozen = _frozen(setup)
-    return f"{frozen}{model_hash(setup.model.initial)}" if started and not _sends_start(setup) else frozen
+    return f"{frozen}{vector_hash(setup.model.initial.numpy())}" if started and not _sends_start(setup) else frozen
 
 
 def _frozen(setup: Setup) -> str:
+    from p2pfl.learn.bare_model import BareModel  # noqa: PLC0415 - loads torch
+    from p2pfl.learn.params import frozen_hash  # noqa: PLC0415 - loads torch
+
     return setup.model.frozen if isinstance(setup.model, BareModel) else frozen_hash(setup.model.module)
 
 
 def _state(setup: Setup) -> tuple[StateEntry, ...]:
+    from p2pfl.learn.bare_model import BareModel  # noqa: PLC0415 - loads torch
+
     model = setup.model
     names = [entry.name for entry in model.layout.entries]
     return model.state if isinstance(model, BareModel) else entries_of(model.module, names)
@@ -130,7 +136,7 @@ def first_model(setup: Setup) -> FirstModel:
 
 def withheld_start(setup: Setup) -> str:
     """The hash of the first weights if the hub does not send them, because each host must bring them; else empty."""
-    return model_hash(setup.model.initial) if setup.config.model.start and not _sends_start(setup) else ""
+    return vector_hash(setup.model.initial.numpy()) if setup.config.model.start and not _sends_start(setup) else ""
 
 
 def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.notes import data_notes
+from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, config_of
-from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.references import NeedsPermission
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import likeness_of
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.joining.offers import checked_tables, readable
@@ -20,7 +20,7 @@ from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.budget import budget_warning, refuse_spent
 from p2pfl.data.expected_schema import ExpectedSchema
-from p2pfl.data.sources import SOURCES
+from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.privacy.account import Account
 from p2pfl.rounds.secure_settings import absence_notes, server_notes, stranger_notes
@@ -58,7 +58,9 @@ async def review_course(enrolment: Enrolment) -> Review:
         return Review(terms, SiteFacts(describes=course.draft), [Breach("code", str(error))], [])
     terms = terms_of(config)
     facts = replace(site.before_reading(config, options.seat, course.columns), describes=course.draft)
-    has_data = bool(enrolment.data.source or enrolment.config) or config_of(config, options.seat).data.source in SOURCES
+    has_data = (
+        bool(enrolment.data.source or enrolment.config) or config_of(config, options.seat).data.source in BUILT_IN_DATA
+    )
     binding = any(each.binding and each.rule == "columns" for each in breaches(options, terms, facts))
     more = enrolment.policy.changes(terms, course)
     if config.model.name == OWN_MODEL:  # a script has the data

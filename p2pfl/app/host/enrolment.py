@@ -12,10 +12,10 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
-from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, course_hash, stored_course
-from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.permission import bare_part, host_part
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import first_model, withheld_start
 from p2pfl.app.host.founding import Founder
 from p2pfl.app.host.joining.first_model import FirstModelServer, has_first, stored_first
@@ -28,7 +28,7 @@ from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.run_opening import Enrolled, OwnCode, RunOpener, as_begun
 from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
-from p2pfl.app.host.site_data import SiteData, terms_of
+from p2pfl.app.host.site_data import SiteData
 from p2pfl.app.host.source_files import SourceServer, sources_of
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
@@ -68,7 +68,7 @@ class Enrolment:
         try:
             enrolled = await self._enrol()
             setup, allocator = enrolled.setup, self.founder.seat_allocator
-            if terms_of(setup.config).is_hubless:
+            if setup.config.shape.is_hubless:
                 await self._admit_newcomers(enrolled)
             elif (
                 allocator is not None and not setup.algorithm.of_tables and not setup.parts and setup.model.layout.numel

@@ -15,6 +15,7 @@ from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
+from p2pfl.rounds.common_settings import value_at
 from p2pfl.rounds.secure_settings import SecAggSpec
 
 __all__ = ["with_stored_defaults"]
@@ -67,7 +68,7 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
 
 def _with_stored_bounds(config: Config[Any], stored: Config[Any]) -> Config[Any]:
     """The course with the bounds of the stored one's secure sums. The hash does not show which are automatic."""
-    if not isinstance(getattr(stored.course, "secagg", None), SecAggSpec):
+    if not isinstance(value_at(stored.course, "secagg"), SecAggSpec):
         return config
     return replace(config, course=replace(config.course, secagg=stored.course.secagg))
 

@@ -9,15 +9,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.bare import check_own_model, named_model
 from p2pfl.app.course.building.notes import topology_notes
 from p2pfl.app.course.building.seats import build_topology, hides_figures, may_pool
+from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, seat_tables, to_mapping
-from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
 from p2pfl.app.course.permission import reaches
 from p2pfl.app.course.run_files import store_host_train
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import draft_of
 from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.first_model import first_of_client, stored_first
@@ -35,7 +34,7 @@ from p2pfl.app.host.source_files import SourceServer, common_code, sources_of
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.sources import SOURCES
+from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import ConfigError, PolicyError, require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.topology.file import Member, loads
@@ -61,7 +60,7 @@ class Founder:
             self.policy.warn(sentence)
         seat = self.first_seat(config) if before is None else before.mark.seat
         config, like = as_begun(config, before)
-        seats, hubless = _seats(config), terms_of(config).is_hubless
+        seats, hubless = _seats(config), config.shape.is_hubless
         require(hubless or 0 <= seat < seats, f"--seat is {seat}; the course has seats 0 to {seats - 1}")
         setup = await self._own_setup(config, seat, like, before)
         run = new_run() if before is None else before.mark.run
@@ -104,11 +103,10 @@ class Founder:
         )
         facts = self.site.before_reading(config, seat)
         self.policy.check(terms_of(config), replace(facts, columns=()) if blank else facts)
-        if config.model.name == OWN_MODEL:
-            check_own_model(config, trains=seat in holders and code is None)
+        if self.opener.has_external_model(config):
+            self.opener.check_external_model(config, trains=seat in holders)
         first = await asyncio.to_thread(stored_first, before)
         if first is None and code is not None and code.first is not None:
-            refuse_own_code(to_mapping(config), hooks=code.hooks)
             first = await asyncio.to_thread(code.first)
         if first is not None:
             return await self.opener.bare(config, seat, first, like)
@@ -118,7 +116,11 @@ class Founder:
             return await self.opener.prepared(config, seat, like or ExpectedSchema.unknown(), describes=like is None)
         except ConfigError as error:  # a server does without the default data set if the model is not made for it
             may = self.site.data.unnamed and seat not in holders and not isinstance(error, PolicyError)
-            if not may or seat_tables(config).varied or (first := await asyncio.to_thread(named_model, config)) is None:
+            if (
+                not may
+                or seat_tables(config).varied
+                or (first := await asyncio.to_thread(_named_model, config)) is None
+            ):
                 raise
         setup = await self.opener.bare(config, seat, first)
         self.display.line(f"the course has no [data], and {config.model.name} is not for digits: sites bring their own")
@@ -153,7 +155,7 @@ class Founder:
         try:
             # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
             await self.node.members.announce(seat=seat, run=draft.run, grant=grant)
-            first = await first_of_client(self.node, collected, partial(_named_model, config), self.display.line)
+            first = await first_of_client(self.node, collected, partial(_named_or_asked, config), self.display.line)
             if first is not None:
                 drafts.course = await finish(
                     DataSchema(), "the first client", await self.opener.bare(config, seat, first)
@@ -190,10 +192,10 @@ class Founder:
         )  # fmt: skip
         allocator.linked = lambda peer_id: node.peer(peer_id).connected
         allocator.removed = lambda peer_id: node.peer(peer_id).removed
-        if may_set := terms_of(config).hosts_may_set:
+        if may_set := config.shape.settings.hosts_may_set:
             allocator.may_set, allocator.record = may_set, partial(store_host_train, opened.folder.path)
         appoint_managers(node, course.hub, course.text, course.run)
-        if terms_of(config).is_hubless:
+        if config.shape.is_hubless:
             if course.hub != node.id:
                 return allocator  # this node only resumes its run, and is like any that has joined
             await open_port(node, self.options, opened.journal, self.display.line)
@@ -219,7 +221,7 @@ class Founder:
             invitation = offer(self.options, self.node.id, addresses)
             lines = ["others join with the invitation that `p2pfl invite` prints in this folder"]
             if self.display.is_terminal:  # other output may be stored, and the invitation has the network's key
-                own = () if config.data.source in SOURCES else ("--data", Path(config.data.source).name)
+                own = () if config.data.source in BUILT_IN_DATA else ("--data", Path(config.data.source).name)
                 named = tuple(dict.fromkeys(reach.value for reach in reaches(config) if not reach.is_source))
                 lines = directions(invitation, (*own, *(("--code", *named) if named else ())))
         for line in lines:
@@ -231,8 +233,14 @@ def _seats(config: Config[Any]) -> int:
 
 
 def _named_model(config: Config[Any]) -> FirstModel | None:
+    from p2pfl.app.course.building.bare import named_model  # noqa: PLC0415 - loads torch
+
+    return named_model(config)
+
+
+def _named_or_asked(config: Config[Any]) -> FirstModel | None:
     """See `named_model`. Raises ConfigError if the model must come from a client, but the course has weights for it."""
-    first, seat = named_model(config), holders_of(config)[0]
+    first, seat = _named_model(config), holders_of(config)[0]
     unnamed = f"model.start is set, but the model comes from the client in seat {seat}; load them there"
     require(first is not None or not config.model.start, unnamed)
     return first

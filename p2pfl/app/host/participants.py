@@ -9,12 +9,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.bare import check_own_model
 from p2pfl.app.course.building.seats import hides_figures
+from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, from_mapping, seat_tables, to_mapping
 from p2pfl.app.course.identity import differences
-from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.host.course_text import check_model, likeness_of
 from p2pfl.app.host.joining.description import describe_data, refuse_older_hub
 from p2pfl.app.host.joining.driver import Participant
@@ -26,7 +24,7 @@ from p2pfl.app.host.joining.first_model import (
     offer_model,
     stored_first,
 )  # fmt: skip
-from p2pfl.app.host.joining.offers import CourseText, contacts, fetch_course, is_hubless, later_state
+from p2pfl.app.host.joining.offers import CourseText, contacts, fetch_course, later_state
 from p2pfl.app.host.joining.pooled_statistics import JointPreparation, offer_data
 from p2pfl.app.host.joining.resume import OpenRun
 from p2pfl.app.host.joining.steps import Accepted, Offered, Seated
@@ -140,7 +138,7 @@ class _DataHost(_Host):
             setup = await self.site.read(config, seat, like, raw=setup)
         setup = setup or await self.opener.prepared(config, seat, like)
         other, whose = course.hub, "the hub"
-        if is_hubless(course) and (linked := contacts(self.node, course.run)):
+        if course.terms.is_hubless and (linked := contacts(self.node, course.run)):
             other, whose = linked[0].id, linked[0].label
         for name in await different_sources(self.node, other, config):
             self.policy.warn(f"{name} differs from that of {whose}, so results may differ; use the same file on all")
@@ -160,10 +158,7 @@ class _ExternalModelHost(_Host):
     async def confirm(self, accepted: Accepted) -> None:
         await super().confirm(accepted)
         seat = self.options.seat
-        if self.opener.code is None:
-            check_own_model(self.config, trains=seat is None or seat in holders_of(self.config))
-        else:
-            refuse_own_code(to_mapping(self.config), hooks=self.opener.code.hooks)
+        self.opener.check_external_model(self.config, trains=seat is None or seat in holders_of(self.config))
 
     async def complete(self, seated: Seated) -> CourseText:
         facts = self.site.before_reading(self.config, self.options.seat)
@@ -171,7 +166,7 @@ class _ExternalModelHost(_Host):
 
     async def check_model(self, course: CourseText) -> None:
         first = await asyncio.to_thread(stored_first, self.offered.before)
-        if first is None and is_hubless(course):
+        if first is None and course.terms.is_hubless:
             self._first = await first_of_contact(self.node, course, partial(self._compare, course), self._own_first)
         else:
             self._first = first or await fetch_layout(self.node.peer(course.hub), is_hub=True)

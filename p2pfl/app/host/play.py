@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Protocol, runtime_checkable
 
-from p2pfl.app.host.joining.offers import CourseServer, is_hubless
+from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.resume import OpenRun, begun, resume_run
 from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.service.contact import remembering
@@ -77,7 +77,7 @@ async def play(
     node.observe(recording)
     display.log_to(kept.folder.log)
     playing = tuple(roles)
-    hubless = [role.course for role in playing if isinstance(role, CourseServer) and is_hubless(role.course)]
+    hubless = [role.course for role in playing if isinstance(role, CourseServer) and role.course.terms.is_hubless]
     if kept.mark.grant is None and node.transport.signer is not None and not hubless:
         display.line(
             "WARNING: an older p2pfl began this run, so its seats are not signed; start a safer run with --fresh"

@@ -9,13 +9,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.bare import prepare_bare
 from p2pfl.app.course.building.seats import told_kind
+from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, to_mapping, with_host_trains
 from p2pfl.app.course.identity import has_former_split
-from p2pfl.app.course.own_code import OWN_MODEL
+from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import first_model, read_course, text_of
 from p2pfl.app.host.joining.driver import Joiner
 from p2pfl.app.host.joining.first_model import has_first, store_first
@@ -30,8 +30,8 @@ from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.status.budget import budget_warning, refuse_spent
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.sources import SOURCES
-from p2pfl.data.specs import OwnExport
+from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport
+from p2pfl.errors import require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import as_options
 
@@ -81,6 +81,16 @@ class RunOpener(Joiner):
         """Whether this host takes part in a course without building its model and reading its data."""
         return self.code is not None or config.model.name == OWN_MODEL
 
+    def check_external_model(self, config: Config[Any], *, trains: bool) -> None:
+        """Raise ConfigError if the course cannot work with an external model. `trains`: whether this seat may train."""
+        refuse_own_code(config, hooks=self.code is None or self.code.hooks)
+        if config.model.name == OWN_MODEL:
+            own = f"model.name is {OWN_MODEL!r}, so each site's script brings the model and the data"
+            require(config.data.source == DataSpec().source, f"{own}; leave out data.source")
+            require(not config.model.start, f"{own}; leave out model.start, and load the weights in the first script")
+            mend = "start this node with p2pfl.join in such a script, or give it a --seat that only aggregates"
+            require(self.code is not None or not trains, f"{own}; {mend}")
+
     def own_part(self, course: CourseText, before: StoredRun | None = None) -> Config[Any]:
         """Read a peer's course, with this host's data source. Raises ConfigError for code that is not allowed here."""
         allowed = self.options.code
@@ -91,7 +101,11 @@ class RunOpener(Joiner):
         with_host_trains(agreed, {holders_of(agreed)[0]: self.data.train} if self.data.train else {})  # only checks
         if self.has_external_model(agreed):
             return replace(bare_part(agreed, self.config, self.options.code), data=agreed.data)
-        if (self.options.without_data or self.options.dry_run) and not source and agreed.data.source not in SOURCES:
+        if (
+            (self.options.without_data or self.options.dry_run)
+            and not source
+            and agreed.data.source not in BUILT_IN_DATA
+        ):
             source = NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
         data = replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
@@ -109,16 +123,20 @@ class RunOpener(Joiner):
         self, config: Config[Any], seat: int, first: FirstModel, like: ExpectedSchema | None = None
     ) -> Setup:
         """Prepare the course around its first model, without data."""
+        from p2pfl.app.course.building.bare import prepare_bare  # noqa: PLC0415 - loads torch
+
         return await asyncio.to_thread(prepare_bare, config, seat, first, DataSchema() if like is None else like.kind)
 
     async def seated(self, setup: Setup, run: str, own: OwnSeat, before: StoredRun | None) -> Seated:
         """Seat a node that no peer has offered the course. It passes on the hub's own text, if it has stored that."""
         if before is not None and (stored := stored_text(before.journal)) is not None:
             return Seated(stored, own, before)
-        blank = not len(setup.dataset.test_indices)  # a client has described the data
-        kind = (
-            told_kind(setup.config, setup.dataset) if blank or setup.parts else self.site.description(setup, own.seat)
-        )
+        if setup.algorithm.of_tables:
+            kind = DataSchema()
+        elif setup.parts or not len(setup.dataset.test_indices):  # without any, a client has described the data
+            kind = told_kind(setup.config, setup.dataset)
+        else:
+            kind = self.site.description(setup, own.seat)
         return Seated(await self.announced(setup, own.hub or self.node.id, run, kind), own, before)
 
     async def announced(self, setup: Setup, hub: str, run: str, kind: DataSchema) -> CourseText:
@@ -140,7 +158,7 @@ class RunOpener(Joiner):
             setup = await self.files.open(partial(self._with_ledger, seated, setup))
         ready = seated.ready(kept := await self.folder(seated, setup.config))
         export = await asyncio.to_thread(self.site.export, setup.config, None if is_external else seat)
-        if not setup.parts:  # with this host's own values in place of withheld ones
+        if not (setup.parts or setup.algorithm.of_tables):  # with this host's own values in place of withheld ones
             general = setup.at(None).dataset
             kind = replace(kind, features=general.features, classes=general.classes)
         own = setup.with_host_train(seat, self.data.train)

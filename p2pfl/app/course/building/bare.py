@@ -11,20 +11,19 @@ import torch
 from p2pfl.app.course.building.seats import build_topology, settled, training_seats
 from p2pfl.app.course.building.setup import Setup, with_budgets
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, check_config, to_mapping
-from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
+from p2pfl.app.course.config import Config, check_config
+from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import DataSpec, is_import_path
-from p2pfl.errors import require
+from p2pfl.data.specs import is_import_path
 from p2pfl.learn.bare_model import BareModel, first_of
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.import_path import load_callable
 from p2pfl.learn.model import build_module
 from p2pfl.learn.start import load_start
 
-__all__ = ["check_own_model", "named_model", "prepare_bare"]
+__all__ = ["named_model", "prepare_bare"]
 
 _FROM_DATA = ("input_shape", "outputs", "sizes", "mean")  # the parameters that p2pfl fills in
 
@@ -35,7 +34,7 @@ def prepare_bare(config: Config[Any], seat: int, first: FirstModel, kind: DataSc
     Raises UserError if the configuration cannot work.
     """
     check_config(config)
-    refuse_own_code(to_mapping(config), hooks=True)
+    refuse_own_code(config, hooks=True)
     algorithm = ALGORITHMS[config.course.name]
     topology = build_topology(config.topology, algorithm)
     rows = torch.arange(1)
@@ -46,16 +45,6 @@ def prepare_bare(config: Config[Any], seat: int, first: FirstModel, kind: DataSc
     setup = with_budgets(Setup(config, algorithm, topology, dataset, model, shards))
     setup.check()
     return setup if kind.shape else replace(setup, config=settled(config, dataset, blank=False))
-
-
-def check_own_model(config: Config[Any], *, trains: bool) -> None:
-    """Raise ConfigError if a course whose model is `own` cannot work. `trains`: whether p2pfl would have to train."""
-    own = f"model.name is {OWN_MODEL!r}, so each site's script brings the model and the data"
-    refuse_own_code(to_mapping(config), hooks=True)
-    require(config.data.source == DataSpec().source, f"{own}; leave out data.source")
-    require(not config.model.start, f"{own}; leave out model.start, and load the weights in the first script")
-    mend = "start this node with p2pfl.join in such a script, or give it a --seat that only aggregates"
-    require(not trains, f"{own}; {mend}")
 
 
 def named_model(config: Config[Any]) -> FirstModel | None:

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 import msgspec
 import orjson
 
-from p2pfl.app.course.catalogue import FLOWER
 from p2pfl.app.course.identity import agreed_hash, check_names
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.resume import StoredRun, begun
 from p2pfl.app.host.service.process import ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import access_of, appoint_managers
@@ -44,7 +44,7 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "CourseServer", "CourseText", "FetchCourse", "FetchDraft", "ask_hub", "checked_tables", "contacts", "fetch_course",
-    "fetch_from_hub", "fetch_offer", "is_hubless", "later_state", "readable", "store_course", "stored_text",
+    "fetch_from_hub", "fetch_offer", "later_state", "readable", "store_course", "stored_text",
 ]  # fmt: skip
 
 AnswerT = TypeVar("AnswerT", bound=Message)
@@ -94,6 +94,14 @@ class CourseText(Message, reveals=Reveals.COURSE):
     def hub(self) -> str:
         """The peer id of the node that began the run."""
         return self.registrar
+
+    @property
+    def terms(self) -> Terms:
+        """The typed view of the text, unchecked. It is empty if that is no JSON, which `checked_tables` reports."""
+        try:
+            return Terms(orjson.loads(self.text))
+        except orjson.JSONDecodeError:
+            return Terms({})
 
     @property
     def lacks_description(self) -> bool:
@@ -199,7 +207,7 @@ async def fetch_offer(
 
     over = [mark.run for mark in trials]
     offered = await fetch_course(node, say, options.peers, known, drafts=drafts, over=over, check=check)
-    if _is_flower_app(offered) != flower:
+    if offered.terms.is_flower_app != flower:
         raise ConfigError(
             "the hub runs a course of p2pfl, not a whole Flower app; join with p2pfl join, or p2pfl client --flower"
             if flower
@@ -299,7 +307,7 @@ async def _vouched(node: Node, offered: CourseText, hub: str, *, drafts: bool = 
     signer = node.transport.signer
     if offered.hub == hub and (signer is None or offered.is_genuine(signer.verifies)):
         return offered
-    if is_hubless(offered):  # its author may be gone, and every p2pfl that knows such courses passes the signature on
+    if offered.terms.is_hubless:  # its author may be gone, and every p2pfl with such courses passes the signature on
         raise CourseError("the peer's course lacks the signature of its author; name another node with --peers")
     course = await fetch_from_hub(node, hub, drafts=drafts)
     if course.hub != hub:
@@ -355,21 +363,6 @@ def contacts(node: Node, run: str) -> list[Peer]:
     return sorted(seated, key=lambda peer: peer.id not in named)
 
 
-def is_hubless(course: CourseText) -> bool:
-    """Whether a course is open and among peers. False if it is malformed, which its reader reports."""
-    try:
-        return Terms(orjson.loads(course.text)).is_hubless
-    except (orjson.JSONDecodeError, AttributeError):
-        return False
-
-
-def _is_flower_app(course: CourseText) -> bool:
-    try:
-        return bool(orjson.loads(course.text)["course"]["name"] == FLOWER)
-    except (orjson.JSONDecodeError, KeyError, TypeError):  # whoever reads the course reports that
-        return False
-
-
 def stored_text(journal: Journal) -> CourseText | None:
     """The course that this node has accepted for a run; None if an older p2pfl has not stored it."""
     joined = journal.kept(_JOINED)
@@ -394,9 +387,9 @@ def checked_tables(course: CourseText) -> dict[str, Any]:
     """The course as nested tables, after checking its hash. Raises CourseError."""
     with readable():
         tables = msgspec.convert(orjson.loads(course.text), dict[str, Any])
-        agreed = agreed_hash(tables)
-        check_names(course.run, tables["course"]["name"])
-        if tables["topology"]["file"] and not tables["topology"]["text"]:  # a later reader would open that file
+        agreed, shape = agreed_hash(tables), CourseShape(tables)
+        check_names(course.run, shape.algorithm)
+        if shape.topology_file and not shape.topology_text:  # a later reader would open that file
             raise CourseError(
                 "the peer's course names a topology file without its text; install the same p2pfl on both hosts"
             )

@@ -10,8 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 
 import orjson
 
-from p2pfl.app.course.catalogue import FLOWER
-from p2pfl.app.host.joining.offers import CourseText, ask_hub, checked_tables, is_hubless, readable
+from p2pfl.app.host.joining.offers import CourseText, ask_hub, checked_tables, readable
 from p2pfl.app.host.joining.resume import interrupted
 from p2pfl.app.host.joining.seats import Decline
 from p2pfl.app.host.service.process import SiteOptions
@@ -127,7 +126,7 @@ class PolicyCheck:
         if left is None or (left.mark.run, left.mark.course) == (course.run, course.hash):
             return []
         before = left.course
-        if Terms(before).algorithm == FLOWER:  # no protection of such an app is known
+        if Terms(before).is_flower_app:  # no protection of such an app is known
             return []
         weaker = terms.weaker_than(Terms(before), self.options.rows) if before else ["a course that cannot be read"]
         sentence = (
@@ -168,7 +167,7 @@ class PolicyCheck:
         try:
             yield
         except PolicyError as error:
-            if is_hubless(course) and not self.node.peer(course.hub).connected:  # its author may be gone for good
+            if course.terms.is_hubless and not self.node.peer(course.hub).connected:  # its author may be gone for good
                 raise
             # an older hub does not know the request
             with suppress(ConfigError, LinkError, RemoteError, TimeoutError), self.sent.written_to(self.options.runs):

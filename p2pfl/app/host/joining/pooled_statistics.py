@@ -157,7 +157,7 @@ class JointPreparation:
 
     async def _present(self, config: Config[Any], collected: DataOffers) -> list[Offer]:
         """Wait for the offers of as many linked sites as round 1 needs, and as a hidden sum needs."""
-        node, spec, least = self.node, config.topology, getattr(config.course, "min_clients", 0)
+        node, spec, least = self.node, config.topology, config.shape.settings.min_clients
         holders = len(collected.drafts.holders)
         first = holders - spec.n + spec.least if spec.open else least or holders  # a server may not train
         least = max(first, least, MIN_MASKED if self.is_masked else 1)

@@ -14,6 +14,7 @@ import orjson
 
 from p2pfl.app.course.identity import agreed_hash, differences
 from p2pfl.app.course.run_files import REPORT
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.seats import OwnSeat
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import (
@@ -31,7 +32,6 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Commit, Journal
 from p2pfl.journal.json_lines import object_of
 from p2pfl.journal.ledger import Ledger
-from p2pfl.rounds.endless import is_endless
 from p2pfl.rounds.server.update_cache import UPDATE
 
 __all__ = [
@@ -185,7 +185,7 @@ def resume_run(display: Display, before: StoredRun) -> OpenRun:
     Clients commit no rounds. They go on after the last round for which they have saved an update.
     """
     path, mark = before
-    journal = Journal(Folder(path), mark.run, Ledger(path, endless=is_endless(before.course)))
+    journal = Journal(Folder(path), mark.run, Ledger(path, endless=CourseShape(before.course).is_endless))
     last = journal.last()
     rounds = 0 if last is None else last.rounds
     sent = 0

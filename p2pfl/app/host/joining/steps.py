@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from p2pfl.app.host.joining.offers import CourseServer, CourseText, is_hubless
+from p2pfl.app.host.joining.offers import CourseServer, CourseText
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun
 from p2pfl.app.host.joining.seats import Join, OwnSeat, SeatAnswer, claim_seat
 from p2pfl.app.site.rules import Breach, refuse
@@ -48,7 +48,7 @@ class Accepted:
         """
         if self.before is not None:
             return Seated(self.course, self.before.own, self.before)
-        if is_hubless(self.course) and not self.course.draft:
+        if self.course.terms.is_hubless and not self.course.draft:
             return Seated(self.course, claim_seat(self.course.run, peer_id, wanted, taken))
         return None
 

@@ -45,7 +45,6 @@ from p2pfl.node.settings import NodeSettings
 from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
 from p2pfl.privacy.ledger import Limit
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.endless import is_endless
 
 __all__ = ["HostProgram", "NodeProcess", "Preview", "ProcessOptions", "SiteOptions", "loop_factory", "run_program"]
 
@@ -226,7 +225,7 @@ class NodeProcess:
                 watching.cancel()
 
     def _endless(self) -> bool:
-        return is_endless(self.board.tracker.facts.tables)
+        return self.board.tracker.facts.shape.is_endless
 
     async def _watch(self, events: Any) -> None:
         patience = Patience()

@@ -1,22 +1,29 @@
-"""How a node comes to a course and a seat, without torch. What hosts make of it is in test_enrolment.py."""
+"""How a node gets a course and a seat from its peers. What hosts make of it is in test_enrolment.py."""
 
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from dataclasses import replace
+from pathlib import Path
 
 import orjson
 import pytest
 
 from p2pfl.app.course.config import course_hash, from_mapping, to_mapping
 from p2pfl.app.course.identity import agreed_hash
+from p2pfl.app.course.references import NeedsPermission
+from p2pfl.app.host.course_text import draft_of
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_course
-from p2pfl.app.host.joining.seats import Join, OwnSeat, SeatAllocator, SeatAnswer
-from p2pfl.errors import ConfigError
+from p2pfl.app.host.joining.seats import Decline, Declined, Join, OwnSeat, SeatAllocator, SeatAnswer
+from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.membership import Member, Membership
 from p2pfl.node.peer import Peer
-from tests.app.host.kit import take_seat
+from tests.app.host.kit import Sites, take_seat
+from tests.app.host.kit import course as course_of
+from tests.app.traps import Trap
 from tests.node.kit import QUIET, make
 
 LAYOUT = (("weight", (2, 3), (3, 1)), ("bias", (2,), (1,)))
@@ -130,3 +137,43 @@ async def test_who_gives_the_seats_may_not_be_ready_yet() -> None:
         hub.add(of_two_seats())
         await hub.members.announce(seat=0)
         assert await asking == OwnSeat(1, None)
+
+
+class Asked:
+    """Stands in for the seat allocator of a hub, and notes what it is sent."""
+
+    def __init__(self) -> None:
+        self.requests: list[Join | Decline] = []
+
+    @Join.handler
+    async def join(self, request: Join, peer: Peer) -> SeatAnswer:
+        self.requests.append(request)
+        return SeatAnswer(None, "full")
+
+    @Decline.handler
+    async def decline(self, request: Decline, peer: Peer) -> Declined:
+        self.requests.append(request)
+        return Declined()
+
+
+async def test_code_permission_and_the_policy_come_before_a_seat_is_asked_for(tmp_path: Path, trap: Trap) -> None:
+    sites, asked = Sites(tmp_path, config := course_of(model={"name": trap.model})), Asked()
+    async with sites.node("hub", asked) as hub, sites.node("a") as site:
+        hub.add(CourseServer(replace(draft_of(config, hub.id, "run"), draft=False).signed(hub.transport.signer)))
+        await hub.members.announce(seat=0, run="run")
+        trap.arm()
+        with pytest.raises(NeedsPermission):
+            await sites.enrol(site)
+        with pytest.raises(PolicyError) as refusal:
+            await sites.enrol(site, code=(trap.model,), require="secure-sum")
+        assert [type(request) for request in asked.requests] == [Decline, Decline]
+        assert asked.requests[1].rules == refusal.value.rules
+        with pytest.raises(ConfigError, match="full"):
+            await sites.enrol(site, code=(trap.model,))
+    assert isinstance(asked.requests[2], Join)
+    assert not trap.ran
+
+
+def test_nothing_on_the_way_into_a_run_loads_torch() -> None:
+    code = "import sys, p2pfl.app.host.dry_run, p2pfl.app.client.array_client; assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], check=True)

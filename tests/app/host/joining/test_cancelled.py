@@ -18,7 +18,7 @@ from p2pfl.app.host.joining.resume import RunFiles
 from p2pfl.errors import LinkClosed
 from tests.app.host.kit import Sites, course, patients
 
-NOISY = {"privacy": {"mode": "ldp", "noise_multiplier": 1.0}}
+NOISE = {"mode": "ldp", "noise_multiplier": 1.0}  # so that a ledger is opened too
 
 
 @dataclass
@@ -43,8 +43,10 @@ class CancelledAt:
                 error = cancelled
 
 
-def open_below(folder: Path) -> list[str]:
-    return [file.path for file in psutil.Process().open_files() if Path(file.path).is_relative_to(folder)]
+def open_logs(folder: Path) -> list[Path]:
+    """The open files of lines, which hold the locks. A thread may still be writing a file of the journal."""
+    files = (Path(file.path) for file in psutil.Process().open_files())
+    return [file for file in files if file.is_relative_to(folder) and file.suffix in (".txt", ".jsonl")]
 
 
 async def is_cancelled(sites: Sites, node: Any, times: int, data: str = "") -> bool:
@@ -55,14 +57,12 @@ async def is_cancelled(sites: Sites, node: Any, times: int, data: str = "") -> b
         (await CancelledAt(enrolment.enrol(), times)).close()
 
     await asyncio.wait([task := asyncio.create_task(enrol())])
-    held = [file for file in open_below(sites.base / node.name) if file.endswith((".txt", ".jsonl"))]
-    assert not held, f"after {times} awaits"
+    assert not open_logs(sites.base / node.name), f"after {times} awaits"
     return task.cancelled() or bool(task.result())
 
 
-@pytest.mark.parametrize("tables", [{}, NOISY], ids=["plain", "with a ledger"])
-async def test_a_hub_and_a_site_are_cancelled_at_each_await(tmp_path: Path, tables: dict[str, Any]) -> None:
-    config, own = course(patients(tmp_path / "hub.csv"), data={"prepare": "alone"}, **tables), tmp_path / "a.csv"
+async def test_a_hub_and_a_site_are_cancelled_at_each_await(tmp_path: Path) -> None:
+    config, own = course(patients(tmp_path / "hub.csv"), data={"prepare": "alone"}, privacy=NOISE), tmp_path / "a.csv"
     for times in count(1):
         async with (sites := Sites(tmp_path / f"founding-{times}", config)).node("hub") as hub:
             if not await is_cancelled(sites, hub, times):

@@ -156,7 +156,8 @@ class Asked:
         return Declined()
 
 
-async def test_code_permission_and_the_policy_come_before_a_seat_is_asked_for(tmp_path: Path, trap: Trap) -> None:
+async def test_code_permission_and_the_policy_come_before_a_seat_is_asked_for(tmp_path: Path) -> None:
+    trap = Trap(tmp_path)
     sites, asked = Sites(tmp_path, config := course_of(model={"name": trap.model})), Asked()
     async with sites.node("hub", asked) as hub, sites.node("a") as site:
         hub.add(CourseServer(replace(draft_of(config, hub.id, "run"), draft=False).signed(hub.transport.signer)))

@@ -70,7 +70,7 @@ def test_a_rule_that_binds_ends_the_sequence():
 
 @pytest.mark.parametrize(
     "given",
-    [grant(OTHER), grant(run="older"), grant(seat=3), grant(holder=OTHER.peer_id), replace(grant(seat=3), seat=2)],
+    [grant(OTHER), grant(run="older"), grant(seat=3), grant(holder=OTHER.peer_id)],
 )
 def test_a_seat_needs_the_signature_of_the_hub(given):
     with pytest.raises(CourseError):

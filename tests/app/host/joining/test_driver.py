@@ -157,7 +157,7 @@ class Asked:
 
 
 async def test_code_permission_and_the_policy_come_before_a_seat_is_asked_for(tmp_path: Path) -> None:
-    trap = Trap(tmp_path)
+    trap = Trap(tmp_path / "mine.py")
     sites, asked = Sites(tmp_path, config := course_of(model={"name": trap.model})), Asked()
     async with sites.node("hub", asked) as hub, sites.node("a") as site:
         hub.add(CourseServer(replace(draft_of(config, hub.id, "run"), draft=False).signed(hub.transport.signer)))
@@ -175,6 +175,6 @@ async def test_code_permission_and_the_policy_come_before_a_seat_is_asked_for(tm
     assert not trap.ran
 
 
-def test_nothing_on_the_way_into_a_run_loads_torch() -> None:
-    code = "import sys, p2pfl.app.host.dry_run, p2pfl.app.client.array_client; assert 'torch' not in sys.modules"
+def test_the_steps_and_the_course_text_load_no_torch() -> None:
+    code = "import sys, p2pfl.app.host.course_text, p2pfl.app.client.array_client; assert 'torch' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.model_notes import training_notes
 from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes, topology_notes
 from p2pfl.app.course.compute_options import ComputeOptions, device_figures, device_lines, make_compute
 from p2pfl.app.course.config import check_config, check_end, load_config, to_mapping
@@ -29,7 +28,6 @@ from p2pfl.app.runs.run_folder import RunFolder, set_aside
 from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers, tracked
 from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.folds import check_folds, cross_validation
 from p2pfl.app.simulation.missing_lines import MissingLines
 from p2pfl.app.simulation.profile import Profile, profile_table, profiling
 from p2pfl.app.simulation.report import figures_of
@@ -43,7 +41,6 @@ from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import command_line, counted, measured, measured_by_group
 from p2pfl.bounds import bounded, check_bounds
-from p2pfl.compute.job import Compute
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arithmetic import make_reproducible
@@ -60,6 +57,7 @@ from p2pfl.sim.world import Observer
 
 if TYPE_CHECKING:
     from p2pfl.app.status.simulated import LiveSimulation
+    from p2pfl.compute.job import Compute
 
 __all__ = ["SimulateOptions", "WorldOptions", "simulate_command"]
 
@@ -150,7 +148,7 @@ def simulate_command(arguments: list[str]) -> int:
 
 def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
     started = time.perf_counter()
-    compute = make_compute(options.compute, auto="cohort")
+    compute = make_compute(options.compute, auto="inline" if options.config.shape.flow == "tables" else "cohort")
     check_end(options.config)
     start = _start(options, where)
     check_config(options.config, checkpoints=start.standing.every > 0)
@@ -214,6 +212,8 @@ def _check(options: SimulateOptions, setup: Setup) -> None:
     modelless = f"--keep-every is set, but {setup.algorithm.name} has no weights to keep; leave it out"
     require(setup.algorithm.has_model or not options.keep_every, modelless)
     if options.folds or options.leave_site_out:
+        from p2pfl.app.simulation.folds import check_folds  # noqa: PLC0415 - loads torch
+
         check_folds(setup, options.folds)
     Availability(options.config.availability, options.config.seed, setup.topology.n)
 
@@ -233,6 +233,8 @@ def _cross_validate(
     display: Display, folder: RunFolder, setup: Setup, compute: Compute, results: dict[str, Any], folds: int
 ) -> None:
     """Add the folds to the results and to their report."""
+
+    from p2pfl.app.simulation.folds import cross_validation  # noqa: PLC0415 - loads torch
 
     def step(name: str, done: Round) -> None:
         if done.round == 1:
@@ -287,20 +289,27 @@ def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
 
 
 def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoint) -> None:
-    config, data = setup.config, setup.dataset
-    rows = f"data {data.name}, {len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
-    if setup.tables:
-        rows = f"{counted(sum(map(len, setup.tables.values())), 'row')} at {counted(len(setup.tables), 'site')}"
-    display.line(f"{config.course.name} on {counted(setup.topology.n, 'node')} ({setup.topology.family}); {rows}")
-    others = {each.dataset.name: each.dataset for each in (setup.variants.different if setup.variants else ())}
-    for other in (each for name, each in others.items() if name != data.name):
-        display.line(f"some seats have data {other.name}, {len(other.train_indices):,} examples to train")
-    display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
-    tier = setup.former_tier if start.standing.former_tiers else setup.tier
-    display.detail(f"training tier {tier}, computed by {compute!r}")
+    config = setup.config
+    course = f"{config.course.name} on {counted(setup.topology.n, 'node')} ({setup.topology.family})"
+    if setup.algorithm.of_tables:
+        rows, faster = sum(map(len, setup.tables.values())), []
+        display.line(f"{course}; {counted(rows, 'row')} at {counted(len(setup.tables), 'site')}")
+        display.detail(repr(setup.topology))
+    else:
+        from p2pfl.app.course.building.model_notes import training_notes  # noqa: PLC0415 - loads torch
+
+        data, faster = setup.dataset, training_notes(setup)
+        parts = f"{len(data.train_indices):,} examples to train and {len(data.test_indices):,} to test"
+        display.line(f"{course}; data {data.name}, {parts}")
+        others = {each.dataset.name: each.dataset for each in (setup.variants.different if setup.variants else ())}
+        for other in (each for name, each in others.items() if name != data.name):
+            display.line(f"some seats have data {other.name}, {len(other.train_indices):,} examples to train")
+        display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
+        tier = setup.former_tier if start.standing.former_tiers else setup.tier
+        display.detail(f"training tier {tier}, computed by {compute!r}")
     shown = exposure_notes(Terms(to_mapping(config)))
     of_config = (code_notes(config), topology_notes(config), privacy_notes(config), shown, attack_notes(config))
-    for note in chain(*of_config, compression_notes(config), data_notes(setup), training_notes(setup)):
+    for note in chain(*of_config, compression_notes(config), data_notes(setup), faster):
         display.line(f"note: {note}")
     for warning in setup.noise_warnings:
         display.line(f"WARNING: {warning}")
@@ -420,7 +429,7 @@ def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup, 
     for line in measured_by_group(done.metrics) if setup.variants is not None else ():
         display.progress(f"  of {line}")
     display.step(done.round, f"round {done.round}  {measured(done.metrics, 2)}")
-    if warning := diverging(done.round, done.metrics, len(setup.dataset.classes)):
+    if done.metrics and (warning := diverging(done.round, done.metrics, len(setup.dataset.classes))):
         display.line(warning)
 
 

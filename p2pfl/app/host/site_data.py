@@ -11,8 +11,6 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.seats import (
     AlreadyRead,
@@ -110,6 +108,8 @@ class SiteData:
                 source not in BUILT_IN_DATA or not self.data.source, f"{unused}; leave it out, or choose another --seat"
             )
         setup = await asyncio.to_thread(prepared)
+        if _is_of_tables(config):  # nothing is scaled or prepared together
+            return replace(setup, config=settled(config, None, blank=blank))
         if like is not None and like.outline and pools(config, len(holders_of(config)), setup.dataset):
             return replace(setup, config=config)
         return replace(setup, config=settled(config, setup.dataset, blank=blank))
@@ -122,6 +122,8 @@ class SiteData:
 
     def is_raw(self, setup: Setup) -> bool:
         """Whether the data of a course still wait for the joint preparation."""
+        if setup.algorithm.of_tables:
+            return False
         return not setup.dataset.pooled_rows and pools(setup.config, len(holders_of(setup.config)), setup.dataset)
 
     def export(self, config: Config[Any], seat: int | None) -> OwnExport:
@@ -164,8 +166,8 @@ class SiteData:
             facts = self._describing(setup, seat, facts)
         if (learner := setup.learner(seat, Inline())).shard is None:
             return facts
-        shard, measured = learner.shard, replace(learner.measured, indices=torch.unique(learner.measured.indices))
-        repeats, visits = len(shard) - len(torch.unique(shard.indices)), sorted(Counter(shard.persons or ()).values())
+        shard, measured = learner.shard, replace(learner.measured, indices=learner.measured.indices.unique())
+        repeats, visits = len(shard) - len(shard.indices.unique()), sorted(Counter(shard.persons or ()).values())
         return replace(facts, rows=shard.units, visits=visits[::-1], repeats=repeats, measured_rows=measured.units)
 
     def _known(self, spec: DataSpec, seat: int | None, *, trains: bool, columns: tuple[str, ...] | None) -> SiteFacts:
@@ -201,6 +203,8 @@ class SiteData:
 
     def description(self, setup: Setup, seat: int) -> DataSchema:
         """The description of this host's own data that may leave it. Prints which columns have withheld values."""
+        if setup.algorithm.of_tables:  # its sites agree on the columns in the first round
+            return DataSchema()
         withheld = self._withheld(setup, seat)
         for column, values in withheld.items():
             if column is not None and self.is_raw(setup):  # a later note tells which values count as other

@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-
-from torch import Tensor
+from typing import TYPE_CHECKING
 
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.errors import JournalError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.node.events import Event, RoundEnded
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["ModelKeeper"]
 

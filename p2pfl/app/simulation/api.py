@@ -8,18 +8,20 @@ import tomllib
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import Config, course_text, from_mapping, load_config
-from p2pfl.app.simulation.checkpoint import Checkpoint
 from p2pfl.app.simulation.notebook import progress_line
-from p2pfl.app.simulation.run import Outcome
-from p2pfl.app.simulation.run import simulate as play
-from p2pfl.compute.job import Compute
+from p2pfl.app.simulation.run import simulate as simulate_setup
 from p2pfl.errors import CourseError
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
+
+if TYPE_CHECKING:
+    from p2pfl.app.simulation.checkpoint import Checkpoint
+    from p2pfl.app.simulation.run import Outcome
+    from p2pfl.compute.job import Compute
 
 __all__ = ["simulate"]
 
@@ -53,7 +55,7 @@ def simulate(
     Raises ConfigError for a course that cannot be run.
     """
     setup = _prepared(course, settings or {}, data)
-    work = partial(play, setup, compute, told=told, start=start, **more)
+    work = partial(simulate_setup, setup, compute, told=told, start=start, **more)
     try:
         asyncio.get_running_loop()
     except RuntimeError:

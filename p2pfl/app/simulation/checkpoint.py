@@ -10,17 +10,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 import orjson
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save_file
-from torch import Tensor
 
 from p2pfl.app.course.run_files import CHECKPOINT
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.algorithm import RoleState, as_tensor
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Checkpoint", "RunTotals"]
 
@@ -51,6 +53,8 @@ class Checkpoint:
 
     def save(self, folder: Path) -> None:
         """Write the checkpoint into `folder`, replacing the previous one atomically."""
+        from safetensors.torch import save_file  # noqa: PLC0415 - loads torch
+
         tensors: dict[str, Tensor] = {}
         plain: dict[str, float | str] = {}
         for seat, states in self.roles.items():

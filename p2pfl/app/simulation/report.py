@@ -12,7 +12,7 @@ from p2pfl.app.course.config import course_hash
 from p2pfl.app.runs.method_results import result_figures
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.simulation.savings import savings
-from p2pfl.learn.params import model_hash
+from p2pfl.learn.arrays import vector_hash
 from p2pfl.sim.report import seconds_to_accuracy
 
 __all__ = ["figures_of"]
@@ -21,12 +21,12 @@ __all__ = ["figures_of"]
 def figures_of(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, object]:
     """Collect the metrics of a whole run. `seconds`: its duration in real time."""
     target = getattr(setup.config.course, "target_accuracy", 0.0)
-    found = {"model_hash": model_hash(outcome.params)}
+    name, result = setup.config.course.name, outcome.result.encode()
     leader = outcome.end.roles[0][0] if setup.parts else {}
     return {
         "course": course_hash(setup.config),
         "tier": str(setup.former_tier if outcome.end.standing.former_tiers else setup.tier),
-        **(result_figures(setup.config.course.name, outcome.result.encode()) if outcome.result else found),
+        **(result_figures(name, result) if result else {"model_hash": vector_hash(outcome.params.numpy())}),
         "rounds": len(outcome.rounds),
         "ended": outcome.reason,
         "metrics": outcome.rounds[-1].metrics if outcome.rounds else {},
@@ -35,7 +35,7 @@ def figures_of(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, obje
         "down_bytes": outcome.down_bytes,
         "up_bytes": outcome.up_bytes,
         "train_flops": outcome.train_flops,
-        **savings(setup, sum(done.participants for done in outcome.rounds)),
+        **({} if result else savings(setup, sum(done.participants for done in outcome.rounds))),
         "packets": outcome.packets,
         "virtual_seconds": outcome.virtual_seconds,
         "seconds": seconds,

@@ -8,24 +8,13 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import torch
-from torch import Tensor
-
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.config import check_end, seat_tables
-from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
+from p2pfl.app.simulation.checkpoint import Checkpoint
 from p2pfl.app.simulation.notebook import plot_rounds, rounds_table
-from p2pfl.compute.attempts import Attempts
-from p2pfl.compute.cohort import CohortCompute
-from p2pfl.compute.former_tiers import FormerTiers
-from p2pfl.compute.job import Compute
-from p2pfl.compute.meter import FlopMeter
+from p2pfl.compute.inline import Inline
 from p2pfl.node.events import Event
 from p2pfl.rounds.algorithm import HoldsModel, Resumes
-from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.server import Server
-from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.report import OpenRecorder, Recorder, Round
@@ -33,7 +22,10 @@ from p2pfl.sim.world import Observer, Seat, World
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from torch import Tensor
 
+    from p2pfl.app.simulation.training import SimulatedTraining
+    from p2pfl.compute.job import Compute
     from p2pfl.sim.balance import Balance
 
 __all__ = ["Outcome", "simulate"]
@@ -95,6 +87,20 @@ class Outcome:
         return self
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class _TableOutcome(Outcome):
+    """The outcome of a method on tables. Its empty `params` load torch, so they are made when asked for."""
+
+    params: Tensor = field(init=False, compare=False)
+
+    def __getattr__(self, name: str) -> Tensor:
+        if name != "params":
+            raise AttributeError(name)
+        import torch  # noqa: PLC0415 - see above
+
+        return torch.empty(0)
+
+
 def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     setup: Setup,
     compute: Compute | None = None,
@@ -118,14 +124,16 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     Raises Stalled, which names what the nodes wait for, and any error that a role raises.
     """
     check_end(setup.config)
-    reached, compute = start or Checkpoint(), compute or CohortCompute()
-    balance = _balance(setup, told, reached.standing)
-    compute = FormerTiers(compute) if reached.standing.former_tiers else compute
-    stretch = _Stretch(setup, compute, ended, told, balance, learned, made)
+    reached, training = start or Checkpoint(), None
+    if not setup.algorithm.of_tables:
+        from p2pfl.app.simulation.training import SimulatedTraining  # noqa: PLC0415 - loads torch
+
+        training = SimulatedTraining(setup, compute, told, reached.standing)
+    stretch = _Stretch(setup, training, ended, told, learned, made)
     rounds: list[Round] = []
     skipped = 0
     while True:
-        recorder, vectors, reached = stretch.play(reached)
+        recorder, vectors, reached = stretch.run(reached)
         rounds += recorder.rounds
         skipped += recorder.skipped
         if recorder.reason or reached.standing.round >= setup.config.course.rounds:
@@ -133,11 +141,14 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         saved(reached)
         if 0 < until <= reached.standing.round:
             break
-    standing, params = reached.standing, stretch.model(vectors)
-    varied = () if setup.variants is None else setup.variants.seats
-    own = {seat: each for seat, each in vectors.items() if seat in varied or not (setup.parts or each.equal(params))}
-    return Outcome(
-        params,
+    standing, outcome = reached.standing, partial[Outcome](_TableOutcome)
+    if training is not None:
+        params, attempts = training.model(vectors), training.attempts
+        outcome = partial(
+            Outcome, params, balance=training.balance, hopeless=attempts.hopeless, broken_workers=attempts.broken,
+            own=training.own_models(vectors, params),
+        )  # fmt: skip
+    return outcome(
         rounds,
         f"{skipped} of {len(rounds)} rounds were skipped" if 2 * skipped > len(rounds) else recorder.reason,
         standing.packets,
@@ -147,42 +158,10 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         standing.down_bytes,
         standing.up_bytes,
         standing.flops,
-        stretch.balance,
-        stretch.attempts.hopeless,
-        own,
-        reached,
-        "" if setup.algorithm.has_model else str(reached.roles[0][0]["result"]),
-        skipped,
-        broken_workers=stretch.attempts.broken,
+        end=reached,
+        result="" if setup.algorithm.has_model else str(reached.roles[0][0]["result"]),
+        skipped=skipped,
     )
-
-
-def _balance(setup: Setup, told: Observer, before: RunTotals) -> Balance | None:
-    """The check that averaging keeps the mean of all models, or None if the course need not keep it."""
-    config, settings = setup.config, setup.config.course
-    if setup.algorithm.name not in CATALOGUE:  # a user's variant of one of ours has its traits, but may move the mean
-        return None
-    if setup.variants is not None:  # the check adds up whole models
-        return None
-    holds = checked(setup.algorithm, settings, config.privacy, config.compress)
-    if getattr(settings, "privacy", "plain") != "plain" or not {"I12 in sum", "I12 of weights"}.intersection(holds):
-        return None
-    if setup.adversary is not None or setup.has_overlay:  # attackers and newcomers change the mean
-        return None
-    if getattr(settings, "trains_personally", False):  # the check takes every training for one of the gossip model
-        return None
-    if config.model.wire != "float32" and not (setup.algorithm.traits and setup.algorithm.traits.rounds):
-        return None  # without common rounds, senders do not keep their rounding errors
-    from p2pfl.sim.balance import Balance  # noqa: PLC0415 - loads courses of gossip
-
-    balance = Balance(setup.topology, setup.model.layout.numel, told)
-    if getattr(settings, "pace", "") == "free":
-        balance.excuse = "with course.pace = free nodes add less than they have learned"
-    elif before.missing:
-        balance.excuse = (
-            "updates were missing before the checkpoint"  # D² and other algorithms carry the gap into later rounds
-        )
-    return balance
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,46 +169,27 @@ class _Stretch:
     """Runs the rounds of one simulated world: the whole course, or the part between two checkpoints."""
 
     setup: Setup
-    compute: Compute
+    training: SimulatedTraining | None  # None: the course works on tables
     ended: Callable[[Round], None]
     told: Observer
-    balance: Balance | None
     learned: Callable[[int, Tensor], None] | None
     made: Callable[[Seat], None] | None
-    attempts: Attempts = field(default_factory=Attempts)
 
     @property
-    def coordinated(self) -> bool:
-        """Whether the course has a server, in seat 0."""
-        return 0 not in self.setup.algorithm.learners(self.setup.topology.union) or bool(self.setup.parts)
+    def balance(self) -> Balance | None:
+        return self.training and self.training.balance
 
-    def model(self, by_seat: Mapping[int, Tensor]) -> Tensor:
-        """Combine the models of the nodes into the model of the result."""
-        held, variants = [*by_seat.values()], self.setup.variants
-        if not self.setup.algorithm.has_model:
-            return self.setup.model.initial
-        if variants is not None and not self.coordinated:  # like a server's model, it has only the shared part trained
-            parts = torch.stack([variants[seat].variety.shared.take(each) for seat, each in by_seat.items()])
-            mean = parts[0] + (parts - parts[0]).mean(0)
-            return variants.general.variety.shared.put(self.setup.model.initial, mean)
-        if self.setup.parts:
-            return torch.cat(held)
-        if getattr(self.setup.config.course, "finish", "") == "agree":  # equal numbers stay exactly equal
-            return held[0] + (torch.stack(held) - held[0]).mean(0)
-        return held[0] if self.coordinated else torch.stack(held).mean(0)
-
-    def play(self, start: Checkpoint) -> tuple[Recorder, dict[int, Tensor], Checkpoint]:
+    def run(self, start: Checkpoint) -> tuple[Recorder, dict[int, Tensor], Checkpoint]:
         """Run on from `start`. Returns the record of the rounds, the final models by seat, and the new checkpoint."""
         setup, before, balance = self.setup, start.standing, self.balance
-        meter = FlopMeter(before.flops, self.compute)
-        world = self._world(start, meter)
-        expected = 1 if self.coordinated or setup.algorithm.rotates else setup.topology.n
+        training, world = self.training, self._world(start)
+        expected = 1 if setup.has_server or setup.algorithm.rotates else setup.topology.n
         attackers, metrics = setup.config.attack.seats, setup.config.metrics
 
         def ended(done: Round) -> None:
             self.ended(done)
             if self.learned is not None:
-                self.learned(done.round, self.model(self._held(world)))
+                self.learned(done.round, training.model(self._held(world)) if training else setup.model.initial)
 
         recording = OpenRecorder if setup.has_overlay else Recorder
         tables = seat_tables(setup.config)
@@ -244,10 +204,10 @@ class _Stretch:
 
         run_virtual(world.run(observe), before.seconds)
         recorder.conclude(clock[0])
-        played = {number: seat.roles for number, seat in world.seats.items()}
+        by_seat = {number: seat.roles for number, seat in world.seats.items()}
         if balance is not None:
             balance.end(before.round + len(recorder.rounds))
-        led = world.seats[0].node.statistics() if self.coordinated else None
+        led = world.seats[0].node.statistics() if setup.has_server else None
         standing = replace(
             before,
             down_bytes=before.down_bytes + (led.bytes_sent if led else 0),
@@ -257,10 +217,12 @@ class _Stretch:
             packets=before.packets + world.wire.packets,
             bytes=before.bytes + world.wire.bytes,
             missing=before.missing + recorder.missing,
-            flops=meter.flops,
+            flops=training.meter.flops if training else before.flops,
             trace=_chained(before.trace, world.wire.trace),
         )
-        states = {seat: [role.state() for role in roles if isinstance(role, Resumes)] for seat, roles in played.items()}
+        states = {
+            seat: [role.state() for role in roles if isinstance(role, Resumes)] for seat, roles in by_seat.items()
+        }
         stored = {seat: found for seat, found in states.items() if found}
         return recorder, self._held(world), Checkpoint(standing, stored)
 
@@ -271,26 +233,26 @@ class _Stretch:
         roles = ((seat, role) for seat in honest for role in world.seats[seat].roles)
         return {seat: role.params for seat, role in roles if isinstance(role, HoldsModel)}
 
-    def _world(self, start: Checkpoint, meter: FlopMeter) -> World:
+    def _world(self, start: Checkpoint) -> World:
         """Make the world with all nodes, whose roles continue from `start`."""
-        setup, config, before = self.setup, self.setup.config, start.standing
+        setup, config, training, before = self.setup, self.setup.config, self.training, start.standing
         stop = before.round + before.every if before.every else None
 
         def roles(seat: int, compute: Compute) -> tuple[object, ...]:
-            played = setup.roles(seat, self.attempts.on(seat, meter.on(compute)), stop)
+            made = setup.roles(seat, training.on(seat, compute) if training else compute, stop)
             if seat in start.roles:
-                resuming = (role for role in played if isinstance(role, Resumes))
+                resuming = (role for role in made if isinstance(role, Resumes))
                 for role, state in zip(resuming, start.roles[seat], strict=True):
                     role.resume(state)
             if self.balance is not None:
-                self.balance.begin(seat, played)
-            return played
+                self.balance.begin(seat, made)
+            return made
 
         kind = partial(OpenWorld, rounds=config.course.rounds) if setup.has_overlay else World
         return kind(
             setup.topology.n,
             roles,
-            self.compute if self.balance is None else self.balance.on(self.compute),
+            training.begin_world() if training else Inline(),
             config.network,
             config.devices,
             config.seed,
@@ -298,7 +260,7 @@ class _Stretch:
             config.availability,
             setup.servers,
             made=self.made,
-            only_asked=setup.algorithm.roles == (Server, Trainer),
+            only_asked=training is not None and training.only_asked,
         )
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from p2pfl.app.course.build import Setup
 from p2pfl.compute.inline import Inline
-from p2pfl.rounds.gossip.strategy import Stepping
-from p2pfl.rounds.payload import Payload
+
+if TYPE_CHECKING:
+    from p2pfl.rounds.payload import Payload
 
 __all__ = ["savings"]
 
@@ -19,6 +22,8 @@ def savings(setup: Setup, updates: int) -> dict[str, float]:
     returned no update are not counted. The further savings of entropy coding are counted at all receivers, since the
     run was started or resumed.
     """
+    from p2pfl.rounds.gossip.strategy import Stepping  # noqa: PLC0415 - loads torch
+
     if setup.config.compress.plain and not any(issubclass(role, Stepping) for role in setup.algorithm.roles):
         return {}
     from p2pfl.rounds.server.server import Server  # noqa: PLC0415 - most courses need only one engine

@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -33,7 +33,7 @@ from p2pfl.data.tables.labelled import parser_of, read_labelled
 from p2pfl.data.tables.sheets import unmerged, with_numbers
 from p2pfl.data.tables.trial_read import Format, read_on_trial, unreadable
 from p2pfl.data.tables.typed import json_lines, plain_types, read_json_lines, read_parquet
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 from p2pfl.text import decode_text
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from fastexcel import ExcelSheet
 
-__all__ = ["Grid", "grid_of", "read_grid", "read_names"]
+__all__ = ["Grid", "as_polars", "frame_grid", "grid_of", "read_grid", "read_names"]
 
 _SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _SPACES = " "  # any number of them is one separator
@@ -502,3 +502,27 @@ def _is_void(column: pl.Series) -> bool:
 
 def _is_blank(column: pl.Series) -> pl.Series:
     return column.is_null() | (column.str.strip_chars() == "").fill_null(value=True)
+
+
+def frame_grid(path: Path, frame: Any) -> Grid:
+    """The cells of one data frame. Raises ConfigError for anything else."""
+    require(type(frame).__name__ == "DataFrame", f"data is a {type(frame).__name__}; give a frame of pandas or polars")
+    return grid_of(as_polars(path, frame))
+
+
+def as_polars(path: Path, frame: Any) -> pl.DataFrame:
+    """A frame of pandas or polars as one of polars. Raises ConfigError for a column of mixed types."""
+    if isinstance(frame, pl.DataFrame):
+        return frame
+    columns = {}
+    for name in frame.columns:
+        column = frame[name]
+        require(getattr(column, "ndim", 1) == 1, f"{path} has two columns {str(name)!r}; rename one of them")
+        column = column.dt.to_timestamp() if str(column.dtype).startswith("period") else column
+        cells = [None if missing else cell for cell, missing in zip(column.tolist(), column.isna(), strict=True)]
+        try:
+            columns[str(name)] = pl.Series(str(name), cells)
+        except (TypeError, pl.exceptions.PolarsError) as error:
+            mend = "give all its cells one type, such as numbers or texts"
+            raise ConfigError(f"{path}: column {str(name)!r} cannot be read ({error}); {mend}") from error
+    return pl.DataFrame(columns)

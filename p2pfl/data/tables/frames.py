@@ -14,12 +14,12 @@ import torch
 from p2pfl.data.arrays.from_arrays import of_arrays, undivided
 from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.tables.cells import Grid, grid_of
+from p2pfl.data.tables.cells import Grid, as_polars, grid_of
 from p2pfl.data.tables.features import read_csv, read_recorded, texts_of
 from p2pfl.data.tables.smiles import read_molecules
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import require
 
-__all__ = ["as_polars", "frame_grid", "of_frames", "table_of", "with_label"]
+__all__ = ["of_frames", "table_of", "with_label"]
 
 
 def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 0) -> Dataset:
@@ -71,12 +71,6 @@ def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:
     return dataset
 
 
-def frame_grid(path: Path, frame: Any) -> Grid:
-    """The cells of one data frame. Raises ConfigError for anything else."""
-    require(type(frame).__name__ == "DataFrame", f"data is a {type(frame).__name__}; give a frame of pandas or polars")
-    return grid_of(as_polars(path, frame))
-
-
 def with_label(path: Path, x: Any, y: Any, spec: DataSpec) -> pl.DataFrame:
     """A frame of features with the labels as one more column, which is called as `data.label` says."""
     table = as_polars(path, x)
@@ -86,21 +80,3 @@ def with_label(path: Path, x: Any, y: Any, spec: DataSpec) -> pl.DataFrame:
     require(len(labels) == len(table), sentence)
     values = pl.Series(spec.label, labels if labels.dtype.kind in "biuf" else labels.tolist(), strict=False)
     return table.with_columns(values)
-
-
-def as_polars(path: Path, frame: Any) -> pl.DataFrame:
-    """A frame of pandas or polars as one of polars. Raises ConfigError for a column of mixed types."""
-    if isinstance(frame, pl.DataFrame):
-        return frame
-    columns = {}
-    for name in frame.columns:
-        column = frame[name]
-        require(getattr(column, "ndim", 1) == 1, f"{path} has two columns {str(name)!r}; rename one of them")
-        column = column.dt.to_timestamp() if str(column.dtype).startswith("period") else column
-        cells = [None if missing else cell for cell, missing in zip(column.tolist(), column.isna(), strict=True)]
-        try:
-            columns[str(name)] = pl.Series(str(name), cells)
-        except (TypeError, pl.exceptions.PolarsError) as error:
-            mend = "give all its cells one type, such as numbers or texts"
-            raise ConfigError(f"{path}: column {str(name)!r} cannot be read ({error}); {mend}") from error
-    return pl.DataFrame(columns)

@@ -96,18 +96,19 @@ def told_kind(config: Config[Any], dataset: Dataset) -> DataSchema:
     return kind if told else replace(kind, scaling=None)
 
 
-def settled(config: Config[Any], dataset: Dataset, *, blank: bool) -> Config[Any]:
+def settled(config: Config[Any], dataset: Dataset | None, *, blank: bool) -> Config[Any]:
     """The course as the hub passes it on, without what its data do not need, so that older nodes can join.
 
     `data.standardise` stays "auto" only if other hosts have to scale. A host without data (`blank`) cannot decide this
-    where one data set is partitioned.
+    where one data set is partitioned. A course on tables has no `dataset`.
     """
     if seat_tables(config).varied:  # the tables of [nodes] inherit the settings
         return config
     data, unknown = config.data, blank and config.partition.scheme != "own"
-    if data.standardise == "auto" and not (dataset.scaling or dataset.label_scale or unknown):
+    if data.standardise == "auto" and not (unknown or (dataset and (dataset.scaling or dataset.label_scale))):
         data = replace(data, standardise=False)
-    return replace(config, data=data if dataset.pooled_rows or dataset.label_scale else replace(data, prepare="alone"))
+    together = dataset and (dataset.pooled_rows or dataset.label_scale)
+    return replace(config, data=data if together else replace(data, prepare="alone"))
 
 
 def has_source(spec: DataSpec, seat: int) -> bool:

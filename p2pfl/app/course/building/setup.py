@@ -128,6 +128,11 @@ class Setup:
         return bool(self.config.course.rounds == ENDLESS)
 
     @property
+    def has_server(self) -> bool:
+        """Whether seat 0 leads the course: as its server, or as the party with the labels."""
+        return 0 not in self.algorithm.learners(self.topology.union) or bool(self.parts)
+
+    @property
     def servers(self) -> list[int]:
         """The seats that aggregate for others. They have no examples, unless `course.server_trains` is set."""
         return sorted(set(range(self.topology.n)).difference(self.algorithm.learners(self.topology.union)))

@@ -72,8 +72,8 @@ def _frame(source: str, seed: int, seat: int | None) -> Any:
 
 
 def _read(spec: DataSpec, frame: Any) -> SiteTable:
+    from p2pfl.data.tables.cells import frame_grid  # noqa: PLC0415 - as above
     from p2pfl.data.tables.features import persons_of, read_recorded, take_timeline  # noqa: PLC0415 - loads polars
-    from p2pfl.data.tables.frames import frame_grid  # noqa: PLC0415 - as above
     from p2pfl.data.tables.warnings import category_notes  # noqa: PLC0415 - as above
 
     path = Path(spec.source).expanduser()

@@ -1,0 +1,100 @@
+"""The part of a simulation that only a course with a model has: computes, checks, and the final model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.app.simulation.checkpoint import RunTotals
+from p2pfl.compute.attempts import Attempts
+from p2pfl.compute.cohort import CohortCompute
+from p2pfl.compute.former_tiers import FormerTiers
+from p2pfl.compute.job import Compute
+from p2pfl.compute.meter import FlopMeter
+from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.server import Server
+from p2pfl.sim.faults.invariants import checked
+from p2pfl.sim.world import Observer
+
+if TYPE_CHECKING:
+    from p2pfl.sim.balance import Balance
+
+__all__ = ["SimulatedTraining"]
+
+
+class SimulatedTraining:
+    """Watches the training of all seats. `told` gets the warnings of the `balance`."""
+
+    def __init__(self, setup: Setup, compute: Compute | None, told: Observer, before: RunTotals) -> None:
+        compute = compute or CohortCompute()
+        self._setup, self._compute = setup, FormerTiers(compute) if before.former_tiers else compute
+        self.balance, self.attempts = _balance(setup, told, before), Attempts()
+        self.meter = FlopMeter(before.flops, self._compute)
+        self.only_asked = setup.algorithm.roles == (Server, Trainer)
+
+    def begin_world(self) -> Compute:
+        """The compute of a new world, which has an event loop of its own."""
+        self.meter = FlopMeter(self.meter.flops, self._compute)
+        return self._compute if self.balance is None else self.balance.on(self._compute)
+
+    def on(self, seat: int, device: Compute) -> Compute:
+        """Wrap the device of a seat, to record and count its trainings."""
+        return self.attempts.on(seat, self.meter.on(device))
+
+    def model(self, by_seat: Mapping[int, Tensor]) -> Tensor:
+        """Combine the models of the nodes into the model of the result."""
+        held, variants = [*by_seat.values()], self._setup.variants
+        if not self._setup.algorithm.has_model:
+            return self._setup.model.initial
+        if (
+            variants is not None and not self._setup.has_server
+        ):  # like a server's model, it has only the shared part trained
+            parts = torch.stack([variants[seat].variety.shared.take(each) for seat, each in by_seat.items()])
+            mean = parts[0] + (parts - parts[0]).mean(0)
+            return variants.general.variety.shared.put(self._setup.model.initial, mean)
+        if self._setup.parts:
+            return torch.cat(held)
+        if getattr(self._setup.config.course, "finish", "") == "agree":  # equal numbers stay exactly equal
+            return held[0] + (torch.stack(held) - held[0]).mean(0)
+        return held[0] if self._setup.has_server else torch.stack(held).mean(0)
+
+    def own_models(self, by_seat: Mapping[int, Tensor], params: Tensor) -> dict[int, Tensor]:
+        """The models of the seats that end with another than `params`."""
+        setup = self._setup
+        varied = () if setup.variants is None else setup.variants.seats
+        return {
+            seat: each for seat, each in by_seat.items() if seat in varied or not (setup.parts or each.equal(params))
+        }
+
+
+def _balance(setup: Setup, told: Observer, before: RunTotals) -> Balance | None:
+    """The check that averaging keeps the mean of all models, or None if the course need not keep it."""
+    config, settings = setup.config, setup.config.course
+    if setup.algorithm.name not in CATALOGUE:  # a user's variant of one of ours has its traits, but may move the mean
+        return None
+    if setup.variants is not None:  # the check adds up whole models
+        return None
+    holds = checked(setup.algorithm, settings, config.privacy, config.compress)
+    if getattr(settings, "privacy", "plain") != "plain" or not {"I12 in sum", "I12 of weights"}.intersection(holds):
+        return None
+    if setup.adversary is not None or setup.has_overlay:  # attackers and newcomers change the mean
+        return None
+    if getattr(settings, "trains_personally", False):  # the check takes every training for one of the gossip model
+        return None
+    if config.model.wire != "float32" and not (setup.algorithm.traits and setup.algorithm.traits.rounds):
+        return None  # without common rounds, senders do not keep their rounding errors
+    from p2pfl.sim.balance import Balance  # noqa: PLC0415 - loads courses of gossip
+
+    balance = Balance(setup.topology, setup.model.layout.numel, told)
+    if getattr(settings, "pace", "") == "free":
+        balance.excuse = "with course.pace = free nodes add less than they have learned"
+    elif before.missing:
+        balance.excuse = (
+            "updates were missing before the checkpoint"  # D² and other algorithms carry the gap into later rounds
+        )
+    return balance

@@ -1,0 +1,105 @@
+"""Methods on tables run where torch cannot be imported, and a program that asks for a tensor still gets one."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+import p2pfl
+from p2pfl.app.course.config import course_text
+from p2pfl.compute.inline import Inline
+from p2pfl.learn.params import model_hash
+
+NO_TORCH = "import sys; sys.modules['torch'] = None\n"
+COMMAND = f"{NO_TORCH}from p2pfl.app.commands.main import run; run()"
+SURVIVAL = {"data": {"time": "days"}}
+METHODS: dict[str, dict[str, Any]] = {
+    "boost": {"course": {"rounds": 3}},
+    "forest": {"course": {"rounds": 3}},
+    "glm": {},
+    "cox": SURVIVAL,
+    "kaplan-meier": SURVIVAL,
+    "kmeans": {"data": {"label": ""}},
+    "statistics": {"data": {"label": ""}},
+}
+NOISE = {
+    "privacy": {"mode": "ddp", "unit": "example", "epsilon": 8.0, "deterministic_noise": True},
+    "data": {
+        "ranges": {"age": [0, 100], "days": [0, 400]},
+        "categories": {"ward": ["a", "b", "c"]},
+        "labels": ["0", "1"],
+    },
+}
+
+
+def course(folder: Path, name: str, *changes: dict[str, Any]) -> dict[str, Any]:
+    """A course on a table in `folder`, with three sites."""
+    rng = np.random.default_rng(0)
+    age = rng.integers(20, 90, 600)
+    rows = zip(age, rng.integers(1, 400, 600), rng.choice([*"abc"], 600), rng.random(600) < age / 100, strict=True)
+    (folder / "table.csv").write_text("age,days,ward,ill\n" + "".join(f"{a},{d},{w},{i:d}\n" for a, d, w, i in rows))
+    tables: dict[str, Any] = {
+        "course": {"name": name},
+        "topology": {"n": 4},
+        "data": {"source": str(folder / "table.csv"), "label": "ill"},
+    }
+    for change in (METHODS[name], *changes):
+        tables |= {table: tables.get(table, {}) | settings for table, settings in change.items()}
+    return tables
+
+
+def python(folder: Path, program: str, *arguments: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-c", program, *arguments], cwd=folder, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize(
+    ("name", "change"),
+    [
+        *((name, {}) for name in METHODS),
+        ("glm", NOISE),
+        ("boost", NOISE),
+        ("glm", {"topology": {"family": "full", "n": 3}, "course": {"privacy": "plain"}}),
+        ("boost", {"partition": {"scheme": "dirichlet", "alpha": 5.0}}),
+    ],
+)
+def test_the_command_simulates_each_method(tmp_path: Path, name: str, change: dict[str, Any]) -> None:
+    (tmp_path / "course.toml").write_text(course_text(p2pfl.from_mapping(course(tmp_path, name, change))))
+    python(tmp_path, COMMAND, "simulate", "course.toml", "--run", "one", "--compare-alone", "always", "--verbose")
+    report = json.loads((tmp_path / "runs/one/report.json").read_text())
+    assert report["ended"] == "all sums are done" and ("privacy" in report) == (change is NOISE)
+    assert (tmp_path / "runs/one/report.html").name in python(tmp_path, COMMAND, "report", "runs/one")
+
+
+def test_a_program_gets_the_same_result_as_with_torch(tmp_path: Path) -> None:
+    tables = course(tmp_path, "boost")
+    result = python(tmp_path, f"{NO_TORCH}import p2pfl; print(p2pfl.simulate({tables!r}).result)")
+    assert result.strip() == p2pfl.simulate(tables).result
+
+
+def test_a_program_that_asks_gets_the_empty_data_model_and_learner(tmp_path: Path) -> None:
+    setup = p2pfl.prepare(p2pfl.from_mapping(course(tmp_path, "glm") | {"seed": 7}))
+    assert (setup.dataset.name, setup.dataset.x.shape, len(setup.dataset.train)) == ("no examples", (0, 0), 0)
+    assert setup.model is setup.model and setup.model.layout.numel == 0
+    learner = setup.context(1, Inline()).learner
+    assert (learner.seat, learner.seed, learner.model, learner.shard) == (1, 7, setup.model, None)
+    assert model_hash(p2pfl.simulate(setup).params) == model_hash(torch.empty(0))
+
+
+def test_torch_gets_one_thread_if_it_is_loaded_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
+    program = (
+        "import sys; from p2pfl.learn.arithmetic import make_reproducible; make_reproducible()\n"
+        "print('torch' in sys.modules); import torch; print(torch.get_num_threads())"
+    )
+    assert python(tmp_path, program).split() == ["False", "1"]

@@ -51,6 +51,12 @@ class BareModel(Model):
             state=first.state,
         )
 
+    def frozen_digest(self) -> str:
+        return self.frozen
+
+    def state_entries(self) -> tuple[StateEntry, ...]:
+        return self.state
+
     def using(self, flat: Tensor, *, training: bool, seed: int | None = None) -> NoReturn:
         _cannot_run()
 

@@ -33,10 +33,11 @@ from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import has_lazy_layers, refuse_cached, with_channels
 from p2pfl.learn.models.pretrained import check_texts
 from p2pfl.learn.module_state import ModuleState, Writes, computed
-from p2pfl.learn.params import Layout, attach, flatten, is_finite, own_buffers
+from p2pfl.learn.params import Layout, attach, flatten, frozen_hash, is_finite, own_buffers
 from p2pfl.learn.seeded import drawn_from, seeded, seeded_in_case
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.learn.start import load_start
+from p2pfl.learn.state_entries import StateEntry, entries_of
 from p2pfl.learn.tasks.calling import WatchedFields, refuse_unused
 from p2pfl.learn.tasks.heads import head_of
 from p2pfl.learn.tasks.own import OwnTask
@@ -143,6 +144,14 @@ class Model:
     def plain(self) -> bool:
         """Whether a training step is `loss(module(x), y)` on rows of two tensors."""
         return not self.stored and self.task.plain
+
+    def frozen_digest(self) -> str:
+        """A hash of the weights that do not train; empty if there are none."""
+        return frozen_hash(self.module)
+
+    def state_entries(self) -> tuple[StateEntry, ...]:
+        """The entries of the module's `state_dict`."""
+        return entries_of(self.module, [entry.name for entry in self.layout.entries])
 
     def loss_of(self, batch: Batch) -> Tensor:
         """The mean loss of a batch, under the weights that are in use."""

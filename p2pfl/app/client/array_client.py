@@ -26,7 +26,7 @@ from p2pfl.app.host.joining.offers import CourseText, checked_tables, readable, 
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun, begun, concluded
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
-from p2pfl.app.host.play import Played, play, print_saved_report, report
+from p2pfl.app.host.running import RunResult, print_saved_report, report, run_roles
 from p2pfl.app.host.service.process import NodeProcess, SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.tracker_processes import tracked
@@ -146,19 +146,19 @@ class ArrayClient:
                 self._display.line(f"seat {kept.mark.seat}")
                 self._process.board.begin(CourseFacts.of_client(checked_tables(course), kept.mark.seat), kept.folder)
                 stopped = partial(self._report_newest, kept, trainer)
-                played = await play(node, kept, self._display, (ready.courier, trainer), stopped=stopped)
+                ran = await run_roles(node, kept, self._display, (ready.courier, trainer), stopped=stopped)
             if trainer.params is None:
                 raise CourseError("this node stopped before the course had a result; start it again")
-            report(kept, self._display, played, trainer.layout, trainer.params)
+            report(kept, self._display, ran, trainer.layout, trainer.params)
             if trainer.failure is not None:
                 at_last(kept.folder.end)
                 raise CourseError(f"training failed on this node in every round; the last error: {trainer.failure}")
         return kept.folder
 
-    async def _report_newest(self, kept: OpenRun, trainer: ArrayTrainer, played: Played) -> None:
+    async def _report_newest(self, kept: OpenRun, trainer: ArrayTrainer, ran: RunResult) -> None:
         if trainer.newest is not None:
             rounds, params = trainer.newest
-            report(kept, self._display, played, trainer.layout, params, stopped_after=rounds)
+            report(kept, self._display, ran, trainer.layout, params, stopped_after=rounds)
 
     async def _conclude(self) -> Ready | None:
         """Resume a run that had finished its last round before this node was killed."""

@@ -71,7 +71,11 @@ async def review_course(enrolment: Enrolment) -> Review:
             setup = await site.read(config, seat, likeness_of(course))
             facts = replace(site.facts(setup, seat, describes=course.draft), seat=options.seat)
             more += _budget(options, setup, seat)
-            notes = data_notes(setup) if setup.tables else (*setup.dataset.notes, *setup.dataset.record.lines())
+            notes = (
+                data_notes(setup)
+                if setup.algorithm.of_tables
+                else (*setup.dataset.notes, *setup.dataset.record.lines())
+            )
             more += (Breach("data", note, binding=False) for note in notes)
         except ConfigError as error:
             more.append(Breach("fitting data", f"the data of this site do not fit the course: {error}"))

@@ -203,8 +203,6 @@ class SiteData:
 
     def description(self, setup: Setup, seat: int) -> DataSchema:
         """The description of this host's own data that may leave it. Prints which columns have withheld values."""
-        if setup.algorithm.of_tables:  # its sites agree on the columns in the first round
-            return DataSchema()
         withheld = self._withheld(setup, seat)
         for column, values in withheld.items():
             if column is not None and self.is_raw(setup):  # a later note tells which values count as other

@@ -396,7 +396,7 @@ class RunFolder:
 def _versions() -> dict[str, str]:
     """The versions of Python, and of those packages that decide a result and that the run has loaded."""
     found = {"Python": platform.python_version()}
-    for name in filter(sys.modules.__contains__, ("p2pfl", "numpy", "polars", "torch")):
+    for name in filter(sys.modules.get, ("p2pfl", "numpy", "polars", "torch")):
         with suppress(ImportError):  # p2pfl runs from its source folder, without installation
             found[name] = str(sys.modules[name].__version__)
     return found

@@ -16,8 +16,8 @@ from p2pfl.app.host.course_text import first_model
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.joining.first_model import FirstModelServer
 from p2pfl.app.host.joining.offers import CourseServer
-from p2pfl.app.host.play import play
 from p2pfl.app.host.run_opening import OwnCode
+from p2pfl.app.host.running import run_roles
 from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.status.of_setup import facts_of
 from p2pfl.app.status.text import status_text
@@ -67,7 +67,7 @@ class OpenSites(Sites):
             board.begin(facts_of(setup, kept.mark.seat, roles), kept.folder)
             self.boards[name], display = board, Display(as_json=False, total=1)
             display.line = self.lines[name].append
-            await play(node, kept, display, (enrolled.courier, *roles))
+            await run_roles(node, kept, display, (enrolled.courier, *roles))
             return model_hash([role for role in roles if isinstance(role, HoldsModel)][-1].params)
 
     async def round(self, name: str, number: int) -> None:

@@ -22,7 +22,7 @@ from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun, begin, begun
 from p2pfl.app.host.joining.seats import SeatAllocator, hub_seat
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
-from p2pfl.app.host.play import Played, play
+from p2pfl.app.host.running import RunResult, run_roles
 from p2pfl.app.host.service.network_access import directions, offer
 from p2pfl.app.host.service.process import NodeProcess, ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
@@ -93,8 +93,8 @@ class AppHub:
                 self._invite()
                 self._display.row("course", hash=course.hash, run=run, course=tables)
                 server = _Serving(self._app, self._quorum, run_id_of(run), self._project.run_config)
-                played = await play(node, kept, self._display, (CourseServer(course), allocator, server))
-            _report(kept, self._process, played)
+                ran = await run_roles(node, kept, self._display, (CourseServer(course), allocator, server))
+            _report(kept, self._process, ran)
         return kept.folder
 
     def _invite(self) -> None:
@@ -175,9 +175,9 @@ class AppSite:
                 client = AppClient(runner, thread, kept.journal)
                 self._display.line(f"seat {seat}")
                 self._process.board.begin(_facts(course, seat), kept.folder)
-                played = await play(node, kept, self._display, (ready.courier, client))
+                ran = await run_roles(node, kept, self._display, (ready.courier, client))
                 _check_end(client, kept.folder)
-            _report(kept, self._process, played)
+            _report(kept, self._process, ran)
         return kept.folder
 
     async def _offer(self) -> Offered:
@@ -229,8 +229,8 @@ def _check_end(client: AppClient, folder: RunFolder) -> None:
         raise CourseError(cause if client.failure is None else f"no message succeeded on this node: {client.failure}")
 
 
-def _report(kept: OpenRun, process: NodeProcess, played: Played) -> None:
+def _report(kept: OpenRun, process: NodeProcess, ran: RunResult) -> None:
     mark = kept.mark
     results = {"course": mark.course, "run": mark.run, "seat": mark.seat, "peer_id": mark.peer}
-    measures = {"metrics": played.metrics, "seconds": played.seconds, **asdict(played.statistics)}
+    measures = {"metrics": ran.metrics, "seconds": ran.seconds, **asdict(ran.statistics)}
     tell_result(kept.folder, process.display, results | measures)

@@ -31,7 +31,7 @@ from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.endless import is_endless
 from p2pfl.rounds.finish.events import FinalModelMeasured
 
-__all__ = ["Played", "play", "print_saved_report", "report", "report_result"]
+__all__ = ["RunResult", "print_saved_report", "report", "report_result", "run_roles"]
 
 _LEAVE_SECONDS = 20.0  # for the end of the round, and the handing over
 
@@ -45,7 +45,7 @@ class _Leaves(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Played:
+class RunResult:
     """The results of a finished run."""
 
     metrics: Mapping[str, float]  # of the last round that had some
@@ -55,15 +55,15 @@ class Played:
     losses: LossHistory = field(default_factory=LossHistory)
 
 
-async def play(
+async def run_roles(
     node: Node,
     kept: OpenRun,
     display: Display,
     roles: Iterable[object],
     classes: int = 0,
     reported: dict[int, dict[str, float]] | None = None,
-    stopped: Callable[[Played], Awaitable[None]] | None = None,
-) -> Played:
+    stopped: Callable[[RunResult], Awaitable[None]] | None = None,
+) -> RunResult:
     """Run these roles to their end, in this node's seat. `classes`: the number of classes in the data, if any.
 
     `reported`: filled meanwhile with the metrics of the site's own training, by round from 1, to be recorded too.
@@ -76,27 +76,27 @@ async def play(
     recording.losses.add(row["metrics"] for row in kept.folder.earlier)
     node.observe(recording)
     display.log_to(kept.folder.log)
-    playing = tuple(roles)
-    hubless = [role.course for role in playing if isinstance(role, CourseServer) and role.course.terms.is_hubless]
+    all_roles = tuple(roles)
+    hubless = [role.course for role in all_roles if isinstance(role, CourseServer) and role.course.terms.is_hubless]
     if kept.mark.grant is None and node.transport.signer is not None and not hubless:
         display.line(
             "WARNING: an older p2pfl began this run, so its seats are not signed; start a safer run with --fresh"
         )
-    node.add(*(role for role in playing if role not in node.roles))  # a hub may be sending its course already
+    node.add(*(role for role in all_roles if role not in node.roles))  # a hub may be sending its course already
     node.dispatch.expecting = False
     await node.members.announce(seat=kept.mark.seat, run=kept.mark.run, grant=kept.mark.grant)
     try:
         with remembering(node, kept.mark, kept.folder):
-            async with following(node, kept.mark.run, kept.journal, playing, hubless[0].hub if hubless else ""):
-                await (_run_until_left(node, playing) if hubless else node.run())
+            async with following(node, kept.mark.run, kept.journal, all_roles, hubless[0].hub if hubless else ""):
+                await (_run_until_left(node, all_roles) if hubless else node.run())
     except asyncio.CancelledError:
         if stopped is not None and kept.folder.is_endless:
-            await stopped(recording.played(began))
+            await stopped(recording.result(began))
         raise
     finally:
         for round in sorted(recording.reported):  # rounds that another node has ended
             kept.folder.metrics(**asdict(RoundEnded(round, 1, recording.of_training(round))))
-    return recording.played(began)
+    return recording.result(began)
 
 
 async def _run_until_left(node: Node, roles: Iterable[object]) -> None:
@@ -117,14 +117,14 @@ async def _run_until_left(node: Node, roles: Iterable[object]) -> None:
 
 
 def report(
-    kept: OpenRun, display: Display, played: Played, layout: ArrayLayout, params: Floats, **more: object
+    kept: OpenRun, display: Display, ran: RunResult, layout: ArrayLayout, params: Floats, **more: object
 ) -> None:
     """Write the final model and report.json. Call this when no other node waits for this one any more."""
     kept.folder.model(layout, params)
-    report_result(kept, display, played, {"model_hash": vector_hash(params), **more})
+    report_result(kept, display, ran, {"model_hash": vector_hash(params), **more})
 
 
-def report_result(kept: OpenRun, display: Display, played: Played, found: Mapping[str, object]) -> None:
+def report_result(kept: OpenRun, display: Display, ran: RunResult, found: Mapping[str, object]) -> None:
     """Write report.json with these entries about a model, or about the result of a method on tables; see `report`."""
     mark = kept.mark
     results: dict[str, object] = {
@@ -132,10 +132,10 @@ def report_result(kept: OpenRun, display: Display, played: Played, found: Mappin
         "run": mark.run,
         "seat": mark.seat,
         "peer_id": mark.peer,
-        "metrics": played.metrics,
-        "seconds": played.seconds,
+        "metrics": ran.metrics,
+        "seconds": ran.seconds,
         **found,
-        **asdict(played.statistics),
+        **asdict(ran.statistics),
     }
     kept.folder.report(results)
     _tell(display, kept.folder, results)
@@ -185,10 +185,10 @@ class _Recording:
     rounds: int = 0
     losses: LossHistory = field(default_factory=LossHistory)
 
-    def played(self, began: float) -> Played:
+    def result(self, began: float) -> RunResult:
         """The results so far. `began`: on the monotonic clock."""
         rounds = self.rounds or max((row["round"] for row in self.folder.earlier), default=0)
-        return Played(self.metrics, time.monotonic() - began, self.node.statistics(), rounds, self.losses)
+        return RunResult(self.metrics, time.monotonic() - began, self.node.statistics(), rounds, self.losses)
 
     def push(self, event: Event) -> None:
         self.losses.notice(event)

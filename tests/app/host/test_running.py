@@ -9,7 +9,7 @@ from safetensors.numpy import load_file
 
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.host.joining.resume import begin
-from p2pfl.app.host.play import play, print_saved_report, report
+from p2pfl.app.host.running import print_saved_report, report, run_roles
 from p2pfl.app.host.service.process import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
@@ -34,11 +34,11 @@ async def test_what_becomes_of_a_course_is_in_the_folder_of_its_run(tmp_path: Pa
     course = to_mapping(from_mapping({"course": {"name": "fedavg"}}))
     with (kept := begin(options, RunMark("run", "course", "me", 3), course)).folder as folder:
         async with make(MemoryNetwork(), "me", settings=QUIET) as node:
-            played = await play(node, kept, display, [Rounds()])
+            ran = await run_roles(node, kept, display, [Rounds()])
             assert (node.seat, node.members.own.run) == (3, "run")
-        assert played.metrics == {"loss": 0.5}
+        assert ran.metrics == {"loss": 0.5}
         layout, params = ArrayLayout.of({"w": (2, 1)}), np.arange(2, dtype=np.float32)
-        report(kept, display, played, layout, params, train_flops=7.0)
+        report(kept, display, ran, layout, params, train_flops=7.0)
     rows = [orjson.loads(line) for line in (folder.path / "metrics.jsonl").read_bytes().splitlines()]
     assert [row["round"] for row in rows] == [1, 2]
     assert load_file(folder.path / "model.safetensors")["w"].tolist() == [[0], [1]]

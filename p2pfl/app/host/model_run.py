@@ -1,0 +1,240 @@
+"""The run of one seat on a host in a course with a model: its compute, its verdict, and the final model."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.notes import (
+    data_notes,
+    data_record,
+    hash_figures,
+    scaling_figures,
+)
+from p2pfl.app.course.compute_options import device_figures, device_lines
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.permission import code_notes
+from p2pfl.app.host.new_data import NewData
+from p2pfl.app.host.run_opening import OwnCode
+from p2pfl.app.host.running import RunResult, report, run_roles
+from p2pfl.app.host.seat_run import SeatRun
+from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
+from p2pfl.app.inference.trained_model import inputs_of
+from p2pfl.app.runs.kept_models import ModelKeeper
+from p2pfl.app.site.rules import SiteFacts
+from p2pfl.app.verdict.judge import Judge, Pooled
+from p2pfl.app.verdict.pooling import MetricsPool
+from p2pfl.compute.array_functions import ArrayFunctions, ArrayResult
+from p2pfl.compute.attempts import Attempts
+from p2pfl.compute.checkpointed import Checkpointed
+from p2pfl.compute.former_tiers import FormerTiers
+from p2pfl.compute.job import Compute
+from p2pfl.compute.meter import FlopMeter
+from p2pfl.compute.own_code import OwnCompute
+from p2pfl.compute.secret_seeds import SecretSeeds
+from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.learn.bare_model import BareModel
+from p2pfl.learn.training.per_seat import TrainSpecs
+from p2pfl.learn.training.progress import Checkpoints
+from p2pfl.node.events import RoundEnded, RoundStarted
+from p2pfl.rounds.algorithm import HoldsModel
+from p2pfl.rounds.durable import CheckpointFound
+from p2pfl.rounds.offload import HUGE, offload
+from p2pfl.rounds.server.client import Trainer
+
+__all__ = ["ModelRun"]
+
+
+@dataclass(eq=False)
+class ModelRun(SeatRun):
+    """`code`: the site's own, if that trains; `own_config`: this host's course file; `started_ns`: the node's start."""
+
+    code: OwnCode | None
+    own_config: Config[Any] | None
+    started_ns: int
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._meter, self._attempts = FlopMeter(0.0 if self.code is None else None), Attempts()
+        self._reported: dict[int, dict[str, float]] = {}
+        self._judge: Judge | None = None
+        self._pooled: Pooled | None = None
+        self._verdict: dict[str, Any] = {}
+        if self.setup.has_external_model:
+            self.compute = self._own_compute()
+
+    async def prepare(self) -> None:
+        model, folder = self.setup.model, self.kept.folder
+        folder.inputs(inputs_of(self.setup, self.enrolled.export))
+        if model.layout.numel >= HUGE:
+            await asyncio.to_thread(model.move_to_disk, folder.path)
+        self.roles = await offload(model.layout.numel, self._roles)  # reads their state
+        self._keep_models()
+
+    async def run(self, site: SiteData) -> RunResult:
+        setup, kept = self.setup, self.kept
+        await self._enter()
+        pool = MetricsPool(self.node, setup, kept.journal, self.options.rows, self.floors)
+        roles, classes = (self.enrolled.courier, *self.roles), len(setup.dataset.classes)
+        async with NewData(setup, self.seat, site, self.policy, self.started_ns).watched():
+            ran = await run_roles(self.node, kept, self.display, roles, classes, self._reported, self._report_newest)
+        if models := [role.params for role in self.roles if isinstance(role, HoldsModel)]:
+            own, compare, sign = setup.at(self.seat), self.options.compare_alone, _divergence(setup, ran)
+            self._judge = Judge(own, self.compute, models[-1], ran.metrics, compare, self.seat, divergence=sign)
+            self._pooled = await pool.pooled(self._judge)
+        return ran
+
+    async def judge(self) -> None:
+        if self._judge is not None:
+            self._verdict = await self._judge.verdict(self._pooled)
+
+    async def report(self, ran: RunResult) -> None:
+        if self._judge is None:
+            await super().report(ran)
+        else:
+            params, more = self._judge.params, _importance(self.setup.config, self.roles[0])
+            await offload(len(params), self._report_model, ran, params, self._verdict, **more)
+
+    def failures(self) -> Iterator[str]:
+        for reason in self._attempts.hopeless.values():
+            yield f"training failed on this node in every round; the last error: {reason}"
+        if self._attempts.broken and not self._attempts.hopeless:
+            yield f"the workers could not train at the end: {self._attempts.broken}"
+        for skipped in (getattr(role, "skipped_most", None) for role in self.roles):  # see Gossiping
+            if skipped is not None and not skipped.confirmed:
+                yield f"{skipped}; compare the logs of the other nodes before you use this model"
+
+    def _roles(self) -> tuple[object, ...]:
+        setup, kept, seat, config = self.setup, self.kept, self.seat, self.setup.config
+        self.show_seat()
+        if seat in setup.shards:
+            self.display.detail(f"training is computed by {self.compute!r}")
+        if setup.has_external_model:
+            self.show_notes((), _bare_notes(setup, self.code))
+        else:
+            self.show_notes(code_notes(config), data_notes(setup.at(seat)))
+        if self.code is not None or (config.train.function and seat in setup.shards):
+            self.node.announce_pauses()  # the user's code may hold the GIL
+        compute = FormerTiers(self.compute) if kept.mark.former_tiers and not setup.has_external_model else self.compute
+        compute = self._attempts.on(seat, self._meter.on(compute))
+        if not setup.has_external_model and (seconds := self._checkpoint_seconds(config, seat)):
+            plan = Checkpoints(str(kept.folder.path), seconds)
+            compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))
+        if secret := self._secret():
+            compute = SecretSeeds(compute, secret)
+        return setup.roles(seat, compute, journal=kept.journal, floors=self.floors)
+
+    def _secret(self) -> bytes:
+        mark, code = self.kept.mark, self.code
+        named = code is None or (bool(code.path) and code.path == self.setup.trains[mark.seat].function)
+        return self.policy.secret(mark, named_by_course=named)
+
+    def _own_compute(self) -> Compute:
+        """The site's own code as a compute. Its results must keep the policy, and its metrics are recorded."""
+        setup, seat, code = self.setup, self.seat, self.code
+        terms = terms_of(setup.config)
+        facts = SiteFacts(seat=seat, trains=seat in setup.shards, own_course=self.own_config is not None, own_code=True)
+
+        def trained(round: int, result: ArrayResult) -> None:
+            self.policy.check(terms, replace(facts, rows=result.num_examples or None))
+            if self.process.board.tracker.facts.view == "client":  # its role ends no rounds
+                self.node.emit(RoundStarted(round + 1, 1))
+                self.node.emit(RoundEnded(round + 1, 1, result.metrics))
+            else:
+                self._reported[round + 1] = result.metrics
+
+        fit, score, hooks = (None, None, False) if code is None else (code.fit, code.score, code.hooks)
+        return OwnCompute(
+            functions=ArrayFunctions(fit, score, setup.layout, corrects=hooks),
+            seat=seat,
+            spec=setup.trains[seat],
+            shard=setup.shards.get(seat),
+            corrects=terms.corrects_gradients,
+            by_step_length=terms.entry.counts_steps,
+            secret=self._secret(),
+            trained=trained,
+            evaluated=lambda rows: self.policy.check(terms, replace(facts, measured_rows=rows or None)),
+        )
+
+    async def _enter(self) -> None:
+        """Tell the site's own code of its seat. Raises ConfigError if its model has changed since the run began."""
+        if self.code is not None:
+            course, model = self.enrolled.courier.course, self.setup.model
+            assert isinstance(model, BareModel), "own code has the module"
+            await asyncio.to_thread(self.code.check, replace(course, layout=model.layout.schema, frozen=model.frozen))
+            self.code.entered(replace(course, state=model.state), self.kept, holders_of(self.setup.config))
+
+    def _checkpoint_seconds(self, agreed: Config[Any], seat: int) -> float:
+        """The time between checkpoints: from the option, else from this host's course file, else from the course."""
+        if self.options.checkpoint_seconds is not None:
+            return self.options.checkpoint_seconds
+        config = self.own_config or agreed
+        return TrainSpecs.of(config.train, config.nodes, config.metrics.groups)[seat].checkpoint_seconds
+
+    def _keep_models(self) -> None:
+        """Keep the models of single rounds, if --keep-every asks for them."""
+        layout, every = ArrayLayout(self.setup.model.layout.schema), self.options.keep_every
+        role = next((role for role in self.roles if isinstance(role, HoldsModel)), None)
+        if every and role is not None:
+            self.node.observe(ModelKeeper(self.kept.folder, layout, every, partial(getattr, role, "params")))
+
+    async def _report_newest(self, ran: RunResult) -> None:
+        """Write the model and the report of an endless course that is stopped."""
+        setup, newest = self.setup, None
+        for role in self.roles:
+            if isinstance(role, Trainer):
+                newest = await role.newest(personal=not setup.has_external_model)  # the site's own code has stopped
+            elif isinstance(role, HoldsModel) and ran.rounds:
+                newest = ran.rounds, role.params
+        if newest is None:
+            self.display.line("this node has got no new model since its start, so it writes no report")
+            return
+        rounds, params = newest
+        seat, sign = self.seat, _divergence(setup, ran)
+        verdict = await Judge(setup, self.compute, params, ran.metrics, "never", seat, divergence=sign).verdict()
+        await offload(len(params), self._report_model, ran, params, verdict, stopped_after=rounds)
+
+    def _report_model(self, ran: RunResult, params: Tensor, verdict: dict[str, Any], **more: object) -> None:
+        setup = self.setup
+        more |= scaling_figures(setup) | device_figures(self.compute, (time.time_ns() - self.started_ns) / 1e9)
+        more |= hash_figures(setup) | data_record(setup).figures()
+        for line in device_lines(more):
+            self.display.line(line)
+        if (spent := setup.report()) is not None:
+            more["privacy"] = asdict(spent)
+            self.display.line(str(spent))
+            if self.seat in setup.shards and spent.run_rounds < (rounds := setup.config.course.rounds):
+                self.display.line(f"this site trained in {spent.run_rounds} of {rounds} rounds")
+        if setup.has_external_model and self.code is not None and params.equal(setup.model.initial):
+            self.display.line("WARNING: the final model is the first one, because no round has changed it")
+        layout, more["verdict"] = setup.own_layout(len(params)), verdict
+        report(self.kept, self.display, ran, layout, params.numpy(), train_flops=self._meter.flops, **more)
+        self.kept.folder.adapter(setup.model.module)
+
+
+def _divergence(setup: Setup, ran: RunResult) -> str:
+    return ran.losses.divergence(attacked=bool(setup.config.attack.name), plain=setup.config.privacy.plain)
+
+
+def _bare_notes(setup: Setup, code: OwnCode | None) -> list[str]:
+    """A note if a script gets no rounds, or if a server would test the model, but has nothing to test it with."""
+    if code is not None and not setup.shards:
+        return ["this seat only aggregates, so your code does not train here"]
+    idle = not setup.shards and code is None and setup.config.shape.settings.evaluate == "server"
+    return ["this node has no data, so the model is tested nowhere; set course.evaluate to 'clients'"] if idle else []
+
+
+def _importance(config: Config[Any], role: object) -> dict[str, object]:
+    """The entry of the report with the importance of columns, at the party that grows vertical trees."""
+    if config.shape.flow != "columns":
+        return {}
+    from p2pfl.rounds.vertical.tree_active import TreeActiveParty  # noqa: PLC0415 - other courses need not load it
+
+    return {"importance": role.importance} if isinstance(role, TreeActiveParty) else {}

@@ -1,0 +1,113 @@
+"""The run of one seat on a host, from its enrolment to its report. A method on tables needs nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, field
+from itertools import filterfalse
+from typing import TYPE_CHECKING
+
+from p2pfl.app.course.building.notes import (
+    attack_notes,
+    compression_notes,
+    data_notes,
+    data_record,
+    privacy_notes,
+)
+from p2pfl.app.course.model_inputs import WHOLE, ModelInputs
+from p2pfl.app.course.permission import code_notes
+from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.host.options import NodeOptions
+from p2pfl.app.host.running import RunResult, report_result, run_roles
+from p2pfl.app.host.service.process import NodeProcess
+from p2pfl.app.host.site_data import SiteData, terms_of
+from p2pfl.app.runs.method_results import result_figures
+from p2pfl.app.site.exposure import exposure_notes
+from p2pfl.data.schema import DataSchema
+from p2pfl.data.specs import OwnExport
+from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.rounds.algorithm import HoldsResult
+from p2pfl.rounds.secure_settings import stranger_notes
+
+if TYPE_CHECKING:
+    from p2pfl.app.host.enrolment import Enrolled
+    from p2pfl.compute.job import Compute
+
+__all__ = ["SeatRun"]
+
+
+@dataclass(eq=False)
+class SeatRun:
+    """A host calls `prepare` and `run` while its node is up, then `judge`, and `report` when its compute is closed."""
+
+    process: NodeProcess
+    options: NodeOptions
+    enrolled: Enrolled
+    policy: PolicyCheck
+    compute: Compute
+    roles: tuple[object, ...] = field(default=(), init=False)
+
+    def __post_init__(self) -> None:
+        self.node, self.display = self.process.node, self.process.display
+        self.setup, self.kept, self.seat = self.enrolled.setup, self.enrolled.kept, self.enrolled.kept.mark.seat
+
+    @property
+    def floors(self) -> SiteMinimums:
+        """The least that this site demands of a sum."""
+        adds = self.setup.data_of(self.seat) is not None
+        return self.policy.floors(terms_of(self.setup.config), self.kept.mark.run) if adds else self.options.floors
+
+    async def prepare(self) -> None:
+        """Print the notes about the course, and create the roles."""
+        self.kept.folder.inputs({WHOLE: ModelInputs(DataSchema(), own=self.enrolled.export or OwnExport())})
+        self.show_seat()
+        self.show_notes(code_notes(self.setup.config), data_notes(self.setup))
+        self.roles = self.setup.roles(self.seat, self.compute, journal=self.kept.journal, floors=self.floors)
+
+    async def run(self, site: SiteData) -> RunResult:
+        """Run the roles to their end."""
+        return await run_roles(self.node, self.kept, self.display, (self.enrolled.courier, *self.roles))
+
+    async def judge(self) -> None:
+        """Measure the final model, if there is one. No other node waits for this."""
+
+    async def report(self, ran: RunResult) -> None:
+        """Write and print the report."""
+        for role in self.roles:
+            if isinstance(role, HoldsResult):
+                await self._report_result(ran, role.result)
+
+    def failures(self) -> Iterator[str]:
+        """The reasons why a run has failed although it came to its end."""
+        yield from ()
+
+    def show_seat(self) -> None:
+        """Print the seat and the topology."""
+        topology = self.setup.topology
+        whole = "an open course" if self.setup.config.topology.open else f"{topology.n} ({topology.family})"
+        self.display.line(f"seat {self.seat} of {whole}")
+        self.display.detail(repr(topology))
+
+    def show_notes(self, of_code: Sequence[str], of_data: Sequence[str]) -> None:
+        """Print these notes, and between them those about what this site exposes."""
+        config, exposed = self.setup.config, list[str]()
+        if self.setup.data_of(self.seat) is not None:
+            strangers = stranger_notes(config.course, self.options.policies) if self.seat else []
+            rows = exposure_notes(terms_of(config))
+            exposed = [*privacy_notes(config), *strangers, *filterfalse(self.policy.has_warned, rows)]
+        for warning in self.setup.noise_warnings:
+            self.display.line(f"WARNING: {warning}")
+        for note in (*of_code, *exposed, *attack_notes(config), *compression_notes(config), *of_data):
+            self.display.line(f"note: {note}")
+
+    async def _report_result(self, ran: RunResult, result: bytes) -> None:
+        from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - only methods on tables need it
+
+        found = result_figures(self.setup.config.course.name, result)
+        compare, seat = self.options.compare_alone, self.seat
+        found |= await asyncio.to_thread(table_verdict, self.setup, found, compare, seat)
+        if (spent := self.setup.report()) is not None:
+            found["privacy"] = asdict(spent)
+            self.display.line(str(spent))
+        report_result(self.kept, self.display, ran, found | data_record(self.setup).figures())

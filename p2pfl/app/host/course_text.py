@@ -21,7 +21,6 @@ from p2pfl.data.specs import BUILT_IN_DATA, DataSpec
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.arrays import vector_hash
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.learn.state_entries import StateEntry, entries_of
 
 __all__ = ["check_model", "draft_of", "first_model", "likeness_of", "read_course", "text_of", "withheld_start"]
 
@@ -56,7 +55,7 @@ def text_of(setup: Setup, hub: str, run: str, kind: DataSchema) -> CourseText:
     unsent = _unsent(setup, started=bool(setup.config.model.start))
     course = replace(draft, layout=setup.plain_layout, frozen=unsent, draft=False)
     if course.layout:
-        course = replace(course, state=_state(setup))
+        course = replace(course, state=setup.model.state_entries())
     if setup.parts:
         return course
     if setup.config.shape.is_hubless:
@@ -104,23 +103,8 @@ def _unsent(setup: Setup, *, started: bool) -> str:
 
     `started`: whether the course starts from existing weights. A server sends these to clients that train them all.
     """
-    frozen = _frozen(setup)
+    frozen = setup.model.frozen_digest()
     return f"{frozen}{vector_hash(setup.model.initial.numpy())}" if started and not _sends_start(setup) else frozen
-
-
-def _frozen(setup: Setup) -> str:
-    from p2pfl.learn.bare_model import BareModel  # noqa: PLC0415 - loads torch
-    from p2pfl.learn.params import frozen_hash  # noqa: PLC0415 - loads torch
-
-    return setup.model.frozen if isinstance(setup.model, BareModel) else frozen_hash(setup.model.module)
-
-
-def _state(setup: Setup) -> tuple[StateEntry, ...]:
-    from p2pfl.learn.bare_model import BareModel  # noqa: PLC0415 - loads torch
-
-    model = setup.model
-    names = [entry.name for entry in model.layout.entries]
-    return model.state if isinstance(model, BareModel) else entries_of(model.module, names)
 
 
 def _sends_start(setup: Setup) -> bool:
@@ -130,8 +114,10 @@ def _sends_start(setup: Setup) -> bool:
 
 def first_model(setup: Setup) -> FirstModel:
     """The model with which a course begins. It takes long for a large model."""
-    layout = setup.model.layout
-    return FirstModel(layout.schema, layout.trainable, _frozen(setup), setup.model.initial.numpy(), _state(setup))
+    model, layout = setup.model, setup.model.layout
+    return FirstModel(
+        layout.schema, layout.trainable, model.frozen_digest(), model.initial.numpy(), model.state_entries()
+    )
 
 
 def withheld_start(setup: Setup) -> str:

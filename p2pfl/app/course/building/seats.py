@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, TopologySpec, seat_tables, to_mapping
-from p2pfl.app.course.own_code import OWN_MODEL, refuse_own_code
+from p2pfl.app.course.config import Config, TopologySpec, seat_tables
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
@@ -26,8 +25,8 @@ if TYPE_CHECKING:
     from p2pfl.data.dataset import Dataset
 
 __all__ = [
-    "AlreadyRead", "build_topology", "check_own_model", "has_source", "hides_figures", "may_pool", "pools", "settled",
-    "source_of_seat", "told_kind", "training_seats", "why_without_data",
+    "AlreadyRead", "build_topology", "has_source", "hides_figures", "may_pool", "pools", "settled", "source_of_seat",
+    "told_kind", "training_seats", "why_without_data",
 ]  # fmt: skip
 
 
@@ -138,13 +137,3 @@ def pools(config: Config[Any], sites: int, dataset: Dataset) -> bool:
         return False
     needs = config.data.standardise == "auto" and (dataset.x.dim() == 2 or dataset.y.is_floating_point())
     return bool(dataset.columns) or config.data.standardise is True or needs
-
-
-def check_own_model(config: Config[Any], *, trains: bool) -> None:
-    """Raise ConfigError if a course whose model is `own` cannot work. `trains`: whether p2pfl would have to train."""
-    own = f"model.name is {OWN_MODEL!r}, so each site's script brings the model and the data"
-    refuse_own_code(to_mapping(config), hooks=True)
-    require(config.data.source == DataSpec().source, f"{own}; leave out data.source")
-    require(not config.model.start, f"{own}; leave out model.start, and load the weights in the first script")
-    mend = "start this node with p2pfl.join in such a script, or give it a --seat that only aggregates"
-    require(not trains, f"{own}; {mend}")

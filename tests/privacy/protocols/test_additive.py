@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pfl.crypto.masks import open_sealed
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.minimums import SiteMinimums
@@ -87,6 +88,26 @@ def test_what_the_coordinator_sees_of_one_client_is_random() -> None:
     counts = np.bincount(client.total().view(np.uint8), minlength=256)
     expected = table.size * 8 / 256
     assert ((counts - expected) ** 2 / expected).sum() < 360  # 255 degrees of freedom: exceeded once in 10^5 runs
+
+
+def test_two_honest_clients_hide_each_other_from_all_others() -> None:
+    """The others take their shares out of a client's sum. What is left of its zero vector is still uniform."""
+    table = Table(4, size=1 << 14)
+    table.split({peer: np.zeros(table.size, dtype=np.uint64) for peer in table.clients})
+    victim, _, *helpers = table.clients
+    client, received = table.clients[victim], {peer: table.server.sealed_for(peer) for peer in table.clients}
+
+    def share(helper: str, sender: str, receiver: str) -> Words:
+        sealed = received[receiver][table.clients[receiver].others.index(sender)]
+        secret = table.clients[helper]._agreed(victim)
+        return np.frombuffer(open_sealed(secret, client.roster.sid, sender, receiver, bytes(sealed)), np.uint64)
+
+    known = sum(share(each, each, victim) - share(each, victim, each) for each in helpers)
+    for _ in client.adding(received[victim], table.dealers):
+        pass
+    counts = np.bincount((client.total() - known).view(np.uint8), minlength=256)
+    expected = table.size * 8 / 256
+    assert ((counts - expected) ** 2 / expected).sum() < 450  # 255 degrees of freedom: exceeded once in 10^12 runs
 
 
 @pytest.mark.parametrize("stage", ["split", "add"])

@@ -45,7 +45,7 @@ def open_joined(folder: Path, code: Collection[str] = ()) -> TrainedModel:
         _unscale(trees, scalings)
     means = {name: mean for each in parties for name, mean in each.means.items()}
     fills = {name: _fill(trees, place, means[name]) for place, name in enumerate(features) if name in means}
-    part = ALGORITHMS[config.course.name].part
+    part = ALGORITHMS[config.course.name].party_model
     assert part is not None, "it is a vertical course"
     model = build_model(part(config.course), ExpectedSchema(kind, str(folder)).blank(), config.seed)
     params = torch.cat([each.flatten() for each in model.layout.tensors(trees)])

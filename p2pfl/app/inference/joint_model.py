@@ -114,7 +114,7 @@ def is_joint(folder: Path, code: Collection[str] = ()) -> bool:
 def open_parts(folder: Path, code: Collection[str] = ()) -> JointModel:
     """Open the parts of a vertical course: all of them from a simulation, or that of one host. Raises ConfigError."""
     config = course_of(folder, code)
-    make = ALGORITHMS[config.course.name].part
+    make = ALGORITHMS[config.course.name].party_model
     assert make is not None, "checked by the caller"
     inputs = {int(seat): each for seat, each in inputs_in(folder, config).items()}
     parts: dict[int, nn.Module] = {}

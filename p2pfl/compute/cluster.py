@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from p2pfl.compute.inline import alone
+from p2pfl.compute.inline import BaseCompute
 from p2pfl.compute.job import Job
 from p2pfl.compute.remote import (
     Answer,
@@ -34,14 +34,12 @@ __all__ = ["Ray"]
 ResultT = TypeVar("ResultT")
 
 
-class Ray:
+class Ray(BaseCompute):
     """Trains and evaluates on a Ray cluster, whose hosts have p2pfl installed. Other jobs run on the local event loop.
 
     Each worker is an actor with one CPU. If an actor dies, another one repeats its jobs. A job during which two actors
     have died raises ComputeError. Data that was sent stays in the cluster until `close`.
     """
-
-    examples_per_second = None  # unknown before it is measured
 
     def __init__(self, address: str = "", workers: int = 0, device: str = "cpu", least: int = 0) -> None:
         """`address`: the address for `ray.init`, such as "auto".
@@ -94,9 +92,6 @@ class Ray:
     def usages(self) -> list[DeviceUsage]:
         """The use that the workers have made of their GPUs."""
         return [worker.usage for worker in self._workers if worker.usage is not None]
-
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await alone(self, job)
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         vectors = shared_vectors(jobs)

@@ -2,31 +2,41 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
-    from p2pfl.compute.job import Compute, Job
+    from p2pfl.compute.job import Job
 
-__all__ = ["Inline", "alone", "outcome", "portable"]
+__all__ = ["BaseCompute", "Inline", "outcome", "portable"]
 
 ResultT = TypeVar("ResultT")
 
 
-class Inline:
-    """Runs jobs at once, one after the other. On a host with links to keep alive, use `Threads`."""
+class BaseCompute(ABC):
+    """A compute that runs a single job as a list of one."""
 
     examples_per_second = None  # unknown before it is measured
 
+    async def run(self, job: Job[ResultT]) -> ResultT:
+        (found,) = await self.run_all((job,))
+        if isinstance(found, Exception):
+            raise found
+        return found
+
+    @abstractmethod
+    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
+        """See `Compute.run_all`."""
+
+
+class Inline(BaseCompute):
+    """Runs jobs at once, one after the other. On a host with links to keep alive, use `Threads`."""
+
+    parallel = 1
+
     def __init__(self) -> None:
         self._closed = False
-
-    @property
-    def parallel(self) -> int:
-        return 1
-
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await alone(self, job)
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         if self._closed:
@@ -55,11 +65,3 @@ def portable(error: Exception) -> Exception:
     stopped = RuntimeError("the job raised StopIteration")
     stopped.__cause__ = error
     return stopped
-
-
-async def alone(compute: Compute, job: Job[ResultT]) -> ResultT:
-    """Implement `run` with `run_all`, for a single job."""
-    (found,) = await compute.run_all((job,))
-    if isinstance(found, Exception):
-        raise found
-    return found

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from p2pfl.compute.fork_safety import PolarsSearch, can_fork
 from p2pfl.compute.forked import Forked, JobBatch, Known
-from p2pfl.compute.inline import alone
+from p2pfl.compute.inline import BaseCompute
 from p2pfl.compute.job import Job
 from p2pfl.compute.shared_memory import SharedMemoryPool
 from p2pfl.compute.spawned import DeviceProcesses, Unsendable
@@ -29,7 +29,7 @@ ResultT = TypeVar("ResultT")
 log = logging.getLogger("p2pfl.compute")
 
 
-class Processes:
+class Processes(BaseCompute):
     """Trains and evaluates in `workers` processes of this host. Other jobs run on the local event loop.
 
     The processes are forked at `start` or at the first jobs, and again for models and data that they do not know. Where
@@ -37,14 +37,12 @@ class Processes:
     A job during which two processes have died raises ComputeError.
     """
 
-    examples_per_second = None  # unknown before it is measured
-
     def __init__(self, workers: int = 0) -> None:
         """`workers`: 0 means one per available CPU."""
         if workers < 0:
             raise ConfigError(f"--compute.workers is {workers}; it must not be negative")
-        self._count = workers or available_cpus()
-        self._forks = _Forks(self._count) if can_fork() else None
+        self.parallel = workers or available_cpus()
+        self._forks = _Forks(self.parallel) if can_fork() else None
         self._fresh: DeviceProcesses | None = None
         self._polars: PolarsSearch | None = PolarsSearch()  # None once its jobs could not be sent
         self._closed = False
@@ -53,13 +51,6 @@ class Processes:
         """Fork now, if the host allows it, with these models and data, which are never forgotten."""
         if self._forks is not None and can_fork():
             self._forks.start(things)
-
-    @property
-    def parallel(self) -> int:
-        return self._count
-
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await alone(self, job)
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         if self._forks is None or not can_fork():  # a library may register its device at any time
@@ -85,11 +76,11 @@ class Processes:
     def _spawned(self) -> DeviceProcesses:
         if self._closed:
             raise RuntimeError("this compute has been closed")
-        self._fresh = self._fresh or DeviceProcesses(["cpu"], self._count)
+        self._fresh = self._fresh or DeviceProcesses(["cpu"], self.parallel)
         return self._fresh
 
     def __repr__(self) -> str:
-        return f"<Processes {self._count}>"
+        return f"<Processes {self.parallel}>"
 
 
 class _Forks:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pfl.compute.daemons import Daemons, allow_children, spawning
-from p2pfl.compute.inline import alone
+from p2pfl.compute.inline import BaseCompute
 from p2pfl.compute.job import Job
 from p2pfl.compute.remote import (
     DeviceShare,
@@ -45,13 +45,11 @@ class Unsendable(WorkersBroken):
     """A new interpreter cannot get the model or the data of a job."""
 
 
-class DeviceProcesses:
+class DeviceProcesses(BaseCompute):
     """Trains and evaluates in processes, which take the devices in turn. Other jobs run on the local event loop.
 
     The workers of a device get equal shares of its memory. If a process dies, another one repeats its jobs.
     """
-
-    examples_per_second = None  # unknown before it is measured
 
     def __init__(self, devices: Sequence[str], workers: int = 0, least: int = 0) -> None:
         """`workers`: 0 means one per device. `least`: see `accelerated.assigned`."""
@@ -68,9 +66,6 @@ class DeviceProcesses:
     def usages(self) -> list[DeviceUsage]:
         """The use that the workers have made of their devices."""
         return [worker.usage for worker in self._workers if worker.usage is not None]
-
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await alone(self, job)
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         with self._pool.open():

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from p2pfl.compute.daemons import Daemons
-from p2pfl.compute.inline import alone, outcome
+from p2pfl.compute.inline import BaseCompute, outcome
 
 if TYPE_CHECKING:
     from p2pfl.compute.job import Job
@@ -17,13 +17,11 @@ __all__ = ["Threads"]
 ResultT = TypeVar("ResultT")
 
 
-class Threads:
+class Threads(BaseCompute):
     """A fixed number of worker threads, which run the jobs in order.
 
     Jobs with the same `Model` cannot run at the same time, so more workers help only with several models.
     """
-
-    examples_per_second = None  # unknown before it is measured
 
     def __init__(self, workers: int = 1) -> None:
         self._workers = Daemons(workers)
@@ -31,9 +29,6 @@ class Threads:
     @property
     def parallel(self) -> int:
         return len(self._workers.threads)
-
-    async def run(self, job: Job[ResultT]) -> ResultT:
-        return await alone(self, job)
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         # run_in_executor, because event loops with a virtual clock wait for it.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
 import msgspec
 import numpy as np
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from p2pfl.rounds.learner import Learner
 
 __all__ = [
-    "AVERAGING", "Algorithm", "HoldsModel", "HoldsResult", "Resumes", "RoleState", "SeatContext", "TableContext",
-    "Traits", "as_tensor", "below", "check_declaration", "prefixed",
+    "AVERAGING", "Algorithm", "HoldsModel", "HoldsResult", "Remembering", "Resumes", "RoleState", "SeatContext",
+    "TableContext", "Traits", "as_tensor", "below", "check_declaration", "prefixed",
 ]  # fmt: skip
 
 
@@ -114,6 +114,23 @@ def prefixed(prefix: str, state: RoleState) -> RoleState:
 def below(prefix: str, state: RoleState) -> RoleState:
     """The state of one part, taken from the state of the whole role; the inverse of `prefixed`."""
     return {name.removeprefix(prefix): state[name] for name in state if name.startswith(prefix)}
+
+
+class Remembering:
+    """A part of a role whose state is some of its tensors. One with another kind of state overrides both methods."""
+
+    _remembered: ClassVar[tuple[str, ...]] = ()
+    """The attributes; the state names them without underscore. One that its class sets to None may be missing."""
+
+    def state(self) -> RoleState:
+        """The state to remember between rounds. The names must not contain slashes."""
+        return {name.lstrip("_"): value for name in self._remembered if (value := getattr(self, name)) is not None}
+
+    def resume(self, state: RoleState) -> None:
+        """Restore a state."""
+        for name in self._remembered:
+            is_unset = name.lstrip("_") not in state and hasattr(type(self), name)
+            setattr(self, name, None if is_unset else as_tensor(state[name.lstrip("_")]))
 
 
 @runtime_checkable

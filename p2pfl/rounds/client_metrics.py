@@ -71,11 +71,11 @@ class ClientScores:
         names = self._names()
         return {seat: _finite(rating, names) for seat, rating in sorted(self._clients.items())}
 
-    def figures(self, prefix: str) -> dict[str, float]:
+    def metrics(self, prefix: str) -> dict[str, float]:
         """The means, weighted by the number of examples, and the summaries that the settings ask for."""
         if self._tables.varied:
             parts = sorted(self._by_table.items())
-            return {name + suffix: value for suffix, part in parts for name, value in part.figures(prefix).items()}
+            return {name + suffix: value for suffix, part in parts for name, value in part.metrics(prefix).items()}
         found = self._means() | summaries(self.by_client, self._spec)
         return {f"{prefix}{name}": value for name, value in found.items()}
 

@@ -9,11 +9,9 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from p2pfl.errors import require
+__all__ = ["DISCOUNTS", "Staleness"]
 
-__all__ = ["Staleness"]
-
-_KINDS = ("polynomial", "hinge", "exponential", "constant")
+DISCOUNTS = ("polynomial", "hinge", "exponential", "constant")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,13 +28,6 @@ class Staleness:
     """
     a: float = 0.5
     b: float = 4.0
-
-    def __post_init__(self) -> None:
-        """Raises ConfigError. It names the course's settings `discount`, `discount_a` and `discount_b`."""
-        require(self.kind in _KINDS, f"course.discount is {self.kind!r}; it must be one of {', '.join(_KINDS)}")
-        for name in ("a", "b"):
-            value = getattr(self, name)
-            require(value >= 0, f"course.discount_{name} is {value}; it must not be negative")
 
     def __call__(self, versions: int) -> float:
         match self.kind:

@@ -33,7 +33,7 @@ class Diagnosis:
 
     >>> found = Diagnosis(lambda vector: vector)
     >>> found.add(torch.tensor([3.0, 0.0]), 1); found.add(torch.tensor([0.0, 3.0]), 1)
-    >>> {name: round(value, 2) for name, value in found.figures(torch.tensor([1.5, 1.5])).items()}
+    >>> {name: round(value, 2) for name, value in found.metrics(torch.tensor([1.5, 1.5])).items()}
     {'dissimilarity': 1.41, 'gradient_diversity': 1.0, 'update_norm': 3.0, 'update_distance': 2.12}
     """
 
@@ -46,7 +46,7 @@ class Diagnosis:
         """Add an update. `weight` must be above 0."""
         self._seen.append((_square(self._update(vector)), weight))
 
-    def figures(self, mean: Tensor | None) -> dict[str, float]:
+    def metrics(self, mean: Tensor | None) -> dict[str, float]:
         """The measures for all added updates and their weighted mean. Undefined measures are left out."""
         if mean is None or not self._seen:
             return {}
@@ -78,7 +78,7 @@ def diagnosed(before: Tensor, models: Iterable[Tensor]) -> dict[str, float]:
         if math.isfinite(_square(update)):
             found.add(update, 1.0)
             total, count = total.add_(update), count + 1
-    return found.figures(total.div_(count) if count else None)
+    return found.metrics(total.div_(count) if count else None)
 
 
 def _square(vector: Tensor) -> float:

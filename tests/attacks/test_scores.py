@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.attacks.scores import auc, mse, psnr
+from p2pfl.learn.metrics.definitions import METRICS
 
 scores = st.lists(st.integers(-5, 5).map(float), min_size=1, max_size=30).map(torch.tensor)
 
@@ -19,6 +20,13 @@ def test_the_auc_counts_pairs(members: torch.Tensor, others: torch.Tensor) -> No
     pairs = [(a > b) + (a == b) / 2 for a in members.tolist() for b in others.tolist()]
     assert auc(members, others) == pytest.approx(sum(pairs) / len(pairs))
     assert auc(others, members) == pytest.approx(1 - auc(members, others))
+
+
+@given(scores, scores)
+def test_the_auc_is_the_metric_of_that_name(members: torch.Tensor, others: torch.Tensor) -> None:
+    found = torch.cat([members, others]).double()
+    logits, is_member = torch.stack([torch.zeros_like(found), found], 1), torch.arange(len(found)) < len(members)
+    assert auc(members, others) == pytest.approx(METRICS["auc"].of(logits.numpy(), is_member.long().numpy()))
 
 
 def test_likeness() -> None:

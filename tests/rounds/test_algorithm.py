@@ -1,6 +1,8 @@
 from dataclasses import replace
 
+import numpy as np
 import pytest
+import torch
 
 from p2pfl.algorithms.gossip.adpsgd import ADPSGD, AdpsgdSettings
 from p2pfl.algorithms.gossip.choco import CHOCO, ChocoSettings
@@ -48,6 +50,7 @@ from p2pfl.algorithms.server.qfedavg import QFEDAVG, QFedAvgSettings
 from p2pfl.algorithms.server.scaffold import SCAFFOLD, ScaffoldSettings
 from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec, UpSpec
+from p2pfl.rounds.algorithm import Remembering
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.secure_settings import CONSISTENT
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -172,3 +175,17 @@ def test_conformance_where_the_server_does_not_learn(course, settings):
 @pytest.mark.parametrize("name", algorithms(ALGORITHMS, "fedavg, secagg"))
 def test_conformance(name):
     check_course(*ALGORITHMS[name])
+
+
+def test_a_part_remembers_its_tensors_and_only_optional_ones_may_be_missing():
+    class Part(Remembering):
+        _remembered = ("_control", "own")
+        own = None
+
+    first, second = Part(), Part()
+    first._control, second.own = torch.ones(2), torch.zeros(2)
+    assert first.state().keys() == {"control"}
+    second.resume({"control": np.ones(2, np.float32)})
+    assert torch.equal(second._control, first._control) and second.own is None
+    with pytest.raises(KeyError, match="control"):
+        second.resume({"own": torch.ones(2)})

@@ -24,21 +24,21 @@ def scores(*clients, own=(), wanted=("mean",)):
 
 def test_the_mean_is_weighted_by_examples_and_others_are_told_beside_it():
     found = scores(score(1, loss=1.0), score(3, loss=5.0))
-    assert found.figures(CLIENT) == {"client_loss": 4.0, "client_loss_mean": 3.0}
-    assert scores(score(1, loss=1.0), score(3, loss=5.0), wanted=()).figures(CLIENT) == {"client_loss": 4.0}
+    assert found.metrics(CLIENT) == {"client_loss": 4.0, "client_loss_mean": 3.0}
+    assert scores(score(1, loss=1.0), score(3, loss=5.0), wanted=()).metrics(CLIENT) == {"client_loss": 4.0}
 
 
 def test_odd_names_and_values_that_are_no_numbers_do_not_count():
     odd = score(1, loss=float("inf"), f1=0.5, **{"<made up>": 7.0, "x" * 49: 1.0})
-    assert scores(odd, score(2, loss=2.0), own=("m:f1",)).figures(CLIENT) == {
+    assert scores(odd, score(2, loss=2.0), own=("m:f1",)).metrics(CLIENT) == {
         "client_loss": 2.0, "client_f1": 0.5, "client_loss_mean": 2.0, "client_f1_mean": 0.5,
     }  # fmt: skip
-    assert scores(odd, wanted=()).figures(CLIENT) == {"client_f1": 0.5}
+    assert scores(odd, wanted=()).metrics(CLIENT) == {"client_f1": 0.5}
 
 
 def test_one_client_cannot_displace_the_further_metrics_of_others():
     flood = score(1, **{f"a{number}": 0.0 for number in range(100)})
-    found = scores(flood, score(1, test_auc=0.5), score(3, test_auc=1.0), wanted=()).figures(CLIENT)
+    found = scores(flood, score(1, test_auc=0.5), score(3, test_auc=1.0), wanted=()).metrics(CLIENT)
     assert (len(found), found["client_test_auc"]) == (32, 0.875)
 
 
@@ -48,7 +48,7 @@ def test_who_speaks_for_several_gives_each():
     above = ClientScores(MetricsSpec(clients=("mean",)))
     above.take(9, below.merged(each=True))
     above.take(3, score(4, loss=0.0))
-    assert above.figures(CLIENT) == {"client_loss": 2.0, "client_loss_mean": 2.0}
+    assert above.metrics(CLIENT) == {"client_loss": 2.0, "client_loss_mean": 2.0}
     assert above.by_client == {1: {"loss": 1.0}, 2: {"loss": 5.0}, 3: {"loss": 0.0}}
     assert str(ClientsEvaluated(4, above.by_client)) == "3 clients have evaluated the model of round 4"
 

@@ -6,7 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import p2pfl.rounds.staleness
+from p2pfl.algorithms.gossip.swift import SwiftSettings
 from p2pfl.errors import ConfigError
+from p2pfl.rounds.server.asynchronous import AsyncSettings
 from p2pfl.rounds.staleness import Staleness
 
 KINDS = ["polynomial", "hinge", "exponential", "constant"]
@@ -27,7 +29,8 @@ def test_the_docstrings_are_true():
     assert doctest.testmod(p2pfl.rounds.staleness).failed == 0
 
 
-@pytest.mark.parametrize(("wrong", "field"), [({"kind": "linear"}, ""), ({"a": -1.0}, "_a"), ({"b": -1.0}, "_b")])
-def test_what_cannot_be_is_refused_by_name(wrong, field):
-    with pytest.raises(ConfigError, match=rf"^course\.discount{field} is "):
-        Staleness(**wrong)
+@pytest.mark.parametrize("settings", [AsyncSettings, SwiftSettings])
+@pytest.mark.parametrize(("field", "wrong"), [("discount", "linear"), ("discount_a", -1.0), ("discount_b", -1.0)])
+def test_what_cannot_be_is_refused_by_name(settings, field, wrong):
+    with pytest.raises(ConfigError, match=rf"^course\.{field} is "):
+        settings(**{field: wrong})

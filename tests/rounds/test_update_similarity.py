@@ -48,7 +48,7 @@ def streamed(updates, weights):
     for update, weight in zip(updates, weights, strict=True):
         found.add(torch.tensor(update), weight)
     mean = sum(torch.tensor(u).double() * w for u, w in zip(updates, weights, strict=True)) / sum(weights)
-    return found.figures(mean)
+    return found.metrics(mean)
 
 
 def test_examples():
@@ -75,7 +75,7 @@ def test_equal_updates_and_orthogonal_ones_are_the_two_ends():
 
 
 def test_what_is_not_defined_is_left_out():
-    assert Diagnosis(lambda vector: vector).figures(None) == {}
+    assert Diagnosis(lambda vector: vector).metrics(None) == {}
     opposite = streamed([[1.0], [-1.0]], [1, 1])
     assert set(opposite) == {"update_norm", "update_distance"} and opposite["update_distance"] == 1
 

@@ -31,8 +31,7 @@ from torch import Tensor
 from p2pfl.bounds import bounded
 from p2pfl.learn.compression.entropy import ByteCount, codec
 from p2pfl.learn.compression.settings import UpSpec
-from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor, below, prefixed
 from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.consensus_step import step_of_differences
 from p2pfl.rounds.gossip.settings import MixingSettings
@@ -71,20 +70,12 @@ class Replicated(Adapt):
         self, learner: Learner, spec: UpSpec, gamma: float, restart_every: int = 0, tally: ByteCount | None = None
     ) -> None:
         self._squeezed = Squeezed(learner.parts, learner.model, spec.contraction, codec(spec.entropy), tally)
-        super().__init__(self._squeezed)
+        super().__init__(self._squeezed, restart_every=restart_every)
         self._gamma = gamma
-        self._restart_every = restart_every
         self._seed = learner.seed, learner.seat
-        self._round = 0
         self._first = learner.model.initial
         self._known = self._mean = self._first  # xhat, s
         self._codec: RoleState = {}
-
-    async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        self._round = round
-        if self._restart_every and round % self._restart_every == 0:
-            self.restart()
-        return await learner.fit(params, round)
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
         seed = seed_of(*self._seed, "choco", self._round)
@@ -101,12 +92,11 @@ class Replicated(Adapt):
         self._codec = {}
 
     def state(self) -> RoleState:
-        codec = {_CODEC + name: value for name, value in self._codec.items()}
-        return {"known": self._known, "mean": self._mean, **codec}
+        return {"known": self._known, "mean": self._mean, **prefixed(_CODEC, self._codec)}
 
     def resume(self, state: RoleState) -> None:
         self._known, self._mean = as_tensor(state["known"]), as_tensor(state["mean"])
-        self._codec = {name.removeprefix(_CODEC): state[name] for name in state if name.startswith(_CODEC)}
+        self._codec = below(_CODEC, state)
 
 
 def _steps(context: SeatContext) -> Replicated:

@@ -28,12 +28,10 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.errors import require
-from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.algorithm import SeatContext, Traits
 from p2pfl.rounds.gossip.assemble import gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
-from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.weights import topology_weights
@@ -62,15 +60,12 @@ class D2Settings(MixingSettings):
 class Corrected(Adapt):
     """One node's side of D²."""
 
-    def __init__(self, parts: Payload, *, lazy: bool = True, restart_every: int = 0) -> None:
-        super().__init__(parts)
-        self._share = 0.5 if lazy else 1.0
-        self._restart_every = restart_every
-        self._correction: Tensor | None = None  # c; None: zero
+    _remembered = ("_correction",)
+    _correction: Tensor | None = None  # c; None: zero
 
-    async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        self._renew(round)
-        return await learner.fit(params, round)
+    def __init__(self, parts: Payload, *, lazy: bool = True, restart_every: int = 0) -> None:
+        super().__init__(parts, restart_every=restart_every)
+        self._share = 0.5 if lazy else 1.0
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
         return trained if self._correction is None else trained + self._correction
@@ -84,17 +79,6 @@ class Corrected(Adapt):
 
     def restart(self) -> None:
         self._correction = None
-
-    def _renew(self, round: int) -> None:
-        """Reset the correction before a round, if it is time."""
-        if self._restart_every and round % self._restart_every == 0:
-            self.restart()
-
-    def state(self) -> RoleState:
-        return {} if self._correction is None else {"correction": self._correction}
-
-    def resume(self, state: RoleState) -> None:
-        self._correction = as_tensor(state["correction"]) if "correction" in state else None
 
 
 def _steps(context: SeatContext) -> Corrected:

@@ -28,8 +28,7 @@ from torch import Tensor
 from p2pfl.bounds import bounded
 from p2pfl.learn.compression.entropy import ByteCount, codec
 from p2pfl.learn.compression.settings import UpSpec
-from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits
+from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, below, prefixed
 from p2pfl.rounds.gossip.assemble import OWN_FORMAT, WITH_FEEDBACK, gossip_algorithm
 from p2pfl.rounds.gossip.consensus_step import step_of_models
 from p2pfl.rounds.gossip.settings import MixingSettings
@@ -67,13 +66,8 @@ class Squeezing(Adapt):
         self._first = learner.model.initial
         self._gamma = gamma
         self._seed = learner.seed, learner.seat
-        self._round = 0
         self._withheld: RoleState = {}
         self._given: Tensor | None = None  # c of the current round
-
-    async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        self._round = round
-        return await learner.fit(params, round)
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
         seed = seed_of(*self._seed, "squeeze", self._round)
@@ -88,10 +82,10 @@ class Squeezing(Adapt):
         self._withheld = {}
 
     def state(self) -> RoleState:
-        return {_WITHHELD + name: value for name, value in self._withheld.items()}
+        return prefixed(_WITHHELD, self._withheld)
 
     def resume(self, state: RoleState) -> None:
-        self._withheld = {name.removeprefix(_WITHHELD): state[name] for name in state if name.startswith(_WITHHELD)}
+        self._withheld = below(_WITHHELD, state)
 
 
 def _steps(context: SeatContext) -> Squeezing:

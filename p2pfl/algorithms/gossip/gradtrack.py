@@ -24,12 +24,10 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pfl.bounds import bounded
-from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.algorithm import SeatContext, Traits
 from p2pfl.rounds.gossip.assemble import gossip_algorithm, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
-from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 
 __all__ = ["GRADTRACK", "GradtrackSettings", "Tracked"]
@@ -47,15 +45,8 @@ class GradtrackSettings(MixingSettings):
 class Tracked(Adapt):
     """One node's side of gradient tracking. `parts`: the model, and a part `step` of the same length."""
 
-    def __init__(self, parts: Payload, *, restart_every: int = 0) -> None:
-        super().__init__(parts)
-        self._restart_every = restart_every
-        self._others: Tensor | None = None  # c; None: zero
-
-    async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        if self._restart_every and round % self._restart_every == 0:
-            self.restart()
-        return await learner.fit(params, round)
+    _remembered = ("_others",)
+    _others: Tensor | None = None  # c; None: zero
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
         step = trained - params
@@ -73,12 +64,6 @@ class Tracked(Adapt):
 
     def restart(self) -> None:
         self._others = None
-
-    def state(self) -> RoleState:
-        return {} if self._others is None else {"others": self._others}
-
-    def resume(self, state: RoleState) -> None:
-        self._others = as_tensor(state["others"]) if "others" in state else None
 
 
 def _steps(context: SeatContext) -> Tracked:

@@ -31,8 +31,7 @@ from p2pfl.learn.compression.sparsify import Places
 from p2pfl.learn.compression.wavelet import haar, padded, unhaar
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import as_buffer, from_buffer, is_finite
-from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.algorithm import SeatContext, Traits
 from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -116,19 +115,16 @@ class _Chosen(Payload):
 class JwinsStrategy(Adapt):
     """One node's side of JWINS."""
 
+    _remembered = ("_change",)
+
     def __init__(self, learner: Learner, settings: JwinsSettings) -> None:
         self._chosen = _Chosen(learner.model, settings)
         super().__init__(self._chosen)
         self._levels = settings.levels
         self._trainable = learner.model.layout.trainable_numel
         self._seed = learner.seed, learner.seat
-        self._round = 0
         self._change = torch.zeros(self._chosen.coefficients)  # V
         self._own = self._change  # c of the current round
-
-    async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        self._round = round
-        return await learner.fit(params, round)
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
         self._own = haar(trained[: self._trainable], self._levels)
@@ -151,12 +147,6 @@ class JwinsStrategy(Adapt):
 
     def restart(self) -> None:
         self._change = torch.zeros_like(self._change)
-
-    def state(self) -> RoleState:
-        return {"change": self._change}
-
-    def resume(self, state: RoleState) -> None:
-        self._change = as_tensor(state["change"])
 
     def _whole(self, vector: Tensor) -> Tensor:
         """Fill in our own coefficients for those that were not sent."""

@@ -56,7 +56,7 @@ class Steered(Corrected):
         self._length = 0.0  # of the last training: the learning rate times the number of steps
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        self._renew(round)
+        self._enter(round)
         drift = None if self._correction is None else -self._correction
         fitted = await learner.fit(params, round, drift=drift)
         self._length = learner.train.rate(round) * fitted.steps

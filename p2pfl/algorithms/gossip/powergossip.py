@@ -36,7 +36,6 @@ from p2pfl.errors import RemoteProtocolError
 from p2pfl.learn.compression.sparsify import Matrix, matrices, outside
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import is_finite
-from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
@@ -94,15 +93,10 @@ class Iterated(Adapt):
         self._sent = _Sides(learner.model, self._matrices, rank)
         super().__init__(self._sent)
         self._seed, self._seat, self._rank = learner.seed, learner.seat, rank
-        self._round = 0
         self._weights: Mapping[int, float] = {}
         self._trained = learner.model.initial  # the trained model of this round
         self._learned: dict[int, Tensor] = {}  # by seat: the basis for the next round
         self._apart: float | None = None
-
-    async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
-        self._round = round
-        return await learner.fit(params, round)
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
         """Return zeros of the right length, because each neighbour gets a different vector; see `to`."""

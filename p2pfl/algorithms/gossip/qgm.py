@@ -20,7 +20,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.algorithm import SeatContext, Traits
 from p2pfl.rounds.gossip.assemble import gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -43,10 +43,12 @@ class QgmSettings(MixingSettings):
 class Heavy(Adapt):
     """One node's side of quasi-global momentum."""
 
+    _remembered = ("_buffer",)
+    _buffer: Tensor | None = None  # m; None: zero
+
     def __init__(self, parts: Payload, momentum: float) -> None:
         super().__init__(parts)
         self._momentum = momentum
-        self._buffer: Tensor | None = None  # m; None: zero
         self._length = 0.0  # of the last training: the learning rate times the number of steps; 0: there was none
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
@@ -64,12 +66,6 @@ class Heavy(Adapt):
 
     def restart(self) -> None:
         self._buffer = None
-
-    def state(self) -> RoleState:
-        return {} if self._buffer is None else {"buffer": self._buffer}
-
-    def resume(self, state: RoleState) -> None:
-        self._buffer = as_tensor(state["buffer"]) if "buffer" in state else None
 
 
 def _steps(context: SeatContext) -> Heavy:

@@ -28,6 +28,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from p2pfl.bounds import bounded, one_of
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -40,7 +41,7 @@ from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.offload import offload
-from p2pfl.rounds.staleness import Staleness
+from p2pfl.rounds.staleness import DISCOUNTS, Staleness
 from p2pfl.topology.weights import own_weight, topology_weights
 
 __all__ = ["SWIFT", "SwiftNode", "SwiftSettings"]
@@ -51,19 +52,15 @@ class SwiftSettings(DefendedSettings):
     """The settings of swift, in the table [course] of a course file."""
 
     name: str = "swift"
-    discount: str = "polynomial"
+    discount: str = one_of(*DISCOUNTS)
     """The rule by which a neighbour's model loses weight, if it arrived t rounds ago. `polynomial`: (1 + t)^-a.
     `hinge`: the full weight until t = b, then 1 / (a (t - b) + 1). `exponential`: e^(-a t). `constant`: always the full
     weight.
     """
-    discount_a: float = 0.5
+    discount_a: float = bounded(0.5, least=0)
     """a in the formulas of `discount`."""
-    discount_b: float = 4.0
+    discount_b: float = bounded(4.0, least=0)
     """b in the formulas of `discount`."""
-
-    def __post_init__(self) -> None:
-        DefendedSettings.__post_init__(self)
-        Staleness(self.discount, self.discount_a, self.discount_b)  # checks the values
 
     @property
     def staleness(self) -> Staleness:

@@ -66,6 +66,8 @@ class FedEmSettings(FedAvgSettings):
 class Components(Averaging):
     """The server's half: averages all components."""
 
+    _remembered = ("_components",)
+
     def __init__(self, components: Tensor) -> None:
         """`components`: a tensor of shape (count, layout.numel)."""
         self._components = components
@@ -79,12 +81,6 @@ class Components(Averaging):
 
     def serve(self, params: Tensor) -> Tensor:
         return self._components.flatten()
-
-    def state(self) -> RoleState:
-        return {"components": self._components}
-
-    def resume(self, state: RoleState) -> None:
-        self._components = as_tensor(state["components"])
 
 
 class Weighing(Training):

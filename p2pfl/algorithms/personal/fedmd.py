@@ -21,7 +21,7 @@ from torch import Tensor
 from p2pfl.bounds import bounded
 from p2pfl.errors import ComputeError
 from p2pfl.learn.distillation import DistilledTask, classes_of, distilling
-from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
@@ -66,6 +66,8 @@ class FedMdSettings(DistillingSettings):
 class MeanLogits(ModellessServer):
     """The server's half: passes on the mean of the clients' logits."""
 
+    _remembered = ("_logits",)
+
     def __init__(self, size: int) -> None:
         super().__init__(None)
         self._logits = torch.zeros(size)
@@ -76,12 +78,6 @@ class MeanLogits(ModellessServer):
     def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
         self._logits = mean
         return params
-
-    def state(self) -> RoleState:
-        return {"logits": self._logits}
-
-    def resume(self, state: RoleState) -> None:
-        self._logits = as_tensor(state["logits"])
 
 
 class Digesting(OwnModelTraining):

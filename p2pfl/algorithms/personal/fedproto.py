@@ -25,7 +25,7 @@ from torch import Tensor
 from p2pfl.bounds import bounded, one_of
 from p2pfl.errors import require
 from p2pfl.learn.prototypes import LinearHead, PulledTask, class_sums
-from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
@@ -52,6 +52,8 @@ class FedProtoSettings(FedAvgSettings):
 class Meeting(ModellessServer):
     """The server's half: averages the prototypes."""
 
+    _remembered = ("_prototypes", "_known")
+
     def __init__(self, classes: int, width: int, served: Payload | None) -> None:
         super().__init__(served)
         self._prototypes = torch.zeros(classes, width)
@@ -67,12 +69,6 @@ class Meeting(ModellessServer):
         self._prototypes = torch.where(there[:, None], fresh, self._prototypes)
         self._known = torch.where(there, 1.0, self._known)
         return params
-
-    def state(self) -> RoleState:
-        return {"prototypes": self._prototypes, "known": self._known}
-
-    def resume(self, state: RoleState) -> None:
-        self._prototypes, self._known = as_tensor(state["prototypes"]), as_tensor(state["known"])
 
 
 class Showing(OwnModelTraining):

@@ -89,7 +89,7 @@ class Splitting(Seatwise):
         self._models: list[Tensor] = []  # by cluster; empty before the first update
         self._cluster: dict[int, int] = {}  # by seat
         self._norms: dict[int, list[float]] = {}  # by seat: those of its last gradients
-        self._figures: dict[str, float] = {}
+        self._metrics: dict[str, float] = {}
 
     def serve_to(self, params: Tensor, seat: int) -> Tensor:
         return self._models[self._cluster[seat]] if seat in self._cluster else params
@@ -101,7 +101,7 @@ class Splitting(Seatwise):
             self._norms[seat] = [*self._norms.get(seat, ()), float(update.vector[-1])][-self._settings.window :]
         trained = {seat: SingleUpdate(vector[:-1], weight) for seat, (vector, weight) in updates.items()}
         sizes = [self._split(cluster, trained, round) for cluster in sorted({self._cluster[seat] for seat in trained})]
-        self._figures = dict(zip(("mean_update", "largest_update"), map(max, zip(*sizes, strict=True)), strict=True))
+        self._metrics = dict(zip(("mean_update", "largest_update"), map(max, zip(*sizes, strict=True)), strict=True))
         for cluster in range(len(self._models)):
             if own := [trained[seat] for seat in self._members(cluster) if seat in trained]:
                 self._models[cluster] = mean_of(own)
@@ -128,8 +128,8 @@ class Splitting(Seatwise):
         return max(range(len(self._models)), key=lambda cluster: len(self._members(cluster)))
 
     def figures(self) -> dict[str, float]:
-        figures, self._figures = self._figures, {}
-        return {"clusters": max(len(self._models), 1), **figures}
+        metrics, self._metrics = self._metrics, {}
+        return {"clusters": max(len(self._models), 1), **metrics}
 
     def state(self) -> RoleState:
         if not self._models:

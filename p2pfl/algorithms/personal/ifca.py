@@ -18,7 +18,7 @@ from torch import Tensor
 from p2pfl.bounds import bounded
 from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.model import Model
-from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
@@ -62,6 +62,8 @@ class Chosen(Payload):
 class Clustering(Averaging):
     """The server's half. A cluster without an update keeps its model."""
 
+    _remembered = ("_models",)
+
     def __init__(self, models: Tensor) -> None:
         """`models`: a tensor of shape (clusters, layout.numel)."""
         self._models = models
@@ -80,12 +82,6 @@ class Clustering(Averaging):
 
     def serve(self, params: Tensor) -> Tensor:
         return self._models.flatten()
-
-    def state(self) -> RoleState:
-        return {"models": self._models}
-
-    def resume(self, state: RoleState) -> None:
-        self._models = as_tensor(state["models"])
 
 
 class Choosing(Training):

@@ -27,7 +27,7 @@ from torch import Tensor
 from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import PLAIN_SGD
 from p2pfl.rounds.learner import Learner
@@ -76,11 +76,12 @@ class Enveloped(Training):
     """The client's half. Before its first training, it uses the server's model."""
 
     stateful = True
+    _remembered = ("_theta",)
+    _theta: Tensor | None = None
 
     def __init__(self, train: TrainSpec) -> None:
         """`train`: the settings for the personal model; the local model is computed along with it."""
         self._train = train
-        self._theta: Tensor | None = None
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         found = await learner.fit(received, round, train=self._train, memory=torch.empty(0))
@@ -90,12 +91,6 @@ class Enveloped(Training):
 
     async def personal(self, learner: Learner, served: Tensor) -> Tensor:
         return served if self._theta is None else self._theta
-
-    def state(self) -> RoleState:
-        return {} if self._theta is None else {"theta": self._theta}
-
-    def resume(self, state: RoleState) -> None:
-        self._theta = as_tensor(state["theta"]) if "theta" in state else None
 
 
 def _pfedme(learner: Learner, settings: PFedMeSettings) -> Strategy:

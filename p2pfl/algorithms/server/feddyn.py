@@ -24,7 +24,7 @@ from torch.nn import functional
 
 from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import UNSET, Requirement, only
@@ -50,6 +50,8 @@ class FedDynSettings(FedAvgSettings):
 class Balancing(Averaging):
     """The server's half: corrects the mean of the models by h."""
 
+    _remembered = ("_memory",)
+
     def __init__(self, alpha: float, size: int) -> None:
         """`size`: the number of trainable parameters, which come first."""
         self._alpha = alpha
@@ -65,17 +67,12 @@ class Balancing(Averaging):
     def rescale(self, factor: float) -> None:
         self._memory = self._memory * factor
 
-    def state(self) -> RoleState:
-        return {"memory": self._memory}
-
-    def resume(self, state: RoleState) -> None:
-        self._memory = as_tensor(state["memory"])
-
 
 class Regularised(Training):
     """The client's half: trains with the regularised loss, and updates g_k."""
 
     stateful = True
+    _remembered = ("_gradient",)
 
     def __init__(self, train: TrainSpec, size: int) -> None:
         """`train`: the training settings, with alpha as the proximal factor."""
@@ -88,12 +85,6 @@ class Regularised(Training):
         found = await learner.fit(received, round, drift=drift, train=self._train)
         self._gradient = torch.sub(self._gradient, (found.params - received)[:size], alpha=self._train.proximal)
         return Trained(found.params, found.num_examples, found.loss)
-
-    def state(self) -> RoleState:
-        return {"gradient": self._gradient}
-
-    def resume(self, state: RoleState) -> None:
-        self._gradient = as_tensor(state["gradient"])
 
 
 def _rule(learner: Learner, settings: FedDynSettings) -> Strategy:

@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pfl.bounds import bounded
-from p2pfl.rounds.algorithm import AVERAGING, RoleState, Traits, as_tensor
+from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
@@ -52,6 +52,8 @@ class ScaffoldSettings(FedAvgSettings):
 class Controlling(Averaging):
     """The server's half: keeps the control variate c."""
 
+    _remembered = ("_control",)
+
     def __init__(self, parts: Payload, server_lr: float, size: int) -> None:
         """`size`: the length of a control variate."""
         self._parts = parts
@@ -69,17 +71,12 @@ class Controlling(Averaging):
     def rescale(self, factor: float) -> None:
         self._control = self._control * factor
 
-    def state(self) -> RoleState:
-        return {"control": self._control}
-
-    def resume(self, state: RoleState) -> None:
-        self._control = as_tensor(state["control"])
-
 
 class Controlled(Training):
     """The client's half: keeps its own control variate c_i."""
 
     stateful = True
+    _remembered = ("_control",)
 
     def __init__(self, parts: Payload, size: int) -> None:
         self._parts = parts
@@ -97,12 +94,6 @@ class Controlled(Training):
             change = (params - found.params)[:size].div_(way).sub_(of_all)
         self._control = self._control + change
         return Trained(self._parts.join(params=found.params, control=change), found.num_examples, found.loss)
-
-    def state(self) -> RoleState:
-        return {"control": self._control}
-
-    def resume(self, state: RoleState) -> None:
-        self._control = as_tensor(state["control"])
 
 
 def _rule(learner: Learner, settings: ScaffoldSettings) -> Strategy:

@@ -149,7 +149,7 @@ class BoostActiveParty(TreeActiveParty):
         return metrics
 
     def _metrics(self) -> dict[str, float]:
-        return self.figures(self.z if self._objective.outputs > 1 else self.z[:, 0])
+        return self.metrics(self.z if self._objective.outputs > 1 else self.z[:, 0])
 
 
 VERTICAL_BOOST = vertical_algorithm("vertical-boost", BoostSettings, BoostActiveParty, BoostPassiveParty, trees_part)

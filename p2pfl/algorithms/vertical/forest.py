@@ -81,7 +81,7 @@ class ForestActiveParty(TreeActiveParty):
 
     def measured(self) -> dict[str, float]:
         means = torch.from_numpy(self.z * (self._forest.rounds / (self.round + 1)))
-        return self.figures(linked(means, len(self.table.classes), averaged=True).numpy())
+        return self.metrics(linked(means, len(self.table.classes), averaged=True).numpy())
 
 
 def _part(settings: VerticalForestSettings) -> ModelSpec:

@@ -399,7 +399,7 @@ class LogisticActiveParty(ActiveParty):
         self._part.step(gradient, ahead, SQUARED if linear else LOGISTIC)
         steps = {seat: Step(round, tensor_of(sums), ahead, unit) for seat, sums in opened.items()}
         self._take(await self.ask(node, steps))
-        return self.figures(self._total())
+        return self.metrics(self._total())
 
     def _refuse_to_tell(self, seat: int, answer: Weighed, rows: int) -> None:
         """Raise CourseError if a passive party would get enough sums to compute labels from them.

@@ -26,7 +26,7 @@ from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
 from p2pfl.data.tables.cells import Grid, read_grid, read_names
 from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
 from p2pfl.data.tables.matching import fitted, without
-from p2pfl.data.tables.numerals import Figures, figures_of, plain_figures, settle_decimals, unsure_point
+from p2pfl.data.tables.numerals import Numerals, numerals_of, plain_numerals, settle_decimals, unsure_point
 from p2pfl.data.tables.seasons import calendar_columns
 from p2pfl.data.tables.warnings import category_notes, number_notes
 from p2pfl.errors import ConfigError
@@ -87,16 +87,16 @@ class Column:
     name: str
     cells: pl.Series  # text; None where missing
     lines: npt.NDArray[np.int64]  # line number of each cell
-    figures: Figures | None  # set if most cells are numbers
+    numerals: Numerals | None  # set if most cells are numbers
     raw: pl.Series  # as in the file
     dates: Dates | None = None  # set if most cells are dates
 
     def filter(self, kept: pl.Series) -> Column:
         """The column with only some of its rows."""
-        figures = None if self.figures is None else self.figures.filter(kept)
+        numerals = None if self.numerals is None else self.numerals.filter(kept)
         dates = None if self.dates is None else self.dates.filter(kept)
         cells, lines, raw = self.cells.filter(kept), self.lines[kept.to_numpy()], self.raw.filter(kept)
-        return replace(self, cells=cells, lines=lines, figures=figures, raw=raw, dates=dates)
+        return replace(self, cells=cells, lines=lines, numerals=numerals, raw=raw, dates=dates)
 
     def error(self, row: int, problem: str, mend: str) -> ConfigError:
         return ConfigError(f"{self.path}, line {self.lines[row]}, column {self.name!r} {problem}; {mend}")
@@ -111,12 +111,12 @@ class Column:
 
     def numbers(self) -> npt.NDArray[np.float64] | None:
         """The cells as finite numbers, with NaN for missing ones; None if most are neither numbers nor dates."""
-        if self.figures is None:
+        if self.numerals is None:
             return None if self.dates is None else self._days(self.dates)
-        if (row := self.figures.unclear) is not None:
+        if (row := self.numerals.unclear) is not None:
             mend = "set data.decimal to '.' or ',', the mark that comes before the decimals"
             raise self.error(row, f"is {self.cells[row]!r}, which may have decimals or thousands", mend)
-        values, row = self.figures.values()
+        values, row = self.numerals.values()
         if row is not None:
             mend = "correct the line, or list the values of the column in data.categories if they are names"
             raise self.error(row, f"is {self.cells[row]!r}, which is not a number", mend)
@@ -166,10 +166,10 @@ class Column:
         """Notes on numbers and dates that may not mean what they are read as. `values`: those that are not missing."""
         if self.dates is not None:
             return tuple(self.dates.notes(self.name))
-        if self.figures is None or not len(values):
+        if self.numerals is None or not len(values):
             return ()
-        unit = f"column {self.name!r} is read without its unit, {self.figures.unit!r}; all hosts must have the same"
-        return (*number_notes(self.name, self.cells, values), *[unit] * bool(self.figures.unit))
+        unit = f"column {self.name!r} is read without its unit, {self.numerals.unit!r}; all hosts must have the same"
+        return (*number_notes(self.name, self.cells, values), *[unit] * bool(self.numerals.unit))
 
     def other_notes(self, codes: npt.NDArray[np.int64]) -> tuple[str, ...]:
         """A note on the values that `codes` has found no place for."""
@@ -263,7 +263,7 @@ def take_timeline(columns: dict[str, Column], spec: DataSpec) -> RowUnits | None
 
 
 def _point_note(columns: Mapping[str, Column]) -> tuple[str, ...]:
-    found = unsure_point({name: each.figures for name, each in columns.items() if each.figures is not None})
+    found = unsure_point({name: each.numerals for name, each in columns.items() if each.numerals is not None})
     if found is None:
         return ()
     name, cell = found
@@ -357,7 +357,7 @@ def _with_last_label(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, Data
     if not grid.nameless or spec.names or not usual or not grid.columns:
         return grid, spec
     last = list(grid.columns)[-1]
-    if _figures(grid.columns[last], spec) is not None:
+    if _numerals(grid.columns[last], spec) is not None:
         raise ConfigError(
             f"{path} does not name its columns; set data.label to the number of the column to predict, 1 to {last}, or "
             "data.names to the names of all columns"
@@ -406,10 +406,10 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> tuple[dict[str, Column],
             columns = {name: column.filter(whole) for name, column in columns.items()}
     if not columns or not len(next(iter(columns.values())).lines):
         raise ConfigError(f"{path} has no rows to learn from; check the file and data.missing")
-    figures = {name: column.figures for name, column in columns.items() if column.figures is not None}
-    settled = settle_decimals(figures, spec.decimal)
+    numerals = {name: column.numerals for name, column in columns.items() if column.numerals is not None}
+    settled = settle_decimals(numerals, spec.decimal)
     dates = settle_orders({name: each.dates for name, each in columns.items() if each.dates is not None}, spec.dates)
-    columns = {name: replace(each, figures=settled.get(name), dates=dates.get(name)) for name, each in columns.items()}
+    columns = {name: replace(each, numerals=settled.get(name), dates=dates.get(name)) for name, each in columns.items()}
     return columns, DataRecord(len(grid.lines)).plus(changes)
 
 
@@ -425,22 +425,22 @@ def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:
     stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
     named = name in spec.categories or _is_categorical(name, spec) is True
     free = not is_text and not known and not named
-    if free and not _has_digit(spec.missing_values) and (plain := plain_figures(raw)) is not None:
+    if free and not _has_digit(spec.missing_values) and (plain := plain_numerals(raw)) is not None:
         return Column(path, name, plain.cells, grid.lines, plain.with_stored(stored), raw)
     cells = _cells(raw, spec, known)
     if is_text or known:
         return Column(path, name, cells, grid.lines, None, raw)
-    if (figures := _figures(cells, spec)) is not None:
-        figures = figures.with_stored(stored)
-    dated = free and figures is None and spec.dates != "categories"
+    if (numerals := _numerals(cells, spec)) is not None:
+        numerals = numerals.with_stored(stored)
+    dated = free and numerals is None and spec.dates != "categories"
     if dated and (dates := dates_of(cells, spec.dates, gaps=not spec.missing_values)) is not None:
         return Column(path, name, dates.cells, grid.lines, None, raw, dates)
-    if figures is not None and figures.cells.null_count() > cells.null_count():
-        cells = cells.set(figures.cells.is_null(), None)
-    elif figures is None and not spec.missing_values and cells.null_count() > raw.null_count():
+    if numerals is not None and numerals.cells.null_count() > cells.null_count():
+        cells = cells.set(numerals.cells.is_null(), None)
+    elif numerals is None and not spec.missing_values and cells.null_count() > raw.null_count():
         is_flag = cells.str.contains(_FLAG).all()
         cells = cells if is_flag else _cells(raw, spec, ["none"])  # a level, as in None, Mild, Severe
-    return Column(path, name, cells, grid.lines, None if named else figures, raw)
+    return Column(path, name, cells, grid.lines, None if named else numerals, raw)
 
 
 def _is_categorical(name: str, spec: DataSpec) -> bool | None:
@@ -448,8 +448,8 @@ def _is_categorical(name: str, spec: DataSpec) -> bool | None:
     return spec.categorical.get(name) if isinstance(spec, SiteSpec) else None
 
 
-def _figures(cells: pl.Series, spec: DataSpec) -> Figures | None:
-    return figures_of(cells, gaps=not spec.missing_values)
+def _numerals(cells: pl.Series, spec: DataSpec) -> Numerals | None:
+    return numerals_of(cells, gaps=not spec.missing_values)
 
 
 def _cells(raw: pl.Series, spec: DataSpec, known: Collection[str]) -> pl.Series:
@@ -504,7 +504,7 @@ def labels_of(column: Column, spec: DataSpec) -> tuple[npt.NDArray[Any], tuple[s
 def _fraction(column: Column) -> int | None:
     """The first row with a number that is not whole, if all cells are numbers."""
     values = column.cells.unique(maintain_order=True)
-    by_comma = column.figures is not None and column.figures.decimal == ","
+    by_comma = column.numerals is not None and column.numerals.decimal == ","
     numbers = (values.str.replace(",", ".", literal=True) if by_comma else values).cast(pl.Float64, strict=False)
     if numbers.has_nulls() or not (numbers % 1 != 0).any():
         return None

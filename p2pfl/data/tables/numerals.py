@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 import polars as pl
 
-__all__ = ["GAPS", "Figures", "figures_of", "plain_figures", "settle_decimals", "unsure_point"]
+__all__ = ["GAPS", "Numerals", "numerals_of", "plain_numerals", "settle_decimals", "unsure_point"]
 
 GAPS = (
     *("-", "--", "---", "–", "—", ".", "..", "...", "n.a.", "n.a", "k.a.", "missing", "unknown"),
@@ -46,7 +46,7 @@ _ORDINALS = ("st", "nd", "rd", "th")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Figures:
+class Numerals:
     """A column of numbers, as written and as far as parsed."""
 
     cells: pl.Series  # as text, without units; None where missing
@@ -60,14 +60,14 @@ class Figures:
         """The cells whose decimal mark a person or a program has chosen; None for those stored as numbers."""
         return self.cells if self.stored is None else self.cells.set(self.stored, None)
 
-    def with_stored(self, stored: pl.Series | None) -> Figures:
+    def with_stored(self, stored: pl.Series | None) -> Numerals:
         """The same column, if the file stores these cells as numbers. No decimal mark applies to them."""
         if stored is None:
             return self
         known = replace(self, stored=stored.fill_null(value=False))
         return replace(known, decimal=self.decimal and _decimal(known.written))
 
-    def filter(self, kept: pl.Series) -> Figures:
+    def filter(self, kept: pl.Series) -> Numerals:
         """The column with only some of its rows."""
         stored = None if self.stored is None else self.stored.filter(kept)
         return replace(self, cells=self.cells.filter(kept), plain=self.plain.filter(kept), stored=stored)
@@ -96,21 +96,21 @@ class Figures:
         return _array(numbers), int(wrong[0]) if len(wrong) else None
 
 
-def plain_figures(cells: pl.Series) -> Figures | None:
+def plain_numerals(cells: pl.Series) -> Numerals | None:
     """The numbers of a column in which every cell can be read by any program; None for any other column."""
     cells = cells.cast(pl.String)
     plain = cells.cast(pl.Float64, strict=False)
-    return None if plain.has_nulls() or plain.is_nan().any() else Figures(cells, plain, "")
+    return None if plain.has_nulls() or plain.is_nan().any() else Numerals(cells, plain, "")
 
 
-def figures_of(cells: pl.Series, *, gaps: bool = True) -> Figures | None:
+def numerals_of(cells: pl.Series, *, gaps: bool = True) -> Numerals | None:
     """The numbers of a column, if most of its cells are numbers. `gaps`: whether texts in GAPS are missing values."""
     if cells.count() and not cells.unique().str.contains(_MAYBE).any():
         return None  # a quick way out for long columns of names, which have few different values
     plain = _floats(cells)
     rest = plain.is_null() & cells.is_not_null()
     if not rest.any():
-        return Figures(cells, plain, "")
+        return Numerals(cells, plain, "")
     if gaps:
         missing = rest & cells.str.to_lowercase().is_in(GAPS)
         cells = cells.set(missing.fill_null(value=False), None)
@@ -123,10 +123,10 @@ def figures_of(cells: pl.Series, *, gaps: bool = True) -> Figures | None:
     known = plain.count()
     if 2 * (known + written) <= cells.count():
         return None
-    return Figures(cells, plain, _decimal(cells) if written else "", unit)
+    return Numerals(cells, plain, _decimal(cells) if written else "", unit)
 
 
-def settle_decimals(columns: Mapping[str, Figures], given: str) -> Mapping[str, Figures]:
+def settle_decimals(columns: Mapping[str, Numerals], given: str) -> Mapping[str, Numerals]:
     """Decide the decimal mark of unclear columns by the clear ones, or by `given` if that is not empty."""
     if given:
         return {name: replace(column, decimal=given) for name, column in columns.items()}
@@ -140,7 +140,7 @@ def settle_decimals(columns: Mapping[str, Figures], given: str) -> Mapping[str, 
     }
 
 
-def unsure_point(columns: Mapping[str, Figures]) -> tuple[str, str] | None:
+def unsure_point(columns: Mapping[str, Numerals]) -> tuple[str, str] | None:
     """The first column with a cell such as 1.250, and that cell, if no column decides whether it is above a thousand.
 
     In files with commas between the cells, a point stands before decimals. In files with semicolons, a comma may do so.

@@ -52,8 +52,8 @@ def _times(column: Column, spec: DataSpec) -> _Times | None:
             column.dates.values()[0],
             column.dates.unclear is None and (spec.dates or not column.dates.reason),
         )
-    elif column.figures is not None and _OF_TIME.fullmatch(column.name):
-        (times, wrong), clear = column.figures.values(), column.figures.unclear is None
+    elif column.numerals is not None and _OF_TIME.fullmatch(column.name):
+        (times, wrong), clear = column.numerals.values(), column.numerals.unclear is None
         clear &= wrong is None
     else:
         return None

@@ -113,7 +113,7 @@ def _labelled_classes(grid: Grid, label: str, *, lists: bool) -> Iterator[Decisi
 
 def _is_rare(column: Column, persons: pl.Series) -> bool:
     """Whether most rows have a text that so few persons share that it would count as "other"."""
-    if column.figures is not None or column.dates is not None:
+    if column.numerals is not None or column.dates is not None:
         return False
     rows = pl.DataFrame({"value": column.cells, "person": persons}).drop_nulls("value")
     counts = rows.group_by("value").agg(pl.len(), pl.col("person").n_unique())
@@ -129,7 +129,7 @@ def _label(grid: Grid, left_out: Sequence[str]) -> Decision:
 
 
 def _task(label: Column, spec: DataSpec, classes: int) -> Iterator[Decision]:
-    numbers = None if spec.labels or label.figures is None or _odd_texts(label) else label.numbers()
+    numbers = None if spec.labels or label.numerals is None or _odd_texts(label) else label.numbers()
     if numbers is None:
         return
     values = np.unique(numbers[~np.isnan(numbers)])
@@ -152,7 +152,7 @@ def _useless(column: Column) -> str:
         return ""
     if (_ID.fullmatch(column.name) or not column.name) and (values > _CODES or is_of_names(values, len(cells))):
         return "is an id"
-    if column.figures is not None:
+    if column.numerals is not None:
         return "is an id" if _counts_rows(column, values) else ""
     words = float(np.mean(cells.head(1000).str.count_matches(r"\S+").to_numpy()))
     if words >= _WORDS and len(cells) < _SHARED * values:
@@ -172,8 +172,8 @@ def _is_alias(cells: pl.Series, persons: pl.Series) -> bool:
 
 
 def _counts_rows(column: Column, values: int) -> bool:
-    assert column.figures is not None
-    numbers, wrong = column.figures.values()
+    assert column.numerals is not None
+    numbers, wrong = column.numerals.values()
     numbers = numbers[~np.isnan(numbers)]
     if wrong is not None or (numbers % 1).any() or not is_of_names(values, len(numbers)):
         return False
@@ -183,8 +183,8 @@ def _counts_rows(column: Column, values: int) -> bool:
 
 def _odd_texts(column: Column) -> list[str]:
     """The different texts that keep a column of mostly numbers or dates from being read."""
-    if column.figures is not None and column.figures.unclear is None and column.figures.values()[1] is not None:
-        cells = column.figures.cells
+    if column.numerals is not None and column.numerals.unclear is None and column.numerals.values()[1] is not None:
+        cells = column.numerals.cells
         odd = column.raw.cast(pl.String).filter(~cells.str.contains(_NUMBER).fill_null(value=True))
     elif column.dates is not None and column.dates.unclear is None:
         wrong = np.isnan(column.dates.values()[0]) & column.cells.is_not_null().to_numpy()
@@ -197,7 +197,9 @@ def _odd_texts(column: Column) -> list[str]:
 def _has_codes(column: Column, *, mixed: bool) -> bool:
     """Whether the numbers of a column are names: a key with a few values, or a few numbers among texts such as 3+."""
     return (
-        column.figures is not None and (mixed or bool(_ID.fullmatch(column.name))) and column.cells.n_unique() <= _CODES
+        column.numerals is not None
+        and (mixed or bool(_ID.fullmatch(column.name)))
+        and column.cells.n_unique() <= _CODES
     )
 
 
@@ -217,8 +219,8 @@ def _of_columns(
     if gaps:
         texts = list(dict.fromkeys(text for odd in gaps.values() for text in odd))
         reason = f"{listed(texts)} among the values of {listed(list(gaps))} count as missing, beside the usual texts."
-        levels = {text.lower() for each in kept if not (each.figures or each.dates) for text in each.seen()}
-        for column in (each for each in kept if each.figures or each.dates):
+        levels = {text.lower() for each in kept if not (each.numerals or each.dates) for text in each.seen()}
+        for column in (each for each in kept if each.numerals or each.dates):
             levels -= {*column.raw.cast(pl.String).str.strip_chars().str.to_lowercase().unique()}
         usual = [text for text in (*MISSING, *GAPS) if text not in levels]  # "unknown" may be a category
         yield Decision("missing_values", [*(spec.missing_values or usual), *texts], reason)

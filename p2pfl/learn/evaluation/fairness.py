@@ -2,7 +2,7 @@
 
 Deviation, cosine and entropy measure uniformity as in T. Li, M. Sanjabi, A. Beirami, V. Smith: "Fair Resource
 Allocation in Federated Learning", ICLR 2020, https://arxiv.org/abs/1905.10497, section 4 and appendix: the more even
-the figures, the smaller the deviation, the nearer the cosine to 1, and the nearer the entropy to log n.
+the values, the smaller the deviation, the nearer the cosine to 1, and the nearer the entropy to log n.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def summaries(scores: Mapping[int, Mapping[str, float]], spec: MetricsSpec) -> d
                 if there := [by_seat[seat] for seat in seats if seat in by_seat]:
                     told[f"{name}@{group}"] = fmean(there)
         if "fairness" in spec.clients:
-            told |= {f"{name}_{figure}": value for figure, value in fairness(list(by_seat.values())).items()}
+            told |= {f"{name}_{measure}": value for measure, value in fairness(list(by_seat.values())).items()}
     return told
 
 
@@ -80,8 +80,8 @@ def spreads(metrics: Mapping[str, float]) -> dict[str, dict[str, float]]:
     {'loss': {'@north': 0.75, 'std': 0.25, 'min': 0.5}}
     """
     found: dict[str, dict[str, float]] = {}
-    for name, (of, figure) in spread_names(metrics).items():
-        found.setdefault(of, {})[figure] = metrics[name]
+    for name, (of, measure) in spread_names(metrics).items():
+        found.setdefault(of, {})[measure] = metrics[name]
     return found
 
 
@@ -89,8 +89,8 @@ def spread_names(metrics: Collection[str]) -> dict[str, tuple[str, str]]:
     """The names that stand for such a summary, each with its metric and its statistic."""
     found = {name: (name.partition("@")[0], f"@{name.partition('@')[2]}") for name in metrics if "@" in name}
     for name in metrics:
-        for figure in ("mean", *FAIRNESS):
-            of = name.removesuffix(f"_{figure}")
+        for measure in ("mean", *FAIRNESS):
+            of = name.removesuffix(f"_{measure}")
             if of != name and f"{of}_std" in metrics:
-                found[name] = of, figure
+                found[name] = of, measure
     return found

@@ -144,21 +144,21 @@ class Noisy(Adapt):
         self._sigma = account.plan.multiplier * spec.clip
         self._correlated = self._sigma * spec.correlated
         self._source = source_of(spec.deterministic_noise, learner.seed, "noise", learner.seat)
-        self._round = -1  # the last round that was charged
+        self._charged = -1  # the last round that was charged
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
         self._account.charge(round)
-        self._round = round
+        self._charged = round
         if self._pairing is not None:
             await self._pairing.agree(self._schedule.at(round).neighbors(self._seat))
         return await super().fit(learner, params, round)
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
-        assert self._round >= 0, "a round must be charged before its model is sent"
+        assert self._charged >= 0, "a round must be charged before its model is sent"
         return (params + clipped(trained - params, self._clip) + self._noise(len(params))).float()
 
     def _noise(self, numel: int) -> Tensor:
-        round, self._round = self._round, -1
+        round, self._charged = self._charged, -1
         total = gaussian(self._source, numel, self._sigma)
         if self._pairing is not None:
             for other in self._schedule.at(round).neighbors(self._seat):

@@ -12,7 +12,6 @@ from dataclasses import replace
 from torch import Tensor
 
 from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
@@ -23,10 +22,12 @@ __all__ = ["GossipDitto"]
 class GossipDitto(Adapt):
     """The mixing strategy of D-PSGD with a personal model. A node that catches up with others keeps this model."""
 
+    _remembered = ("personal",)
+    personal: Tensor | None = None
+    """None before the first training."""
+
     def __init__(self, learner: Learner, settings: DpsgdSettings) -> None:
         super().__init__(learner.parts, "self" if settings.missing == "self" else "renormalise")
-        self.personal: Tensor | None = None
-        """None before the first training."""
         self._train = replace(learner.train, proximal=settings.pull)
         if settings.personal_epochs:
             self._train = replace(self._train, epochs=settings.personal_epochs, steps=0)
@@ -39,9 +40,3 @@ class GossipDitto(Adapt):
         fitted = await super().fit(learner, params, round)
         self.personal = mine.params
         return fitted
-
-    def state(self) -> RoleState:
-        return {} if self.personal is None else {"personal": self.personal}
-
-    def resume(self, state: RoleState) -> None:
-        self.personal = as_tensor(state["personal"]) if "personal" in state else None

@@ -24,7 +24,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
-from p2pfl.rounds.algorithm import RoleState, as_tensor
+from p2pfl.rounds.algorithm import Remembering, RoleState, as_tensor
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.node import Gossiping, consensus_distance, neighborhood
 from p2pfl.rounds.gossip.settings import GossipSettings
@@ -49,15 +49,16 @@ class MixedModel(NamedTuple):
     """By seat, the vectors that neighbours sent, if they are visible."""
     members: int
     """The number of models in the mixture."""
-    figures: Mapping[str, float] = {}
+    metrics: Mapping[str, float] = {}
     """Metrics to report with the round."""
 
 
-class Adapt:
+class Adapt(Remembering):
     """Train, then mix the trained models. Other algorithms build on this class and override what differs.
 
     This is the mixing strategy of one node. Vectors are flat float32. Models have the shape (layout.numel,); sent and
-    mixed vectors have the shape (parts.numel,). Do not write to any argument except `mixed`.
+    mixed vectors have the shape (parts.numel,). Do not write to any argument except `mixed`. The names of its state
+    must not be `params` or `round`: `resume` gets the state of the whole role.
     """
 
     apart = False
@@ -65,14 +66,25 @@ class Adapt:
     averages = True
     """Whether the weights add up to one. If not, `take` must divide."""
 
-    def __init__(self, parts: Payload, missing: Missing = "self") -> None:
-        """`parts` are sent. `missing`: what replaces vectors that did not arrive; see `received_weights`."""
+    def __init__(self, parts: Payload, missing: Missing = "self", *, restart_every: int = 0) -> None:
+        """`parts` are sent. `missing`: what replaces vectors that did not arrive; see `received_weights`.
+
+        `restart_every`: the rounds after which it forgets its state, for links that lose messages at one end only.
+        """
+        self._restart_every = restart_every
+        self._round = 0
         self.parts = parts
         self._missing = missing
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
         """Train in a round (from 0). Raises ComputeError; the node then continues with trained = params."""
+        self._enter(round)
         return await learner.fit(params, round)
+
+    def _enter(self, round: int) -> None:
+        self._round = round
+        if self._restart_every and round % self._restart_every == 0:
+            self.restart()
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
         """The vector that this node adds to the mixture."""
@@ -125,13 +137,6 @@ class Adapt:
 
     def restart(self) -> None:
         """Forget the state of earlier rounds, because the node continues with a neighbour's model."""
-
-    def state(self) -> RoleState:
-        """The state to remember between rounds. The names must not be `params` or `round`, nor contain slashes."""
-        return {}
-
-    def resume(self, state: RoleState) -> None:
-        """Restore its own part from the state of the whole role."""
 
 
 class CombineThenAdapt(Adapt):
@@ -208,7 +213,7 @@ class Stepping(Gossiping, ABC):
         due = self._settings.is_due(self._learner.seat, round)
         distance = await offload(len(shared), steps.distance, shared, heard) if due else None
         metrics = await self._settings.measure(self._learner, self.params, round, fitted, distance, self.personal)
-        metrics |= mixture.figures
+        metrics |= mixture.metrics
         if due and self._settings.is_diagnosed:
             metrics |= await offload(len(shared), diagnosed, before, (shared, *heard.values()))
         await self._durable.commit(node, self._round, self.state(), metrics, final=self._round == self._settings.rounds)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pfl.bounds import bounded
+from p2pfl.bounds import bounded, one_of
 from p2pfl.errors import P2pflError
 from p2pfl.node.events import RoundStarted
 from p2pfl.node.node import Node
@@ -23,7 +23,7 @@ from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.clients import LATE, Clients, Cohort, Collected, UpdateCollector, seat_of
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.staleness import Staleness
+from p2pfl.rounds.staleness import DISCOUNTS, Staleness
 
 __all__ = ["OF_ROUNDS", "AsyncRoundEnd", "AsyncServer", "AsyncSettings"]
 
@@ -43,21 +43,17 @@ class AsyncSettings(FedAvgSettings):
 
     concurrency: int = bounded(0, least=0)
     """The number of clients that train at the same time; 0: all."""
-    discount: str = "polynomial"
+    discount: str = one_of(*DISCOUNTS)
     """The rule by which an update loses weight, if it began t versions of the model ago. `polynomial`: (1 +
     t)^-a. `hinge`: the full weight until t = b, then 1 / (a (t - b) + 1). `exponential`: e^(-a t). `constant`: always
     the full weight.
     """
-    discount_a: float = 0.5
+    discount_a: float = bounded(0.5, least=0)
     """a in the formulas of `discount`."""
-    discount_b: float = 4.0
+    discount_b: float = bounded(4.0, least=0)
     """b in the formulas of `discount`."""
     staleness_tolerance: int = bounded(20, least=0)
     """An update is dropped if it began more versions of the model ago."""
-
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        Staleness(self.discount, self.discount_a, self.discount_b)  # checks the values
 
     @property
     def pace(self) -> AsyncRoundEnd:

@@ -8,13 +8,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from random import Random
-from typing import Protocol
 
 import msgspec
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.import_path import failure_of, load_callable, taken
-from p2pfl.rounds.algorithm import RoleState
+from p2pfl.rounds.algorithm import Remembering, RoleState
 
 __all__ = [
     "SAMPLERS", "ClientRecord", "Grouped", "Oort", "Own", "PowerOfChoice", "Responsiveness", "Sampler", "SamplerSpec",
@@ -35,25 +34,22 @@ class ClientRecord(msgspec.Struct, frozen=True, array_like=True):
     round: int = 0
 
 
-class Sampler(Protocol):
+class Sampler(Remembering, ABC):
     """Draws the cohort of a round. What a sampler has learned about clients survives a restart."""
 
-    lazy: bool
+    lazy = False
     """Whether it looks only at the clients that it draws. Such a sampler can handle millions of clients."""
-    told: dict[int, ClientRecord]
-    """The answers of clients to `course.ask`, by seat. They count until a client is observed. 0 means not told."""
 
+    def __init__(self) -> None:
+        self.told: dict[int, ClientRecord] = {}
+        """The answers of clients to `course.ask`, by seat. They count until a client is observed. 0 means not told."""
+
+    @abstractmethod
     def draw(self, seats: Sequence[int], admits: Callable[[int], bool], many: int, rng: Random) -> list[int]:
         """Draw `many` of the seats for which `admits` is true, or all of these if there are fewer."""
 
     def note(self, seat: int, seen: ClientRecord) -> None:
         """Record the outcome of a request to a client. `seen.num_examples` is 0 if the client sent no update."""
-
-    def state(self) -> RoleState:
-        """The sampler's observations. The names must not contain slashes."""
-
-    def resume(self, state: RoleState) -> None:
-        """Restore a state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +85,7 @@ class SamplerSpec:
         return Uniform()
 
 
-class Uniform:
+class Uniform(Sampler):
     """Draws all clients with equal probability.
 
     Uses the shuffle of R. A. Fisher and F. Yates, 1938, only as far as needed.
@@ -97,30 +93,16 @@ class Uniform:
 
     lazy = True
 
-    def __init__(self) -> None:
-        self.told: dict[int, ClientRecord] = {}
-
     def draw(self, seats: Sequence[int], admits: Callable[[int], bool], many: int, rng: Random) -> list[int]:
         return list(islice(filter(admits, _shuffled(seats, rng)), many))
 
-    def note(self, seat: int, seen: ClientRecord) -> None:
-        return None
 
-    def state(self) -> RoleState:
-        return {}
-
-    def resume(self, state: RoleState) -> None:
-        return None
-
-
-class _Learning(ABC):
+class _Learning(Sampler):
     """A sampler that uses its observations of clients. If a client sends nothing, its time so far is a lower bound."""
 
-    lazy = False
-
     def __init__(self) -> None:
+        super().__init__()
         self.seen: dict[int, ClientRecord] = {}
-        self.told: dict[int, ClientRecord] = {}
 
     def draw(self, seats: Sequence[int], admits: Callable[[int], bool], many: int, rng: Random) -> list[int]:
         return self.choose([seat for seat in seats if admits(seat)], many, rng)

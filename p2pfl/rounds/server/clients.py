@@ -395,7 +395,7 @@ class Clients:
             else:
                 self.sampler.note(seat_of(peer), ClientRecord(seconds, round=round))
 
-    async def figures(self, node: Node, round: int, served: Tensors) -> dict[str, float]:
+    async def metrics(self, node: Node, round: int, served: Tensors) -> dict[str, float]:
         """The metrics that clients measure after a round (from 0). Clients that never train are reported separately.
 
         Emits the metrics of each client as an event, if the settings ask for that.
@@ -403,10 +403,10 @@ class Clients:
         wanted = self.learner.metrics.clients
         request = Evaluate(round, served, each=bool(wanted))
         scores = await self.evaluate(node, request)
-        found, each = scores.figures(CLIENT), scores.by_client
+        found, each = scores.metrics(CLIENT), scores.by_client
         if self.unseen:
             scores = await self.evaluate(node, request, unseen=True)
-            found, each = found | scores.figures(UNSEEN), each | scores.by_client
+            found, each = found | scores.metrics(UNSEEN), each | scores.by_client
         if "each" in wanted:
             node.emit(ClientsEvaluated(round + 1, each))
         return found

@@ -153,7 +153,7 @@ class UpdateCollector:
         discount = self._weight / self._undiscounted if self._undiscounted else 1.0
         count, loss = self.reducer.count, weighted_mean(self._losses)
         if self._diagnosis is not None:
-            metrics |= self._diagnosis.figures(mean)
+            metrics |= self._diagnosis.metrics(mean)
         updates = self.reducer.by_seat if isinstance(self.reducer, SingleUpdates) else {}
         return Collected(mean, count, num_examples, loss, by_seat, discount, metrics, updates=updates)
 

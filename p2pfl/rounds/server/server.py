@@ -207,7 +207,7 @@ class Leader:
         if where in ("server", "both") and self._learner.test is not None:
             found |= await self._learner.at(round).figures(self.params, self._learner.test)
         if where in ("clients", "both"):
-            found |= await self._clients.figures(node, round, await self._serve())
+            found |= await self._clients.metrics(node, round, await self._serve())
         return found
 
     async def _certificate(self, node: Node, round: int, collected: Collected) -> Certificate:

@@ -27,7 +27,7 @@ from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.aggregators.single import SingleUpdate
 from p2pfl.data.dataset import Shard
 from p2pfl.learn.evaluation.evaluate import Evaluation
-from p2pfl.rounds.algorithm import RoleState, as_tensor
+from p2pfl.rounds.algorithm import Remembering, RoleState
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.payload import Payload
@@ -154,7 +154,7 @@ class Strategy:
         return Diagnosis(lambda vector: self.update(vector, received))
 
 
-class Averaging:
+class Averaging(Remembering):
     """The server's half of federated averaging: the next model is the mean. Other algorithms override what differs."""
 
     def broadcast(self, params: Tensor, round: int) -> Tensor:
@@ -168,12 +168,6 @@ class Averaging:
 
     def figures(self) -> dict[str, float]:
         return {}
-
-    def state(self) -> RoleState:
-        return {}
-
-    def resume(self, state: RoleState) -> None:
-        return None
 
 
 class Seatwise(Averaging):
@@ -210,7 +204,7 @@ def mean_of(updates: Iterable[SingleUpdate]) -> Tensor:
     return value
 
 
-class Training:
+class Training(Remembering):
     """The client's half of federated averaging: it trains the received model.
 
     Other algorithms override what differs.
@@ -228,12 +222,6 @@ class Training:
     async def evaluate(self, learner: Learner, served: Tensor, shard: Shard) -> Evaluation:
         return await learner.evaluate(await self.personal(learner, served), shard)
 
-    def state(self) -> RoleState:
-        return {}
-
-    def resume(self, state: RoleState) -> None:
-        return None
-
 
 class PersistentOptimizerTraining(Training):
     """Federated averaging with a persistent optimizer: momentum or moments continue from round to round.
@@ -242,6 +230,7 @@ class PersistentOptimizerTraining(Training):
     """
 
     stateful = True
+    _remembered = ("_memory",)
 
     def __init__(self) -> None:
         self._memory = torch.empty(0)  # the state of the optimizer
@@ -252,29 +241,16 @@ class PersistentOptimizerTraining(Training):
             self._memory = found.memory
         return Trained(found.params, found.num_examples, found.loss)
 
-    def state(self) -> RoleState:
-        return {"memory": self._memory}
-
-    def resume(self, state: RoleState) -> None:
-        self._memory = as_tensor(state["memory"])
-
 
 class PersonalModelTraining(Training):
     """A client that keeps a model of its own after its first training and uses it. Subclasses set `own`."""
 
     stateful = True
-
-    def __init__(self) -> None:
-        self.own: Tensor | None = None
+    _remembered = ("own",)
+    own: Tensor | None = None
 
     async def personal(self, learner: Learner, served: Tensor) -> Tensor:
         return served if self.own is None else self.own
-
-    def state(self) -> RoleState:
-        return {} if self.own is None else {"own": self.own}
-
-    def resume(self, state: RoleState) -> None:
-        self.own = as_tensor(state["own"]) if "own" in state else None
 
 
 def averaging(learner: Learner) -> Strategy:

@@ -429,7 +429,7 @@ class ActiveParty(ABC):
         """Whether the test rows are of enough persons for metrics."""
         return len(np.unique(persons_of(self.table, self.rows[self.training :]))) >= self._settings.min_rows
 
-    def figures(self, z: Floats) -> dict[str, float]:
+    def metrics(self, z: Floats) -> dict[str, float]:
         """Metrics for the scores `z` of all rows: the loss on the training rows, and all metrics on the test rows.
 
         Those on the test rows are left out unless `has_tests`.

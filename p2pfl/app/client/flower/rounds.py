@@ -90,7 +90,7 @@ class AppRounds:
     def close(self) -> None:
         """End the present round. Its metrics are the means of the replies, weighted by their examples."""
         if self.round:
-            means = (scores.figures(prefix) for prefix, scores in self._scores.items())
+            means = (scores.metrics(prefix) for prefix, scores in self._scores.items())
             metrics = {name: value for found in means for name, value in found.items()}
             self._emit(RoundEnded(self.round, len(self._replied), metrics))
         self._asked, self._replied, self._scores = set(), set(), {}

@@ -127,17 +127,17 @@ class JobOrders(msgspec.Struct, array_like=True):
         jobs: list[Portable] = []
         for order, indices, place in zip_longest(self.orders, rows, places):
             model = known[order.model]
-            given = vectors[order.params], model, Shard(known[order.dataset], indices, order.shift)
+            params, shard = vectors[order.params], Shard(known[order.dataset], indices, order.shift)
             if order.features is not None:
-                jobs.append(FeaturesJob(*given, *order.features))
+                jobs.append(FeaturesJob(params, model, shard, *order.features))
             elif order.training is None:
-                jobs.append(EvaluateJob(*given, order.own))
+                jobs.append(EvaluateJob(params, model, shard, order.own))
             else:
                 spec, seed, round = order.training
                 drift, memory = (None if at is None else vectors[at] for at in (order.drift, order.memory))
                 task = None if order.pull is None else order.pull.around(model.task)
-                training = self.specs[spec], seed, round, drift, memory, place, order.checkpoints
-                jobs.append(FitJob(*given, *training, task=task, private=order.private))
+                training = params, model, shard, self.specs[spec], seed, round, drift, memory, place, order.checkpoints
+                jobs.append(FitJob(*training, task=task, private=order.private))
         return jobs
 
 

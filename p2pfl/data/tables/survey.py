@@ -196,11 +196,8 @@ def _odd_texts(column: Column) -> list[str]:
 
 def _has_codes(column: Column, *, mixed: bool) -> bool:
     """Whether the numbers of a column are names: a key with a few values, or a few numbers among texts such as 3+."""
-    return (
-        column.numerals is not None
-        and (mixed or bool(_ID.fullmatch(column.name)))
-        and column.cells.n_unique() <= _CODES
-    )
+    may_name = mixed or bool(_ID.fullmatch(column.name))
+    return column.numerals is not None and may_name and column.cells.n_unique() <= _CODES
 
 
 def _of_columns(

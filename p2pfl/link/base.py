@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from p2pfl.link.address import Address
 
 __all__ = [
-    "Bounded", "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay", "Finishing", "Homebound",
-    "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "Mountable", "Punching", "Receiver",
-    "Transport", "Tunnelling", "error_of_close",
+    "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay", "Finishing", "Homebound", "Link",
+    "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "OverSockets", "Receiver", "Transport", "Tunnelling",
+    "error_of_close",
 ]  # fmt: skip
 
 
@@ -217,14 +217,6 @@ class ChecksAddresses(Protocol):
 
 
 @runtime_checkable
-class Bounded(Protocol):
-    """A transport that limits the size of messages."""
-
-    def check_size(self, size: int) -> None:
-        """Raise ConfigError, with the fix, if agreed tensors of `size` bytes can never be received on this host."""
-
-
-@runtime_checkable
 class DialsBack(Protocol):
     """A transport that knows where a link came from."""
 
@@ -237,17 +229,6 @@ class DialsBack(Protocol):
 
 
 @runtime_checkable
-class Mountable(Protocol):
-    """A transport that can accept links in a web application."""
-
-    def handler(self, accept: Callable[[Link], None]) -> Callable[[Any], Awaitable[Any]]:
-        """A request handler for the router of an aiohttp application."""
-
-    def asgi(self, accept: Callable[[Link], None]) -> Callable[[Any, Any, Any], Awaitable[None]]:
-        """An ASGI application to mount on another one."""
-
-
-@runtime_checkable
 class Finishing(Protocol):
     """A link that can end without a time limit, so that nothing that was sent is lost."""
 
@@ -256,10 +237,19 @@ class Finishing(Protocol):
 
 
 @runtime_checkable
-class Punching(Protocol):
-    """A transport that can link two nodes behind NAT directly."""
+class OverSockets(Protocol):
+    """A transport with real sockets. It limits the size of messages, can be mounted, and can pass through NAT."""
 
     limits: LinkLimits
+
+    def check_size(self, size: int) -> None:
+        """Raise ConfigError, with the fix, if agreed tensors of `size` bytes can never be received on this host."""
+
+    def handler(self, accept: Callable[[Link], None]) -> Callable[[Any], Awaitable[Any]]:
+        """A request handler for the router of an aiohttp application."""
+
+    def asgi(self, accept: Callable[[Link], None]) -> Callable[[Any, Any, Any], Awaitable[None]]:
+        """An ASGI application to mount on another one."""
 
     async def punch(self, local: Address, remote: Address, expect: str, *, initiator: bool) -> Link:
         """Connect from the port of an outgoing link to `expect`, which does the same now. Raises LinkError.

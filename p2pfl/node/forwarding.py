@@ -84,11 +84,6 @@ class Route:
         self._outlets = {peer: _Outlet(node, peer, number, self._left) for peer in ends}
         self._forget = forget
 
-    @property
-    def held(self) -> int:
-        """Bytes that wait to be forwarded."""
-        return sum(outlet.held for outlet in self._outlets.values())
-
     def other(self, peer: Peer) -> Peer:
         """The peer at the other end."""
         return self.ends[peer is self.ends[0]]
@@ -152,13 +147,11 @@ class _Outlet:
         "_room",
         "_told",
         "_waiting",
-        "held",
         "under_way",
     )
 
     def __init__(self, node: Services, peer: Peer, number: int, left: Callable[[Peer], None]) -> None:
         self.under_way = 0  # bytes sent to this end that it has not read yet
-        self.held = 0  # those of them that still wait here
         self._node = node
         self._peer = peer
         self._number = number
@@ -170,9 +163,7 @@ class _Outlet:
         self._waiting = False  # for permission to send
 
     def put(self, cargo: Cargo) -> None:
-        size = cost(cargo.data.buffers[0])
-        self.under_way += size
-        self.held += size
+        self.under_way += cost(cargo.data.buffers[0])
         self._queue.append(cargo)
         self._flush()
 
@@ -184,7 +175,7 @@ class _Outlet:
         if self._code is None:
             self._code = code
             self._queue.clear()
-            self.held = self._room = 0
+            self._room = 0
             self._flush()
 
     def _flush(self) -> None:
@@ -216,9 +207,7 @@ class _Outlet:
         if self._room:
             room, self._room = self._room, 0
             return RoomMade(self._number, True, room)
-        cargo = self._queue.popleft()
-        self.held -= cost(cargo.data.buffers[0])
-        return cargo
+        return self._queue.popleft()
 
     async def _flush_later(self) -> None:
         with suppress(LinkError):

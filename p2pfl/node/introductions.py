@@ -25,7 +25,7 @@ from p2pfl.wire.reveals import Reveals
 
 if TYPE_CHECKING:
     from p2pfl.link.address import Address
-    from p2pfl.link.base import Link, Punching
+    from p2pfl.link.base import Link, OverSockets
     from p2pfl.node.peer import Peer
     from p2pfl.node.services import Services
 
@@ -70,7 +70,7 @@ class MeetPeer(Request[Introduction], tag="relay/meet", reveals=Reveals.NODE):
 class Introductions:
     """The role that introduces peers to each other, and makes direct links after an introduction."""
 
-    def __init__(self, node: Services, transport: Punching) -> None:
+    def __init__(self, node: Services, transport: OverSockets) -> None:
         self._node = node
         self._transport = transport
         self._punched: WeakSet[Link] = WeakSet()

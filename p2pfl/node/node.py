@@ -10,17 +10,7 @@ from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
 from p2pfl.errors import ConfigError, UserError, require
-from p2pfl.link.base import (
-    Bounded,
-    ChecksAddresses,
-    DialsHearsay,
-    Link,
-    LinkStatistics,
-    Listener,
-    Mountable,
-    Punching,
-    Transport,
-)
+from p2pfl.link.base import ChecksAddresses, DialsHearsay, Link, LinkStatistics, Listener, OverSockets, Transport
 from p2pfl.link.tcp.peer_addresses import check_advertised
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import Event, EventStream, Listening, Observer, Observers, PeerJoined, PeerLost, PeerRefused
@@ -139,7 +129,7 @@ class Node:
         return getattr(self.transport, "in_process", False)
 
     def _introducer(self) -> Introductions | None:
-        if self._in_process or not isinstance(self.transport, Punching):
+        if self._in_process or not isinstance(self.transport, OverSockets):
             return None
         return Introductions(self, self.transport)
 
@@ -173,7 +163,7 @@ class Node:
         "Small" means 64 MiB by default. The sender of a larger message gets a MessageError, and no memory is used here.
         Raises ConfigError for tensors that this host has not enough memory to receive.
         """
-        if not self._in_process and isinstance(self.transport, Bounded):
+        if not self._in_process and isinstance(self.transport, OverSockets):
             self.transport.check_size(max(map(schema_bytes, schemas), default=0))
         self.dispatch.schemas.update(schemas)
 
@@ -301,8 +291,8 @@ class Node:
         return self._mountable.asgi(self.accept)
 
     @property
-    def _mountable(self) -> Mountable:
-        if not isinstance(self.transport, Mountable):
+    def _mountable(self) -> OverSockets:
+        if not isinstance(self.transport, OverSockets):
             raise ConfigError(f"{self.transport!r} cannot be mounted on a web application; use a WebSocketTransport")
         return self.transport
 

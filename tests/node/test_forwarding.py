@@ -16,6 +16,7 @@ from p2pfl.link.tunnel import MAX_CARRIED, MESSAGE_COST
 from p2pfl.node.forwarding import Cargo, RoomMade, Route, TunnelEnded, straight, wrapped
 from p2pfl.wire.codec import Incoming, decode, encode
 from p2pfl.wire.tensor import Tensors
+from tests.node.tunnelling import held
 
 KINDS = {kind.tag: kind for kind in (Cargo, RoomMade, TunnelEnded)}
 WINDOW = 10_000
@@ -93,7 +94,7 @@ async def test_what_an_end_does_not_take_waits_in_order_and_counts() -> None:
     for number in range(5):
         carried.carry(a, cargo(number))
     assert [message.number for message in b.told] == [0, 1]
-    assert carried.held == 3 * (100 + MESSAGE_COST)
+    assert held(carried) == 3 * (100 + MESSAGE_COST)
     await asyncio.sleep(0)
     b.take(2)
     await asyncio.sleep(1)
@@ -101,7 +102,7 @@ async def test_what_an_end_does_not_take_waits_in_order_and_counts() -> None:
     b.take(2)
     await asyncio.sleep(1)
     assert [message.number for message in b.told] == [0, 1, 2, 3, 4]
-    assert carried.held == 0
+    assert held(carried) == 0
 
 
 async def test_credit_is_summed_up_while_there_is_no_room_and_goes_first() -> None:
@@ -157,7 +158,7 @@ async def test_the_place_is_free_when_the_other_end_has_been_told() -> None:
     carried, forgotten = route(a, b)
     carried.carry(a, cargo(0))
     carried.end(a, CloseCode.REFUSED)
-    assert carried.held == 0
+    assert held(carried) == 0
     await asyncio.sleep(1)
     assert not forgotten
     b.take(1)

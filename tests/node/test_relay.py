@@ -29,7 +29,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.packet import Body
 from p2pfl.wire.tensor import Tensors, TensorSpec
 from tests.node.kit import QUIET, WEIGHT, Echo, Gated, Lift, Log, Note, Ping, Stranger, steps, until
-from tests.node.tunnelling import BACKUP, HUB, Marked, Tunnelled, X, Y, Z, apart, carrier, hub, place, settled
+from tests.node.tunnelling import BACKUP, HUB, Marked, Tunnelled, X, Y, Z, apart, carrier, held, hub, place, settled
 
 MARKER = b"attack at dawn, and mind the gap"
 
@@ -479,8 +479,8 @@ async def test_a_slow_reader_bounds_what_waits_where_it_is_carried(stuck: str) -
         flooding = asyncio.create_task(flood())
         await asyncio.sleep(100)
         assert sent == -(-window // (5_000 + MESSAGE_COST))
-        assert (route.held > window / 2) == (stuck == "line")  # 32 tells are on their way
-        assert route.held <= window
+        assert (held(route) > window / 2) == (stuck == "line")  # 32 tells are on their way
+        assert held(route) <= window
         await carrying.peer(X.peer_id).ask(OfferTunnel(9, 0, ""))  # all others are served meanwhile
         if stuck == "line":
             network.heal(HUB.peer_id, Y.peer_id)

@@ -11,6 +11,8 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.link.encrypted.handshake import SecuritySettings, TunnelLink, greet, return_greeting
 from p2pfl.link.memory import MemoryNetwork, MemoryTransport
 from p2pfl.link.trust import Open
+from p2pfl.link.tunnel import cost
+from p2pfl.node.forwarding import Route
 from p2pfl.node.node import Node
 from p2pfl.node.relay import Relay
 from tests.node.kit import until
@@ -97,3 +99,8 @@ class Marked:
 async def settled() -> None:
     """Long enough for retired links to close, and for lost ones to be dialled again."""
     await asyncio.sleep(40)
+
+
+def held(route: Route) -> int:
+    """Bytes that wait at the relay."""
+    return sum(cost(cargo.data.buffers[0]) for outlet in route._outlets.values() for cargo in outlet._queue)

@@ -309,7 +309,7 @@ class WebSocketTransport:
         return self._tunnel(socket, relay, channel)
 
     async def punch(self, local: Address, remote: Address, expect: str, *, initiator: bool) -> TunnelLink:
-        """Make a direct link by TCP simultaneous open; see Punching."""
+        """Make a direct link by TCP simultaneous open; see OverSockets."""
         self._check_room()
         if self._tls is not None or self.only_here or proxy_for(remote):
             raise LinkRefused("the settings for TLS, trust or a proxy allow no such link")
@@ -321,7 +321,7 @@ class WebSocketTransport:
         return link
 
     def check_size(self, size: int) -> None:
-        """Raise ConfigError if a message with the course's model is too large for this host; see Bounded."""
+        """Raise ConfigError if a message with the course's model is too large for this host; see OverSockets."""
         if size > (most := max_agreed(self.limits)):
             raise ConfigError(
                 f"a message with the course's model takes {size / 2**30:.3g} GiB, and this host accepts at most "

@@ -144,6 +144,11 @@ class FedAvgSettings:
         return Goal(self.best_by, self.best_is, self.patience, self.target, self.target_accuracy)
 
     @property
+    def hears_all(self) -> bool:
+        """Whether a round uses every update that it asks for."""
+        return self.quorum == 1 and not (self.deadline_seconds or self.over_selection)
+
+    @property
     def rules(self) -> RoundRules:
         by_examples = self.weights == "examples" and self.robust.plain
         return RoundRules(

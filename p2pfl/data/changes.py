@@ -108,7 +108,7 @@ class DataRecord:
             for change, group in groups.items()
         ]
 
-    def figures(self) -> dict[str, object]:
+    def entries(self) -> dict[str, object]:
         """The entries of report.json; none if the data are no table."""
         changes = [asdict(each) for each in self.changes]
         found = {"rows_read": self.rows_read, "rows_used": self.rows_used, "data_changes": changes}

@@ -20,7 +20,7 @@ __all__ = ["SCHEMES", "Integers", "Parts", "RowKeys", "deal", "deal_rows", "larg
 
 Integers = npt.NDArray[np.int64]
 Parts = list[Integers]
-Scheme = Callable[[Integers, int, PartitionSpec, np.random.Generator], Parts]
+Scheme = Callable[[Integers, int, PartitionSpec, "np.random.Generator"], Parts]
 
 _STREAM = 3  # a random stream that no other module uses
 _DRAWS = 200  # attempts to give every client its minimum number of examples

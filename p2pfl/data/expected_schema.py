@@ -152,7 +152,7 @@ def _columns(dataset: Dataset) -> dict[str, tuple[str, ...] | None]:
 
 
 def _shifted_flag(dataset: Dataset, own: str, kind: DataSchema, name: str) -> str:
-    """The codes of a flag, "0 and 1" or "1 and 2", if the pooled figures are those of a mix with the other coding."""
+    """The codes of a flag, "0 and 1" or "1 and 2", if the pooled statistics suggest a mix with the other coding."""
     place, pooled = dataset.features.index(own), kind.features.index(name)
     mean = kind.fills[pooled] if kind.fills else 0
     if not 0 < mean < 2 or (kind.scaling is not None and kind.scaling.divisors[pooled] > 1):

@@ -1,4 +1,4 @@
-"""The mathematics of a joint preparation: what each site adds to one sum, and the figures that follow from the total.
+"""The mathematics of a joint preparation: what each site adds to one sum, and the statistics of the total.
 
 Simulations and hosts use the same functions, and the sums are exact. So both get the same bytes.
 """
@@ -21,7 +21,7 @@ from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.withheld import guesses
 from p2pfl.errors import require
 
-__all__ = ["ColumnFigures", "Sums", "is_total", "label_figures", "label_scale", "prepared", "summand", "united"]
+__all__ = ["ColumnMoments", "Sums", "is_total", "label_moments", "label_scale", "prepared", "summand", "united"]
 
 _SUMS = 4  # for each feature: cells, their total, the total of their squares, and the cells that are not 0 or 1
 _UNIT = 1 << 64  # of the numbers in a masked sum
@@ -36,8 +36,8 @@ Sums = Mapping[str, Sequence[Fraction]]
 """The sums of each column, by its name."""
 
 
-class ColumnFigures(NamedTuple):
-    """The pooled figures of one column."""
+class ColumnMoments(NamedTuple):
+    """The pooled statistics of one column."""
 
     cells: int
     mean: float
@@ -46,8 +46,8 @@ class ColumnFigures(NamedTuple):
     """Whether all cells are 0 or 1."""
 
     @classmethod
-    def of(cls, sums: Sequence[Fraction]) -> ColumnFigures:
-        """The figures that the sums of a column give."""
+    def of(cls, sums: Sequence[Fraction]) -> ColumnMoments:
+        """The statistics that the sums of a column give."""
         cells, total, squares, others = sums
         if cells <= 0:
             return cls(0, 0.0, 0.0, is_flag=True)
@@ -103,9 +103,9 @@ def is_total(total: Sums, outline: DataSchema) -> bool:
     return {name: len(sums) for name, sums in total.items()} == lengths and total[_ROWS][0] >= 1
 
 
-def label_figures(dataset: Dataset) -> ColumnFigures:
-    """The figures of the training labels of one data set."""
-    return ColumnFigures.of(_label_sums(dataset))
+def label_moments(dataset: Dataset) -> ColumnMoments:
+    """The statistics of the training labels of one data set."""
+    return ColumnMoments.of(_label_sums(dataset))
 
 
 def _label_sums(dataset: Dataset) -> Sequence[Fraction]:
@@ -173,11 +173,11 @@ def _union(lists: Sequence[Sequence[str]]) -> list[str]:
 def prepared(
     kind: DataSchema, total: Sums, standardise: bool | Literal["auto"], *, raw: Collection[int] = (), label: bool
 ) -> DataSchema:
-    """A united description with the figures that follow from the total of all summands.
+    """A united description with the statistics that follow from the total of all summands.
 
     `raw`: places of features that must not be scaled; `label`: whether a numeric label may be.
     """
-    columns = [ColumnFigures.of(total.get(name, _NOTHING)) for name in _names(kind)]
+    columns = [ColumnMoments.of(total.get(name, _NOTHING)) for name in _names(kind)]
     scales = [(0.0, 1.0) if place in raw else column.scale for place, column in enumerate(columns)]
     large = len(kind.shape) == 1 and any(column.is_large for column in columns)
     scaled = standardise is True or (standardise == "auto" and large)
@@ -185,12 +185,12 @@ def prepared(
         kind,
         scaling=Scaling(*zip(*scales, strict=True)) if scaled else None,
         fills=tuple(_single(column.mean) for column in columns) if kind.features else (),
-        label_scale=label_scale(ColumnFigures.of(total[_LABEL]), standardise) if label else None,
+        label_scale=label_scale(ColumnMoments.of(total[_LABEL]), standardise) if label else None,
         rows=int(total[_ROWS][0]),
     )
 
 
-def label_scale(label: ColumnFigures, standardise: bool | Literal["auto"]) -> tuple[float, float] | None:
+def label_scale(label: ColumnMoments, standardise: bool | Literal["auto"]) -> tuple[float, float] | None:
     """The mean and the divisor for a numeric label; None if it stays as it is."""
     far = label.is_large or 0 < label.deviation < 1 / LARGE
     return label.scale if not label.is_flag and (standardise is True or (standardise == "auto" and far)) else None

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 __all__ = ["LARGE", "Scaling"]
 
-_Figures = npt.NDArray[np.float64]
+_Floats = npt.NDArray[np.float64]
 
 LARGE = 10.0
 """Root mean square of a feature above which plain gradient descent often fails."""
@@ -73,7 +73,7 @@ class Scaling:
     def of(self, places: Sequence[int], width: int) -> Scaling:
         """The scaling of the features at these places among `width` features. Pixels share that of their channel."""
         each = width // len(self.means)
-        return Scaling(*(tuple(figures[place // each] for place in places) for figures in (self.means, self.divisors)))
+        return Scaling(*(tuple(values[place // each] for place in places) for values in (self.means, self.divisors)))
 
     def by_name(self, features: Sequence[str]) -> dict[str, tuple[float, float]]:
         """The mean and the divisor of each feature. Features without names are numbered from 0."""

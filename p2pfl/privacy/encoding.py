@@ -21,11 +21,11 @@ import numpy.typing as npt
 from p2pfl.crypto.drg import random_stream
 from p2pfl.errors import RemoteProtocolError, require
 
-__all__ = ["FIGURES", "MAX_BITS", "Encoding", "Mean", "Ring", "Words"]
+__all__ = ["MAX_BITS", "SCALARS", "Encoding", "Mean", "Ring", "Words"]
 
 Words = npt.NDArray[np.uint32 | np.uint64]
 Floats = npt.NDArray[np.float32] | npt.NDArray[np.float64]
-FIGURES = 3
+SCALARS = 3
 """Number of entries before those of the vector."""
 _BITS = range(8, 25)
 MAX_BITS = _BITS[-1]
@@ -100,7 +100,7 @@ class Encoding:
 
     def size(self, numel: int) -> int:
         """Number of entries of an encoded vector of `numel` numbers."""
-        return numel + FIGURES
+        return numel + SCALARS
 
     def least(self, listed: int) -> int:
         """The smallest number of vectors in a sum that the encoding needs, for a list of `listed` clients."""
@@ -116,7 +116,7 @@ class Encoding:
         `weight` is in [0, 1]. `seed` has 32 bytes, and must not be used again. Raises ValueError for an invalid weight
         or entry.
         """
-        words: Words = np.empty(len(vector) + FIGURES, dtype=ring.dtype)
+        words: Words = np.empty(len(vector) + SCALARS, dtype=ring.dtype)
         for _ in self.encoding(words, vector, weight, loss, seed):
             pass
         return words
@@ -131,13 +131,13 @@ class Encoding:
             scaled = vector[start : start + _CHUNK].astype(np.float64) * weight
             clipped += int(np.count_nonzero(np.abs(scaled) > self.clip))
             shifted = (np.clip(scaled, -self.clip, self.clip) + self.clip) * (self.top / (2 * self.clip))
-            into = slice(start + FIGURES, start + FIGURES + len(scaled))
+            into = slice(start + SCALARS, start + SCALARS + len(scaled))
             words[into] = self._round(shifted, dither[into])
             yield
         relative = min(max(loss, 0.0) / self.most_loss, 1.0) if math.isfinite(loss) else 0.0
         share = clipped / len(vector) if len(vector) else 0.0
-        figures = np.array([weight, relative * weight, share])
-        words[:FIGURES] = self._round(figures * self.top, dither[:FIGURES])
+        scalars = np.array([weight, relative * weight, share])
+        words[:SCALARS] = self._round(scalars * self.top, dither[:SCALARS])
 
     def decode(self, total: Words, clients: int) -> Mean:
         """The mean of `clients` vectors, from the sum (d + 3,) of their integers.
@@ -145,16 +145,16 @@ class Encoding:
         Raises RemoteProtocolError if the sum is too large for this number of clients, or if all weights are 0.
         """
         self.check(total, clients)
-        figures = total[:FIGURES].astype(np.float64) / self.top
-        weight = float(figures[0])
+        scalars = total[:SCALARS].astype(np.float64) / self.top
+        weight = float(scalars[0])
         if weight <= 0:
             raise RemoteProtocolError("all updates in the sum have the weight 0")
-        vector = total[FIGURES:].astype(np.float64)
+        vector = total[SCALARS:].astype(np.float64)
         vector *= 2 * self.clip / self.top
         vector -= self.clip * clients
         vector /= weight
-        loss = float(figures[1]) / weight * self.most_loss or math.nan  # 0: no client has reported one
-        return Mean(vector, weight, loss, float(figures[2]) / clients)
+        loss = float(scalars[1]) / weight * self.most_loss or math.nan  # 0: no client has reported one
+        return Mean(vector, weight, loss, float(scalars[2]) / clients)
 
     def check(self, total: Words, clients: int) -> None:
         """Raise RemoteProtocolError if a sum is larger than `clients` valid vectors can make it."""

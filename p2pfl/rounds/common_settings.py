@@ -151,6 +151,11 @@ class CommonSettings:
         return msgspec.json.encode([value_at(self.tables, name) or None for name in ("private", "layers")])
 
     @property
+    def can_keep_tensors(self) -> bool:
+        """Whether the algorithm has the setting `private`."""
+        return value_at(self.tables, "private") is not None
+
+    @property
     def never_evaluates(self) -> bool:
         """Whether evaluation is turned off. An algorithm without that setting evaluates in its own way."""
         return bool(value_at(self.tables, "evaluate") == "none")

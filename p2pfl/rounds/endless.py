@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 from p2pfl.errors import require
 
-__all__ = ["ENDLESS", "is_endless", "lift_rounds", "planned_rounds"]
+__all__ = ["ENDLESS", "lift_rounds", "planned_rounds"]
 
 ENDLESS = 10**12
 """The value of `course.rounds` in an endless course: 30 years at a thousand rounds a second."""
@@ -18,11 +17,6 @@ def lift_rounds(settings: Any) -> None:
     if settings.endless:
         object.__setattr__(settings, "rounds", ENDLESS)
     require(settings.endless or settings.rounds != ENDLESS, "course.endless is false now, so set course.rounds")
-
-
-def is_endless(tables: Mapping[str, Any]) -> bool:
-    """Whether a course, given as nested tables, is endless."""
-    return bool(tables.get("course", {}).get("rounds") == ENDLESS)
 
 
 def planned_rounds(rounds: int) -> int:

@@ -161,15 +161,15 @@ class Balance:
         """The sum over the models of all nodes and, with push-sum, over messages that have not arrived yet."""
         if purses := self._purses():
             return float(self._weigh([value for _, value in held(purses)]).sum())
-        played = (role for roles in self._roles.values() for role in roles)
-        return float(self._weigh([role.params for role in played if isinstance(role, Gossiping)]).sum())
+        every = (role for roles in self._roles.values() for role in roles)
+        return float(self._weigh([role.params for role in every if isinstance(role, Gossiping)]).sum())
 
     def _purses(self) -> dict[int, PushSumAccount]:
         return {
             seat: role.purse for seat, roles in self._roles.items() for role in roles if isinstance(role, PushSumNode)
         }
 
-    def figures(self) -> dict[str, object]:
+    def entries(self) -> dict[str, object]:
         """The metrics for report.json."""
         mass = {} if self.mass is None else {"mass": self.mass}
         return {"mean_moved": self.moved, **mass, "broken_invariants": self.broken}

@@ -82,11 +82,11 @@ class _Tap:
 class World:
     """A simulated world of `n` nodes that know each other and their seats from the start.
 
-    `play(seat, compute)` makes the roles of a seat. A world needs a VirtualLoop.
+    `make_roles(seat, compute)` makes the roles of a seat. A world needs a VirtualLoop.
     """
 
     n: int
-    play: Callable[[int, Compute], Sequence[object]]
+    make_roles: Callable[[int, Compute], Sequence[object]]
     compute: Compute
     network: NetworkSpec = field(default_factory=NetworkSpec)
     devices: DeviceSpec = field(default_factory=DeviceSpec)
@@ -103,7 +103,7 @@ class World:
     settings: NodeSettings = _SETTINGS
     """The settings of all nodes. If they send pings, a run never counts as stalled."""
     mortal: bool = False
-    """Whether nodes may be killed. Each node then has a Process that tracks its tasks, and `play` runs in it."""
+    """Whether nodes may be killed. Each node then has a Process that tracks its tasks, and `make_roles` runs in it."""
     disks: Mapping[int, SimulatedDisk] = field(default_factory=dict)
     """The disks of the nodes, by seat. They survive when a node is killed."""
     made: Callable[[Seat], None] | None = None
@@ -190,7 +190,7 @@ class World:
             self._down[number] = asyncio.get_running_loop().create_future()
 
     async def restart(self, number: int) -> None:
-        """Restart a killed node: make a new node with new roles from `play`."""
+        """Restart a killed node: make a new node with new roles from `make_roles`."""
         if self._ending:
             return
         await self._start(number)
@@ -265,7 +265,8 @@ class World:
         clock = before.process.wall_seconds if before is not None and before.process is not None else 0.0
         process = Process(clock) if self.mortal else None
         device = Device(self.devices, self.seed, number, self._backlog, coordinates=leads)
-        roles = tuple(self.play(number, device) if process is None else process.context.run(self.play, number, device))
+        make = partial(self.make_roles, number, device)
+        roles = tuple(make() if process is None else process.context.run(make))
         life, peer_id = next(self._lives), self.peer_id(number)
         transport = self.memory.transport(peer_id, signer=SimulatedSigner(peer_id, f"{self.seed}/{life}"))
         node, enrolling = self._node(number, life, transport, roles)
@@ -285,7 +286,7 @@ class World:
         dispatch = Dispatch(partial(self._report, number))
         dispatch.private = ()  # as on every node in memory
         try:
-            dispatch.add(self.play(number, Device(self.devices, self.seed, number, self._backlog)))
+            dispatch.add(self.make_roles(number, Device(self.devices, self.seed, number, self._backlog)))
         except Exception as error:  # noqa: BLE001 - a link calls this, so a task must raise it to end the run
             self._group.create_task(_raise(error))
         return dispatch

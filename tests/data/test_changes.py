@@ -55,7 +55,7 @@ def test_the_record_of_a_simulation_adds_up_those_of_the_sites() -> None:
         ("filled", "age"): 12,
         ("levels_merged", "town"): 12,
     }
-    assert (record.rows_read, record.rows_used) == (360, 354) and "Chur" not in json.dumps(record.figures())
+    assert (record.rows_read, record.rows_used) == (360, 354) and "Chur" not in json.dumps(record.entries())
 
 
 def test_a_dropped_row_counts_once_and_a_shared_file_too(capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.errors import ConfigError, RemoteProtocolError
-from p2pfl.privacy.encoding import FIGURES, Encoding, Ring
+from p2pfl.privacy.encoding import SCALARS, Encoding, Ring
 
 SEED = b"d" * 32
 
@@ -78,7 +78,7 @@ def test_what_is_too_large_is_clipped_and_counted() -> None:
 def test_whatever_is_encoded_is_in_range(bits: int, entries: list[float], weight: float, loss: float) -> None:
     encoding = Encoding(bits=bits)
     words = encoding.encode(np.array(entries), weight, loss, encoding.ring(1000), SEED)
-    assert len(words) == len(entries) + FIGURES
+    assert len(words) == len(entries) + SCALARS
     encoding.check(words, 1)
 
 

@@ -95,9 +95,9 @@ async def test_without_a_journal_nothing_is_written_or_told():
 def test_who_is_killed_with_the_result_on_its_disk_ends_with_it_though_nobody_is_left(course, seat, settings):
     n = 5 if course is HIERARCHICAL else 4
     subject = Trial(course, course.settings(rounds=2, rejoin_seconds=0.0, **settings), build(course.family, n), ())
-    quiet = subject.play(0, ())
+    quiet = subject.run(0, ())
     begun = [entry.seconds for entry, file in quiet.of(Wrote) if entry.seat == seat and "copy" in file.name]
     killed = min(begun) + 1e-6  # the copy of what is there is being written
-    played = subject.play(0, (Crash(killed, killed + 12, seat),))
+    played = subject.run(0, (Crash(killed, killed + 12, seat),))
     assert any(entry.seat == seat and entry.seconds >= killed + 12 for entry in played.entries), "it was restarted"
     assert torch.equal(played.models[seat], quiet.models[seat])

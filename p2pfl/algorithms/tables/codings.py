@@ -18,7 +18,7 @@ from p2pfl.data.names import lacking, listed, name_key, value_key
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.site_table import Counts, SiteColumn
 
-__all__ = ["OF_CODING", "check_coding", "check_column_names", "check_named_values", "coded_differently", "coding_of"]
+__all__ = ["OF_CODING", "check_coding", "check_column_names", "check_named_values", "coding_of"]
 
 OF_CODING = "\2"
 """The prefix of a column's `coding_of` in a sum."""
@@ -37,7 +37,7 @@ def check_column_names(sites: Sequence[tuple[str, Sequence[str]]]) -> None:
             raise CourseError(f"{sentence}; if they are different columns, list them in data.drop")
 
 
-def coded_differently(column: str, how: str, *, label: bool) -> CourseError:
+def _refusal(column: str, how: str, *, label: bool) -> CourseError:
     """The refusal of a column, with its cures."""
     fix = "list all its classes in data.labels" if label else "list them all in data.categories"
     return CourseError(
@@ -54,7 +54,7 @@ def check_named_values(sites: Sequence[SiteNames], label: str) -> None:
             usual = len(one | other) == 4 and max(named.count(one), named.count(other)) > 1
             if not one & other and (usual or (len(one | other) > 2 and one | other <= _FLAG_WORDS)):
                 how = f"one has {listed(sorted(one))}, and another {listed(sorted(other))}"
-                raise coded_differently(versions[0].name, how, label=versions[0].name == label)
+                raise _refusal(versions[0].name, how, label=versions[0].name == label)
 
 
 def coding_of(asked: AskedColumn, column: SiteColumn) -> list[bool]:
@@ -78,4 +78,4 @@ def check_coding(columns: Sequence[AskedColumn], counts: Mapping[str, Counts], l
                 "list texts for unknown values in data.missing_values, or list the column in data.drop"
             )
         if usual and replaced and not others:
-            raise coded_differently(name, "each has two values, but not the same, as 0/1 and 1/2", label=name == label)
+            raise _refusal(name, "each has two values, but not the same, as 0/1 and 1/2", label=name == label)

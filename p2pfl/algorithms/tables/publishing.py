@@ -11,7 +11,7 @@ import numpy as np
 from msgspec import Struct
 
 from p2pfl.algorithms.tables.questions import OF_PERSONS, AskedColumn
-from p2pfl.learn.columns.description import QUANTILES, ColumnPart, ColumnStatistics, SiteFigures, SiteStatistics
+from p2pfl.learn.columns.description import QUANTILES, ColumnPart, ColumnStatistics, SiteStatistics, SiteSummary
 from p2pfl.learn.columns.distribution import cells_of, even_bins, merged_bins, quantile, upper_edge
 from p2pfl.learn.columns.persons import PERSON, backed
 from p2pfl.learn.columns.site_table import Counts
@@ -234,7 +234,7 @@ def hide_across_sites(column: ColumnStatistics, sites: Sequence[SiteStatistics],
         site.zeros, site.mean = HIDDEN, None
 
 
-def _partner(counts: Sequence[Count], told: Sequence[SiteFigures]) -> SiteFigures | None:
+def _partner(counts: Sequence[Count], told: Sequence[SiteSummary]) -> SiteSummary | None:
     """The site to hide in a line that begins with the total. One whose constant value is told anyway does not help."""
     usable = [False, *(each.constant is None for each in told)]
     sizes = [count if isinstance(count, int) and helps else 0 for count, helps in zip(counts, usable, strict=True)]

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from p2pfl.data.names import matches, places_of, value_key
 from p2pfl.errors import CourseError
-from p2pfl.learn.columns.description import SiteFigures, SiteStatistics
+from p2pfl.learn.columns.description import SiteStatistics, SiteSummary
 from p2pfl.learn.columns.distribution import CELLS, cell_edges, cells_of, octave_edges
 from p2pfl.learn.columns.persons import PERSON, Persons, backed, persons_at, persons_in, row_shares, shares_at
 from p2pfl.learn.columns.products import exact_products, exact_squares
@@ -280,29 +280,29 @@ def _cells(asked: Enquiry, table: SiteTable, groups: Counts) -> Summand:
 def own_statistics(asked: Enquiry, table: SiteTable, by: str, least: int) -> SiteStatistics:
     """Return a site's own statistics, after hiding its own small cells. Raises CourseError."""
     chosen, _ = selected_rows(asked, table, by)
-    columns = [_figures(column, chosen.columns[column.name], chosen.persons, least) for column in asked.columns]
+    columns = [_summary(column, chosen.columns[column.name], chosen.persons, least) for column in asked.columns]
     rows = shown_count(int(backed(len(chosen), chosen.units, least)), least)
     return SiteStatistics(name=table.name, rows=rows, columns=columns)
 
 
-def _figures(asked: AskedColumn, column: SiteColumn, persons: Persons, least: int) -> SiteFigures:
+def _summary(asked: AskedColumn, column: SiteColumn, persons: Persons, least: int) -> SiteSummary:
     def count(chosen: NDArray[np.bool_]) -> int:
         return int(backed(chosen.sum(), persons_in(persons, chosen), least))
 
     there = ~np.isnan(column.cells)
     values, missing = column.cells[there], count(~there)
     if count(there) < max(1, least):
-        return SiteFigures(missing=HIDDEN if len(values) else shown_count(missing, least))
-    figures = SiteFigures(missing=shown_count(missing, least))
+        return SiteSummary(missing=HIDDEN if len(values) else shown_count(missing, least))
+    summary = SiteSummary(missing=shown_count(missing, least))
     distinct, counts = np.unique(values, return_counts=True)
     apart = count(there & (column.cells != distinct[counts.argmax()]))
     if not apart:
         only = replace(column, cells=values[:1]).as_categories()
-        figures.constant = (only.values or ())[int(only.cells[0])]
+        summary.constant = (only.values or ())[int(only.cells[0])]
     if asked.values is None:
         zeros, others = count(column.cells == 0), count(there & (column.cells != 0))
         gives_missing = is_small(missing, least) and zeros > 0 and len(counts) <= 2  # with the mean of a flag
-        figures.zeros = shown_count(zeros, least, hidden=gives_missing or is_small(others, least))
+        summary.zeros = shown_count(zeros, least, hidden=gives_missing or is_small(others, least))
         telling = is_small(apart, least) or outlying(values, None if persons is None else persons[there], least).any()
-        figures.mean = None if telling else math.fsum(values.tolist()) / len(values)
-    return figures
+        summary.mean = None if telling else math.fsum(values.tolist()) / len(values)
+    return summary

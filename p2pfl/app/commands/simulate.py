@@ -30,7 +30,7 @@ from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.missing_lines import MissingLines
 from p2pfl.app.simulation.profile import Profile, profile_table, profiling
-from p2pfl.app.simulation.report import figures_of
+from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.terms import Terms
@@ -186,9 +186,9 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
             raise
         outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
         seconds = time.perf_counter() - started
-        results: dict[str, Any] = figures_of(setup, outcome, seconds) | device_figures(compute, seconds)
+        results: dict[str, Any] = report_entries(setup, outcome, seconds) | device_figures(compute, seconds)
         if profile is not None:
-            results["profile"] = profile.figures()
+            results["profile"] = profile.entries()
         long_rounds.end_course()
         if setup.algorithm.has_model:
             _keep_models(display, folder, setup, outcome)

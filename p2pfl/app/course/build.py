@@ -11,7 +11,7 @@ from p2pfl.app.course.building.setup import Setup, TableSetup, with_budgets
 from p2pfl.app.course.building.site_tables import site_tables
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, check_config
-from p2pfl.app.course.own_code import OWN_MODEL
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import require
 from p2pfl.learn.training.per_seat import TrainSpecs

@@ -70,6 +70,8 @@ class CourseShape:
     task = Setting("", "data.task")
     prepare = Setting("alone", "data.prepare")
     scheme = Setting("iid", "partition.scheme")
+    client_holdout = Setting(0.0, "partition.holdout")
+    divides_tests = Setting(False, "partition.consistent")
     model_name = Setting("", "model.name")
     model_start = Setting("", "model.start")
     wire = Setting("float32", "model.wire")
@@ -152,6 +154,11 @@ class CourseShape:
     def has_personal_models(self) -> bool:
         """Whether the sites end with different models, by the algorithm or by `course.private`."""
         return self.result == "personal models" or bool(self.settings.private)
+
+    @property
+    def has_client_tests(self) -> bool:
+        """Whether clients evaluate on other rows than they train on."""
+        return self.client_holdout > 0 or self.divides_tests or (self.scheme == "own" and self.pools_metrics)
 
     @property
     def corrects_gradients(self) -> bool:

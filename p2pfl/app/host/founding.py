@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.app.course.building.notes import topology_notes
-from p2pfl.app.course.building.seats import build_topology, hides_figures, may_pool
+from p2pfl.app.course.building.seats import build_topology, hides_statistics, may_pool
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, seat_tables, to_mapping
@@ -175,7 +175,7 @@ class Founder:
     async def _pooled(self, config: Config[Any], collected: DataOffers, raw: Setup | None, kept: OpenRun) -> DataSchema:
         """Prepare the data with the sites that begin the course."""
         draft, seat = collected.drafts.course, kept.mark.seat
-        pooling = JointPreparation(self.node, draft, self.options.rows, hides_figures(config))
+        pooling = JointPreparation(self.node, draft, self.options.rows, hides_statistics(config))
         if raw is not None and seat in collected.drafts.holders:
             await pooling.contribute(raw.dataset, kept.journal, self.policy.floors(terms_of(raw.config), draft.run))
             collected.offers[seat] = Offer(self.node.id, draft.kind)

@@ -12,12 +12,8 @@ from typing import Any
 from torch import Tensor
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.notes import (
-    data_notes,
-    data_record,
-    hash_figures,
-    scaling_figures,
-)
+from p2pfl.app.course.building.model_notes import hash_entries, scaling_entries
+from p2pfl.app.course.building.notes import data_notes, data_record
 from p2pfl.app.course.compute_options import device_figures, device_lines
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import code_notes
@@ -203,8 +199,8 @@ class ModelRun(SeatRun):
 
     def _report_model(self, ran: RunResult, params: Tensor, verdict: dict[str, Any], **more: object) -> None:
         setup = self.setup
-        more |= scaling_figures(setup) | device_figures(self.compute, (time.time_ns() - self.started_ns) / 1e9)
-        more |= hash_figures(setup) | data_record(setup).figures()
+        more |= scaling_entries(setup) | device_figures(self.compute, (time.time_ns() - self.started_ns) / 1e9)
+        more |= hash_entries(setup) | data_record(setup).entries()
         for line in device_lines(more):
             self.display.line(line)
         if (spent := setup.report()) is not None:

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.building.seats import hides_figures
+from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, from_mapping, seat_tables, to_mapping
 from p2pfl.app.course.identity import differences
@@ -122,7 +122,7 @@ class _DataHost(_Host):
             )
             if not self.site.is_raw(raw):
                 raise CourseError("the hub asks for pooled statistics, but its course does not pool such data")
-            pooling = JointPreparation(self.node, draft, self.options.rows, hides_figures(config))
+            pooling = JointPreparation(self.node, draft, self.options.rows, hides_statistics(config))
             await pooling.contribute(raw.dataset, kept.journal, self.policy.floors(self.terms, draft.run))
             kind = self.site.description(raw, seat)
         self.opener.display.line(f"seat {seat} waits for the other sites, to prepare the data together")

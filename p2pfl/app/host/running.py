@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Protocol, runtime_checkable
 
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.resume import OpenRun, begun, resume_run
 from p2pfl.app.host.replaced_runs import following
@@ -28,7 +29,6 @@ from p2pfl.node.events import Event, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
-from p2pfl.rounds.endless import is_endless
 from p2pfl.rounds.finish.events import FinalModelMeasured
 
 __all__ = ["RunResult", "print_saved_report", "report", "report_result", "run_roles"]
@@ -149,7 +149,7 @@ def print_saved_report(
     Such a run needs no other nodes. `course`: consider only a course with this hash.
     """
     before = begun(options, peer, course)
-    if before is None or not (results := before.report) or is_endless(before.course):
+    if before is None or not (results := before.report) or CourseShape(before.course).is_endless:
         return None
     with resume_run(display, before).folder as folder:
         _tell(display, folder, results)

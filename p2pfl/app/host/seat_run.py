@@ -22,7 +22,7 @@ from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.running import RunResult, report_result, run_roles
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import SiteData, terms_of
-from p2pfl.app.runs.method_results import result_figures
+from p2pfl.app.runs.method_results import result_entries
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import OwnExport
@@ -104,10 +104,10 @@ class SeatRun:
     async def _report_result(self, ran: RunResult, result: bytes) -> None:
         from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - only methods on tables need it
 
-        found = result_figures(self.setup.config.course.name, result)
+        found = result_entries(self.setup.config.course.name, result)
         compare, seat = self.options.compare_alone, self.seat
         found |= await asyncio.to_thread(table_verdict, self.setup, found, compare, seat)
         if (spent := self.setup.report()) is not None:
             found["privacy"] = asdict(spent)
             self.display.line(str(spent))
-        report_result(self.kept, self.display, ran, found | data_record(self.setup).figures())
+        report_result(self.kept, self.display, ran, found | data_record(self.setup).entries())

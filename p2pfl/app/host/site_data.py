@@ -15,17 +15,17 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.seats import (
     AlreadyRead,
     build_topology,
-    hides_figures,
+    hides_statistics,
     pools,
     settled,
     told_kind,
     training_seats,
     why_without_data,
 )
-from p2pfl.app.course.catalogue import ALGORITHMS, entry_of, has_label
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, config_of, seat_tables, to_mapping
-from p2pfl.app.course.own_code import OWN_MODEL
 from p2pfl.app.course.permission import NEEDS_DATA, NO_FILE
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.site.rules import SiteFacts, columns_of
 from p2pfl.app.site.terms import Terms
@@ -73,7 +73,7 @@ class SiteData:
             return False
         if _is_of_tables(config):  # its server reads no table, and needs no description of one
             return False
-        tested = "on the clients" if getattr(config.course, "evaluate", "none") == "clients" else "nowhere"
+        tested = "on the clients" if config.shape.settings.evaluate == "clients" else "nowhere"
         self.display.line(f"{why}: this node starts without data; the model is tested {tested}")
         return True
 
@@ -190,7 +190,7 @@ class SiteData:
         from p2pfl.algorithms.tables.totals import named_values  # noqa: PLC0415 - only methods on tables need it
         from p2pfl.rounds.sums.engine import TableNode  # noqa: PLC0415 - as above
 
-        if entry_of(setup.config.course.name).kind != "tables" or not setup.config.privacy.plain:
+        if not setup.config.shape.is_built_in or not setup.config.privacy.plain:
             return []
         method = next(role.method for role in setup.roles(seat, Inline()) if isinstance(role, TableNode))
         return named_values(method, setup.tables[seat], self.options.rows)
@@ -237,7 +237,7 @@ class SiteData:
         values = (*(f"{label}={name}" for name in kind.classes), *(name for name in kind.features if "=" in name))
         named, hidden = tuple(filterfalse(is_withheld, values)), tuple(filter(is_withheld, values))
         facts = replace(facts, describes=True, values=named, withheld=hidden)
-        adds = self.is_raw(setup) and (seat in setup.shards or not hides_figures(config))
+        adds = self.is_raw(setup) and (seat in setup.shards or not hides_statistics(config))
         if adds or ((kind.scaling or kind.label_scale) and not config.data.ranges):
             facts = replace(facts, scaling_rows=dataset.train.units)
         if self._hides_values(setup, seat) and config.partition.scheme == "own":
@@ -273,8 +273,8 @@ class SiteData:
             return ()
         used = (*(spec.targets or (spec.label,)), spec.group, spec.text_column)  # see `before_reading`
         if _is_of_tables(config):
-            named_by_course = (getattr(config.course, role, "") for role in ("by", "weight", "offset"))
-            used = (*[spec.label, spec.time] * has_label(config.course.name), spec.group, *named_by_course)
+            settings, labels = config.shape.settings, [spec.label, spec.time] * config.shape.entry.has_label
+            used = (*labels, spec.group, settings.by, settings.weight, settings.offset)
         named = [self._mine(name) for name in (*used, spec.person, spec.timeline, *spec.calendar) if name]
         there = spec.names or _column_names(path, named)
         return tuple(name for name in there if not (name in named or self.options.allows_column(name)))

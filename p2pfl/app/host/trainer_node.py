@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.compute_options import make_compute
 from p2pfl.app.course.config import Config, course_hash
-from p2pfl.app.course.own_code import OWN_MODEL
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.former_defaults import with_stored_defaults

@@ -134,8 +134,8 @@ def _described(feature: Feature) -> dict[str, object]:
 
 def open_table_run(folder: Path, seat: int | None = None, dates: str | None = None) -> TableRun:
     """Open the model of a folder that `has_table_result`. `dates`: see `data.dates`. Raises ConfigError."""
-    figures = object_of(folder / REPORT)
-    name, model = method_of(figures), result_of(figures)
+    report = object_of(folder / REPORT)
+    name, model = method_of(report), result_of(report)
     if not isinstance(model, TableModel):
         whose = name if entry_of(name).kind != "own" else "a method of your own"
         raise ConfigError(f"{folder} is a run of {whose}, which makes no model; p2pfl report shows its result")

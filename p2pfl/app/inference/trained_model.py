@@ -16,7 +16,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.seats import build_topology, hides_figures
+from p2pfl.app.course.building.seats import build_topology, hides_statistics
 from p2pfl.app.course.building.variants import suitable_metrics
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, config_of, seat_tables, stored_course
@@ -94,7 +94,7 @@ def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False
 
 
 def _party_inputs(setup: Setup, seat: int) -> ModelInputs:
-    table, per_score = setup.shards[seat].dataset, getattr(setup.config.course, "columns_per_score", 0)
+    table, per_score = setup.shards[seat].dataset, setup.config.shape.settings.columns_per_score
     return replace(_inputs(setup.config, table), noise=noise_sizes(table, per_score) if seat else ())
 
 
@@ -108,10 +108,10 @@ def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> Mo
     kind = kind_of(dataset)
     if config.data.live and not config.data.collate and kind.is_one_tensor and kind.fields[0].name == "0":
         return ModelInputs(replace(kind, fields=(), codes=kind.fields[0].holds != "numbers"))  # new data may be arrays
-    if dataset.fills or dataset.pooled_rows:  # all sites have these figures
+    if dataset.fills or dataset.pooled_rows:  # all sites have these statistics
         return ModelInputs(kind_of(dataset), means=dict(zip(dataset.features, dataset.fills, strict=True)))
     fills = config.data.missing == "fill"
-    hidden = hides_figures(config) and (dataset.standardised is not None or fills) and not whole
+    hidden = hides_statistics(config) and (dataset.standardised is not None or fills) and not whole
     if hidden:
         return ModelInputs(kind_of(dataset), hidden=True)
     means = _means(dataset) | {name: change.mean for name, change in dataset.changes.items()} if fills else {}
@@ -194,7 +194,7 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
 def trains_in_part(config: Config[Any]) -> bool:
     """Whether a part of the model stays at each client, so that the model of the server lacks it."""
     traits = ALGORITHMS[config.course.name].traits
-    private = bool(getattr(config.course, "private", ()))
+    private = bool(config.shape.settings.private)
     return traits is not None and traits.server and (private or not traits.whole)
 
 

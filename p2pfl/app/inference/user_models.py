@@ -38,7 +38,7 @@ def outputs_by_user(trained: TrainedModel, x: Tensor) -> Tensor:
 
     If only the vectors of items stay at the clients, it is the client that has the item's ratings.
     """
-    setup, patterns = prepared_again(trained.folder, trained.config), getattr(trained.config.course, "private", ())
+    setup, patterns = prepared_again(trained.folder, trained.config), trained.config.shape.settings.private
     names = (name for name, _, _ in trained.model.layout.schema)
     private = {name.partition(".")[0] for name in names if any(fnmatchcase(name, each) for each in patterns)}
     column, things = (1, "items") if "item" in private and "user" not in private else (0, "users")

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from p2pfl.learn.columns.results import MethodResult
 
 __all__ = [
-    "method_of", "outcome_line", "print_hash_note", "print_result", "reading_result", "result_figures", "result_files",
+    "method_of", "outcome_line", "print_hash_note", "print_result", "reading_result", "result_entries", "result_files",
     "result_of", "shown_importance", "shown_result",
 ]  # fmt: skip
 
@@ -43,7 +43,7 @@ _CLASSES: Mapping[Result, str] = {
 _MAX_ENTRIES, _MAX_CHARACTERS = 200, 100  # of such a result, and of each of its cells
 
 
-def result_figures(name: str, result: bytes) -> dict[str, object]:
+def result_entries(name: str, result: bytes) -> dict[str, object]:
     """The entries of report.json for a result. `name`: that of `course.name`. Raises CourseError."""
     try:
         content = msgspec.json.decode(result, type=dict[str, Any])
@@ -53,10 +53,10 @@ def result_figures(name: str, result: bytes) -> dict[str, object]:
     return {"result_hash": hashlib.sha256(result).hexdigest(), name if name in CATALOGUE else _OWN: content}
 
 
-def method_of(figures: Mapping[str, Any]) -> str:
+def method_of(report: Mapping[str, Any]) -> str:
     """The entry of a report.json that has the result of a method on tables; empty if there is none."""
-    names = (name for name in figures if name == _OWN or entry_of(name).result in _CLASSES)
-    return next(names, "") if "result_hash" in figures else ""
+    names = (name for name in report if name == _OWN or entry_of(name).result in _CLASSES)
+    return next(names, "") if "result_hash" in report else ""
 
 
 @contextmanager
@@ -68,31 +68,31 @@ def reading_result(name: str) -> Iterator[None]:
         raise ConfigError(f"the entry {name!r} of report.json is damaged ({error}); run the course again") from error
 
 
-def result_of(figures: Mapping[str, Any]) -> MethodResult | None:
+def result_of(report: Mapping[str, Any]) -> MethodResult | None:
     """The result in the contents of a report.json; None unless its method has a class for it. Raises ConfigError."""
-    name = method_of(figures)
+    name = method_of(report)
     module, _, kind = _CLASSES.get(entry_of(name).result, "").partition(":")
     if not module:
         return None
     declared: type[MethodResult] = getattr(import_module(f"p2pfl.learn.columns.{module}"), kind)
     with reading_result(name):
-        return msgspec.convert(figures[name], declared)
+        return msgspec.convert(report[name], declared)
 
 
-def result_files(figures: Mapping[str, Any]) -> dict[str, bytes]:
+def result_files(report: Mapping[str, Any]) -> dict[str, bytes]:
     """The files that the result in a report.json adds to its run folder. Raises ConfigError."""
-    result = result_of(figures)
-    with reading_result(method_of(figures)):
+    result = result_of(report)
+    with reading_result(method_of(report)):
         return {} if result is None else result.files()
 
 
-def shown_result(figures: Mapping[str, Any]) -> ShownResult | None:
+def shown_result(report: Mapping[str, Any]) -> ShownResult | None:
     """The tables and pictures of the result in a report.json; None if it has none. Raises ConfigError."""
-    if not (name := method_of(figures)):
+    if not (name := method_of(report)):
         return None
-    result = result_of(figures)
+    result = result_of(report)
     with reading_result(name):
-        return _plainly(figures[name]) if result is None else result.shown()
+        return _plainly(report[name]) if result is None else result.shown()
 
 
 def _plainly(content: object) -> ShownResult:
@@ -127,27 +127,27 @@ def _cut(text: str) -> str:
     return text if len(text) <= _MAX_CHARACTERS else f"{text[: _MAX_CHARACTERS - 3]}..."
 
 
-def outcome_line(figures: Mapping[str, Any]) -> str:
+def outcome_line(report: Mapping[str, Any]) -> str:
     """The hash by which nodes can compare what a run has made."""
-    return f"final model {figures['model_hash']}" if "model_hash" in figures else f"result {figures['result_hash']}"
+    return f"final model {report['model_hash']}" if "model_hash" in report else f"result {report['result_hash']}"
 
 
-def print_hash_note(display: Display, figures: Mapping[str, Any]) -> None:
+def print_hash_note(display: Display, report: Mapping[str, Any]) -> None:
     """Print why other nodes have other hashes, if a report.json says so."""
-    if why := figures.get("hashes_differ"):
+    if why := report.get("hashes_differ"):
         display.line(f"note: {why}")
 
 
-def shown_importance(figures: Mapping[str, Any]) -> ShownResult:
+def shown_importance(report: Mapping[str, Any]) -> ShownResult:
     """The importance of columns in the report.json of vertical trees; without one, no picture. Raises ConfigError."""
     with reading_result("importance"):
-        shares = msgspec.convert(figures.get("importance", {}), dict[str, Annotated[float, msgspec.Meta(ge=0, le=1)]])
+        shares = msgspec.convert(report.get("importance", {}), dict[str, Annotated[float, msgspec.Meta(ge=0, le=1)]])
     return ShownResult("", pictures=[Bars("Importance of columns", shares)] if shares else [])
 
 
-def print_result(display: Display, figures: Mapping[str, Any]) -> None:
+def print_result(display: Display, report: Mapping[str, Any]) -> None:
     """Print the notes of the result in a report.json, if it has one, and then its tables and pictures."""
-    importance, shown = shown_importance(figures).pictures, shown_result(figures)
+    importance, shown = shown_importance(report).pictures, shown_result(report)
     if not importance and shown is None:
         return
     from p2pfl.app.runs.text_pictures import picture_lines  # noqa: PLC0415 - loads rich

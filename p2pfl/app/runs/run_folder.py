@@ -44,6 +44,7 @@ from safetensors.numpy import save
 from p2pfl.app.course.identity import agreed_hash, short_name
 from p2pfl.app.course.model_inputs import INPUTS, ModelInputs
 from p2pfl.app.course.run_files import CHECKPOINT, EXPORT, HOSTS, MARKS, MODEL, REPORT, SEAL, SEATS, SENT, STATUS
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.method_results import result_files
 from p2pfl.atomic import lock_file, whole_file
 from p2pfl.errors import ConfigError, JournalError, P2pflError
@@ -55,7 +56,6 @@ from p2pfl.journal.state import array_file
 from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
 from p2pfl.link.address import parse_address
 from p2pfl.node.records import Grant
-from p2pfl.rounds.endless import is_endless
 from p2pfl.text import one_line
 
 __all__ = [
@@ -209,10 +209,10 @@ class RunFolder:
 
         `course`: as nested tables. Raises ConfigError if the folder cannot be made, JournalError if the disk is full.
         """
-        stamp = time.strftime("%Y%m%d-%H%M%S")
-        wanted = name or f"{short_name(course['course']['name'])}-{agreed_hash(course)[:6]}-{stamp}"
+        shape, stamp = CourseShape(course), time.strftime("%Y%m%d-%H%M%S")
+        wanted = name or f"{short_name(shape.algorithm)}-{agreed_hash(course)[:6]}-{stamp}"
         self.path = base / wanted
-        self.is_endless = is_endless(course)
+        self.is_endless = shape.is_endless
         self.earlier: list[dict[str, Any]] = []  # the rounds of metrics.jsonl before a resume
         self._files: list[Lines] = []
         try:
@@ -241,7 +241,7 @@ class RunFolder:
         """
         folder = cls.__new__(cls)
         folder.path, folder._files = path, []
-        folder.is_endless = is_endless(object_of(path / "course.json"))
+        folder.is_endless = CourseShape(object_of(path / "course.json")).is_endless
         try:
             folder._claim()
             rows = rows_of((path / "metrics.jsonl").read_bytes())
@@ -367,11 +367,11 @@ class RunFolder:
         except JournalError as error:
             log.warning("the run cannot be marked as ended, so the same command will show this result again: %s", error)
 
-    def report(self, figures: dict[str, object]) -> None:
+    def report(self, entries: dict[str, object]) -> None:
         """Write report.json, and before it the files of the result that it has from a method on tables."""
-        for name, content in result_files(figures).items():
+        for name, content in result_files(entries).items():
             self._write(name, content)
-        self._write(REPORT, orjson.dumps({**figures, "versions": _versions()}, option=orjson.OPT_INDENT_2))
+        self._write(REPORT, orjson.dumps({**entries, "versions": _versions()}, option=orjson.OPT_INDENT_2))
 
     def _write(self, name: str, content: bytes) -> None:
         _write_whole(self.path / name, content)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.verdict_lines import training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
@@ -50,8 +51,7 @@ class Result:
         if not rows and not may_be_empty and "result_hash" not in object_of(path / "report.json"):
             raise ConfigError(f"{path} has no round yet; wait until its first round has ended")
         config = object_of(path / "course.json")
-        course = config.get("course")
-        kind = str(course.get("name", "")) if isinstance(course, dict) else ""
+        kind = CourseShape(config).algorithm
         run = str(object_of(path / "run.json").get("run", ""))
         torn = sum(bool(line.strip()) for line in content.splitlines()) - len(rows)
         return cls(path, name or path.name, kind, rows, object_of(path / "report.json"), run, torn, config)

@@ -24,6 +24,7 @@ from typing import Any, Protocol
 
 import orjson
 
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.journal.owned import close_to_others, write_owned
 from p2pfl.learn.specs import metric_name
@@ -62,8 +63,8 @@ class Tracker(Protocol):
     def log(self, points: Sequence[Point]) -> None:
         """Add rounds."""
 
-    def end(self, figures: Mapping[str, Any]) -> None:
-        """Close the run. `figures`: the contents of report.json; empty if the run can be resumed."""
+    def end(self, report: Mapping[str, Any]) -> None:
+        """Close the run. `report`: the contents of report.json; empty if the run can be resumed."""
 
 
 class _TensorBoard:
@@ -85,15 +86,15 @@ class _TensorBoard:
         self._writer.add_event(self._event(wall_time=time.time(), step=step, summary=summary))
 
     def log(self, points: Sequence[Point]) -> None:
-        for round, figures in points:
-            values = [self._proto.Summary.Value(tag=name, simple_value=value) for name, value in figures.items()]
+        for round, metrics in points:
+            values = [self._proto.Summary.Value(tag=name, simple_value=value) for name, value in metrics.items()]
             self._add(self._proto.Summary(value=values), round)
         self._writer.flush()
 
-    def end(self, figures: Mapping[str, Any]) -> None:
-        if "model_hash" in figures:
+    def end(self, report: Mapping[str, Any]) -> None:
+        if "model_hash" in report:
             text = import_module("tensorboard.plugins.text.summary_v2")
-            self._add(text.text_pb("model_hash", str(figures["model_hash"])), 0)
+            self._add(text.text_pb("model_hash", str(report["model_hash"])), 0)
         self._writer.close()
 
 
@@ -112,15 +113,15 @@ class _MLflow:
     def log(self, points: Sequence[Point]) -> None:
         client, metric, now = self._mlflow.MlflowClient(), self._mlflow.entities.Metric, int(1000 * time.time())
         every = (
-            metric(_for_mlflow(name), value, now, round) for round, figures in points for name, value in figures.items()
+            metric(_for_mlflow(name), value, now, round) for round, metrics in points for name, value in metrics.items()
         )
         while some := list(islice(every, _MAX_METRICS)):
             client.log_batch(self.id, metrics=some)
 
-    def end(self, figures: Mapping[str, Any]) -> None:
-        if "model_hash" in figures:
-            self._mlflow.set_tag("model_hash", figures["model_hash"])
-        self._mlflow.end_run("FINISHED" if figures else "KILLED")
+    def end(self, report: Mapping[str, Any]) -> None:
+        if "model_hash" in report:
+            self._mlflow.set_tag("model_hash", report["model_hash"])
+        self._mlflow.end_run("FINISHED" if report else "KILLED")
 
 
 def _for_mlflow(name: str) -> str:
@@ -145,16 +146,16 @@ class _WandB:
 
     def log(self, points: Sequence[Point]) -> None:
         rows: dict[int, dict[str, float]] = {}
-        for round, figures in points:
-            rows.setdefault(round, {}).update(figures)  # wandb drops what comes for a committed step
-        for round, figures in rows.items():
-            self._run.log(figures, step=round, commit=True)  # by default, the row would wait for the next step
+        for round, metrics in points:
+            rows.setdefault(round, {}).update(metrics)  # wandb drops what comes for a committed step
+        for round, metrics in rows.items():
+            self._run.log(metrics, step=round, commit=True)  # by default, the row would wait for the next step
 
-    def end(self, figures: Mapping[str, Any]) -> None:
-        if "model_hash" in figures:
-            self._run.summary["model_hash"] = figures["model_hash"]
-            self._run.tags = (*(self._run.tags or ()), figures["model_hash"])
-        self._run.finish(exit_code=0 if figures else 1)
+    def end(self, report: Mapping[str, Any]) -> None:
+        if "model_hash" in report:
+            self._run.summary["model_hash"] = report["model_hash"]
+            self._run.tags = (*(self._run.tags or ()), report["model_hash"])
+        self._run.finish(exit_code=0 if report else 1)
 
 
 _KINDS: Mapping[str, Callable[[Path, Mapping[str, Any], str], Tracker]] = {
@@ -201,9 +202,9 @@ def points_of(rows: Iterable[Mapping[str, Any]], own: Iterable[str] = ()) -> lis
     evaluated = ("accuracy", "loss", "rmse", *map(metric_name, own))
     found = []
     for row in rows:
-        figures = {f"round/{name}": value for name, value in row.items() if name not in ("round", "metrics")}
-        figures |= {_name(name, evaluated): value for name, value in row["metrics"].items()}
-        numbers = {name: float(value) for name, value in figures.items() if isinstance(value, int | float)}
+        metrics = {f"round/{name}": value for name, value in row.items() if name not in ("round", "metrics")}
+        metrics |= {_name(name, evaluated): value for name, value in row["metrics"].items()}
+        numbers = {name: float(value) for name, value in metrics.items() if isinstance(value, int | float)}
         found.append((row["round"], numbers))
     return found
 
@@ -252,7 +253,7 @@ class _Following:
         self._lines.seek(-torn, os.SEEK_CUR)
         last = self._waiting[-1][0] if self._waiting else self._known["round"]
         new = (row for row in rows_of(content[: len(content) - torn]) if row["round"] > last)
-        return points_of(new, self._course["metrics"]["own"])
+        return points_of(new, CourseShape(self._course).own_metrics)
 
     def _remember(self) -> None:
         assert self.tracker is not None, "the run is known"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.learn.specs import CLIENT
 
 if TYPE_CHECKING:
@@ -48,9 +49,8 @@ def training_rows_note(course: Mapping[str, Any], metrics: Iterable[str]) -> str
 
     `course`: as nested tables.
     """
-    name, partition = next((name for name in metrics if name.startswith(CLIENT)), ""), course.get("partition", {})
-    own_tests = partition.get("scheme") == "own" and course.get("metrics", {}).get("pooled")
-    if not name or not partition or partition.get("holdout") or partition.get("consistent") or own_tests:
+    name, shape = next((name for name in metrics if name.startswith(CLIENT)), ""), CourseShape(course)
+    if not name or not course or shape.has_client_tests:
         return ""
-    fix = "partition.holdout = 0.2" if partition.get("scheme") == "bootstrap" else "partition.consistent = true"
+    fix = "partition.holdout = 0.2" if shape.scheme == "bootstrap" else "partition.consistent = true"
     return f"{name} is measured on training rows, which favours models that memorise them; set {fix}"

@@ -33,11 +33,13 @@ from p2pfl.privacy.account import Account
 from p2pfl.privacy.encoding import MAX_BITS
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm, HoldsModel, Resumes, SeatContext
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_options
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.server import Server
+from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.rounds.server.wrappers.partial import PartialSettings
 from p2pfl.sim.devices import DeviceSpec
@@ -118,9 +120,9 @@ class Trial:
         problem = None if self.topology.family == OPEN else self.course.needs(self.topology.union)
         require(problem is None, f"topology: {self.course.name} cannot run on {self.topology!r}: {problem}")
         check_options(self.course, {"course": self.settings, "compress": self.compress, "privacy": self.privacy})
-        if getattr(self.settings, "rounds", 0) > (most := _ROUNDS if self.opening is None else _OPEN_ROUNDS):
+        if CommonSettings(self.settings).rounds > (most := _ROUNDS if self.opening is None else _OPEN_ROUNDS):
             object.__setattr__(self, "settings", replace(self.settings, rounds=most))
-        if getattr(self.settings, "private", ()):
+        if CommonSettings(self.settings).private:
             object.__setattr__(
                 self, "settings", replace(self.settings, private=_LAST)
             )  # the layers of Layered have other names
@@ -166,7 +168,7 @@ class Trial:
 
     @property
     def _elects(self) -> bool:
-        return getattr(self.settings, "coordinator", "fixed") == "elect"
+        return CommonSettings(self.settings).is_elected
 
     @cached_property
     def ground(self) -> Ground:
@@ -188,7 +190,7 @@ class Trial:
             views = DataSpec(task="contrastive", augment=("noise",))
             small = ModelSpec("logistic", parameters={"outputs": 4})
             return build_model(small, replace(self.dataset, task=views.task), 0, data=views)
-        divided = isinstance(self.settings, PartialSettings) or bool(getattr(self.settings, "private", ()))
+        divided = isinstance(self.settings, PartialSettings) or bool(CommonSettings(self.settings).private)
         return build_model(ModelSpec(f"{__name__}:Layered" if divided else "logistic"), self.dataset, 0)
 
     @cached_property
@@ -203,18 +205,18 @@ class Trial:
 
         Raises ConfigError if the course rejects the small model or its clients.
         """
-        played = self.play(0, ())
-        if isinstance(played.failure, ConfigError):
-            raise _refused(played.failure)
-        return played
+        history = self.run(0, ())
+        if isinstance(history.failure, ConfigError):
+            raise _refused(history.failure)
+        return history
 
     def violations(self, seed: int, faults: Sequence[Fault]) -> tuple[list[Violation], History]:
         """Run the course with these faults, and return the violated invariants.
 
         `seed`: for network, devices and disks.
         """
-        history = self.play(seed, faults)
-        equal = getattr(self.settings, "edge_rounds", 1) == 1  # a client that misses an edge's round weighs less
+        history = self.run(seed, faults)
+        equal = CommonSettings(self.settings).edge_rounds <= 1  # a client that misses an edge's round weighs less
         equal &= "I12" in (*self.invariants, *checked(self.course, self.settings, self.privacy, self.compress))
         # A client's own model exists nowhere else. After a damaged file, it may lack a round or have one twice.
         lost = self._is_personal and any(isinstance(fault, Rot) for fault in faults)
@@ -225,7 +227,7 @@ class Trial:
         )  # fmt: skip
         return check(evidence, self.invariants), history
 
-    def play(self, seed: int, faults: Sequence[Fault]) -> History:
+    def run(self, seed: int, faults: Sequence[Fault]) -> History:
         """Run the course once. Equal arguments give equal histories."""
         history = History(self._seats, self.numel, None if self._strategy is None else self._strategy.up)
         with wall_clocks():
@@ -268,8 +270,8 @@ class Trial:
     @property
     def _clients(self) -> int:
         """The number of clients that a server trains with."""
-        clients, rules = len(self._shards), getattr(self.settings, "rules", None)
-        return clients - (0 if rules is None else rules.unseen_of(clients))
+        clients, settings = len(self._shards), self.settings
+        return clients - (settings.rules.unseen_of(clients) if isinstance(settings, FedAvgSettings) else 0)
 
     @cached_property
     def _keeps_mean(self) -> bool:
@@ -298,14 +300,14 @@ class Trial:
             seat, self.topology, learner, self.settings, None, journal, self.compress,
             privacy=self.privacy, account=account,
         )  # fmt: skip
-        roles = self._play(place)
+        roles = self._algorithm_roles(place)
         if (commit := journal.last()) is not None:
             for role in roles:
                 if isinstance(role, Resumes):
                     role.resume(commit.state)
         return roles
 
-    def _play(self, place: SeatContext) -> tuple[object, ...]:
+    def _algorithm_roles(self, place: SeatContext) -> tuple[object, ...]:
         if (spec := self.opening) is None:
             roles = self.course.play(place)
         else:
@@ -313,7 +315,7 @@ class Trial:
 
             place = replace(place, least=spec.least) if self.leading else on_overlay(place, spec.degree, spec.least)
             roles = with_overlay(self.course.play(place), place)
-        if not getattr(place.settings, "has_finale", False):
+        if not CommonSettings(place.settings).has_finale:
             return roles
         from p2pfl.rounds.finish.final_model import finishing  # noqa: PLC0415 - loads the engine that agrees
 
@@ -355,4 +357,4 @@ def _refused(error: ConfigError) -> ConfigError:
 
 def _conceals(settings: Any) -> bool:
     """Whether the course uses secure aggregation."""
-    return bool(getattr(settings, "privacy", "plain") != "plain")
+    return CommonSettings(settings).has_secure_sums

@@ -20,7 +20,6 @@ import torch
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.seats import build_topology, training_seats
 from p2pfl.app.course.building.setup import with_budgets
-from p2pfl.app.course.catalogue import entry_of, has_label
 from p2pfl.app.course.config import Config, check_config
 from p2pfl.app.runs.method_results import result_of
 from p2pfl.app.runs.verdict_lines import verdict_value
@@ -53,12 +52,12 @@ def check_folds(setup: Setup, folds: int) -> None:
     graph = setup.dataset.edges is not None or isinstance(setup.dataset.store, LinkedStore)
     shared = graph or setup.parts or setup.variants or setup.public or config.partition.scheme == "bootstrap"
     require(not shared, f"{option} needs sites with rows of their own, and one kind of model; leave it out")
-    labelled = has_label(config.course.name) and not (setup.dataset.vocabulary or setup.dataset.task)
+    labelled = config.shape.entry.has_label and not (setup.dataset.vocabulary or setup.dataset.task)
     require(labelled, f"{option} needs a model that predicts one class or number for each row; leave it out")
     units = sum(each.units for each in (setup.tables or setup.shards).values())
     require(folds <= units, f"--folds is {folds}, but only {units:,} persons or rows are trained on; lower it")
     if not folds:
-        personal = entry_of(config.course.name).kind == "personal" or bool(getattr(config.course, "private", None))
+        personal = config.shape.entry.kind == "personal" or bool(config.shape.settings.private)
         require(not personal, f"{option} needs a common model, but each site has its own here; use --folds")
         numbered = config.nodes or config.attack.name or config.metrics.groups or config.topology.file
         require(not numbered, f"{option} changes the seats, but the course names some by their numbers; use --folds")
@@ -68,15 +67,15 @@ def check_folds(setup: Setup, folds: int) -> None:
 
 
 def cross_validation(
-    setup: Setup, compute: Compute, figures: Mapping[str, Any], folds: int, step: Callable[[str, Round], None]
+    setup: Setup, compute: Compute, report: Mapping[str, Any], folds: int, step: Callable[[str, Round], None]
 ) -> dict[str, Any]:
     """The entry `cross_validation` for a report.json with these contents. Its metric is that of the verdict.
 
     `folds`: as in `check_folds`. `step` is told the name of the fold and each round that ends.
     """
-    model, rows = result_of(figures), _all_rows(setup)
+    model, rows = result_of(report), _all_rows(setup)
     table_model = model if isinstance(model, TableModel) else None
-    by = verdict_value(figures)[0] or _usual_metric(setup, table_model)
+    by = verdict_value(report)[0] or _usual_metric(setup, table_model)
     units = _units(rows, table_model)
     found = []
     for name, trained, measured_on in _folds(rows, units, folds, setup.config):
@@ -178,10 +177,10 @@ def _with_rows(setup: Setup, rows: _Rows) -> Setup:
     config, topology = setup.config, setup.topology
     if setup.tables and config.privacy.plain:  # the sums are the same without masks, which need three sites
         config = replace(config, course=replace(config.course, privacy="plain"))
-    if hasattr(config.course, "holdout") and not getattr(config.course, "patience", 0):
+    if config.shape.settings.holdout and not config.shape.settings.patience:
         config = replace(config, course=replace(config.course, holdout=0.0))
     if fewer := len(setup.tables or setup.shards) - len(rows):
-        if topology.n - fewer == 1 and getattr(config.course, "server_trains", False):  # a course needs two nodes
+        if topology.n - fewer == 1 and config.shape.settings.server_trains:  # a course needs two nodes
             config, fewer = replace(config, course=replace(config.course, server_trains=False)), fewer - 1
         config = replace(config, topology=replace(config.topology, n=topology.n - fewer))
         check_config(config)

@@ -132,7 +132,7 @@ class Profile:
         self.seconds[purpose] += now[0] - before[0]
         self.cpu_seconds[purpose] += now[1] - before[1]
 
-    def figures(self) -> dict[str, dict[str, float]]:
+    def entries(self) -> dict[str, dict[str, float]]:
         """Seconds and shares by purpose, and their total. The time since the last note counts as `other`."""
         self.note(Purpose.OTHER)
         seconds, cpu_seconds = dict(self.seconds), dict(self.cpu_seconds)  # the timer may add more while this runs
@@ -149,10 +149,10 @@ class Profile:
         return f"<Profile of {sum(self.seconds.values()):.2f} s>"
 
 
-def profile_table(figures: Mapping[str, Mapping[str, float]]) -> Table:
+def profile_table(entries: Mapping[str, Mapping[str, float]]) -> Table:
     """Make a table of a profile's measurements."""
     kinds = {"seconds": ".2f", "share": ".1%", "cpu_seconds": ".2f", "cpu_share": ".1%"}
-    rows = [[name, *(format(row[kind], style) for kind, style in kinds.items())] for name, row in figures.items()]
+    rows = [[name, *(format(row[kind], style) for kind, style in kinds.items())] for name, row in entries.items()]
     return table("where the time went", ["", "seconds", "share", "CPU seconds", "share"], rows)
 
 

@@ -7,26 +7,26 @@ from dataclasses import asdict
 import orjson
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.notes import data_record, hash_figures, scaling_figures
+from p2pfl.app.course.building.notes import data_record
 from p2pfl.app.course.config import course_hash
-from p2pfl.app.runs.method_results import result_figures
+from p2pfl.app.runs.method_results import result_entries
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.simulation.savings import savings
 from p2pfl.learn.arrays import vector_hash
 from p2pfl.sim.report import seconds_to_accuracy
 
-__all__ = ["figures_of"]
+__all__ = ["report_entries"]
 
 
-def figures_of(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, object]:
+def report_entries(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, object]:
     """Collect the metrics of a whole run. `seconds`: its duration in real time."""
-    target = getattr(setup.config.course, "target_accuracy", 0.0)
+    target = setup.config.shape.settings.target_accuracy
     name, result = setup.config.course.name, outcome.result.encode()
     leader = outcome.end.roles[0][0] if setup.parts else {}
     return {
         "course": course_hash(setup.config),
         "tier": str(setup.former_tier if outcome.end.standing.former_tiers else setup.tier),
-        **(result_figures(name, result) if result else {"model_hash": vector_hash(outcome.params.numpy())}),
+        **(result_entries(name, result) if result else {"model_hash": vector_hash(outcome.params.numpy())}),
         "rounds": len(outcome.rounds),
         "ended": outcome.reason,
         "metrics": outcome.rounds[-1].metrics if outcome.rounds else {},
@@ -40,10 +40,15 @@ def figures_of(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, obje
         "virtual_seconds": outcome.virtual_seconds,
         "seconds": seconds,
         "trace": outcome.trace,
-        **({} if outcome.balance is None else outcome.balance.figures()),
+        **({} if outcome.balance is None else outcome.balance.entries()),
         **({"importance": orjson.loads(str(leader["importance"]))} if "importance" in leader else {}),
-        **scaling_figures(setup),
-        **hash_figures(setup),
-        **data_record(setup).figures(),
+        **({} if setup.algorithm.of_tables else _model_entries(setup)),
+        **data_record(setup).entries(),
         **({} if (privacy := setup.report()) is None else {"privacy": asdict(privacy)}),
     }
+
+
+def _model_entries(setup: Setup) -> dict[str, object]:
+    from p2pfl.app.course.building.model_notes import hash_entries, scaling_entries  # noqa: PLC0415 - loads torch
+
+    return scaling_entries(setup) | hash_entries(setup)

@@ -130,8 +130,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
 
         training = SimulatedTraining(setup, compute, told, reached.standing)
     stretch = _Stretch(setup, training, ended, told, learned, made)
-    rounds: list[Round] = []
-    skipped = 0
+    rounds, skipped = list[Round](), 0
     while True:
         recorder, vectors, reached = stretch.run(reached)
         rounds += recorder.rounds

@@ -59,7 +59,7 @@ class SimulatedTraining:
             return variants.general.variety.shared.put(self._setup.model.initial, mean)
         if self._setup.parts:
             return torch.cat(held)
-        if getattr(self._setup.config.course, "finish", "") == "agree":  # equal numbers stay exactly equal
+        if self._setup.config.shape.settings.finish == "agree":  # equal numbers stay exactly equal
             return held[0] + (torch.stack(held) - held[0]).mean(0)
         return held[0] if self._setup.has_server else torch.stack(held).mean(0)
 
@@ -74,27 +74,25 @@ class SimulatedTraining:
 
 def _balance(setup: Setup, told: Observer, before: RunTotals) -> Balance | None:
     """The check that averaging keeps the mean of all models, or None if the course need not keep it."""
-    config, settings = setup.config, setup.config.course
+    config, settings = setup.config, setup.config.shape.settings
     if setup.algorithm.name not in CATALOGUE:  # a user's variant of one of ours has its traits, but may move the mean
         return None
     if setup.variants is not None:  # the check adds up whole models
         return None
-    holds = checked(setup.algorithm, settings, config.privacy, config.compress)
-    if getattr(settings, "privacy", "plain") != "plain" or not {"I12 in sum", "I12 of weights"}.intersection(holds):
+    holds = checked(setup.algorithm, config.course, config.privacy, config.compress)
+    if settings.has_secure_sums or not {"I12 in sum", "I12 of weights"}.intersection(holds):
         return None
     if setup.adversary is not None or setup.has_overlay:  # attackers and newcomers change the mean
         return None
-    if getattr(settings, "trains_personally", False):  # the check takes every training for one of the gossip model
+    if settings.trains_personally:  # the check takes every training for one of the gossip model
         return None
     if config.model.wire != "float32" and not (setup.algorithm.traits and setup.algorithm.traits.rounds):
         return None  # without common rounds, senders do not keep their rounding errors
     from p2pfl.sim.balance import Balance  # noqa: PLC0415 - loads courses of gossip
 
     balance = Balance(setup.topology, setup.model.layout.numel, told)
-    if getattr(settings, "pace", "") == "free":
+    if settings.pace == "free":
         balance.excuse = "with course.pace = free nodes add less than they have learned"
-    elif before.missing:
-        balance.excuse = (
-            "updates were missing before the checkpoint"  # D² and other algorithms carry the gap into later rounds
-        )
+    elif before.missing:  # D² and other algorithms carry the gap into later rounds
+        balance.excuse = "updates were missing before the checkpoint"
     return balance

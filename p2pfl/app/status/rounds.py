@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pfl.app.runs.drawings import DrawnResult, drawn
-from p2pfl.app.runs.method_results import result_figures, shown_result
+from p2pfl.app.runs.method_results import result_entries, shown_result
 from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews, TurnoverLog
@@ -158,7 +158,7 @@ class RoundTracker:
                 self.histories[self.facts.seat].note(round, came=True)
                 self._close()
             case ResultKnown(result):
-                shown = shown_result(result_figures(self.facts.shape.algorithm, result))
+                shown = shown_result(result_entries(self.facts.shape.algorithm, result))
                 self.result = None if shown is None else drawn(shown)
             case CourseEnded(rounds, reason):
                 self.round, self.reason = rounds, reason

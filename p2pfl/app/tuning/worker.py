@@ -20,7 +20,7 @@ from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
-from p2pfl.app.simulation.report import figures_of
+from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.compute.daemons import spawning
@@ -95,7 +95,7 @@ def play(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
         outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
         if outcome.reason:
             folder.model(setup.layout, outcome.params.numpy())
-            folder.report(figures_of(setup, outcome, time.perf_counter() - started))
+            folder.report(report_entries(setup, outcome, time.perf_counter() - started))
     return outcome.rounds
 
 

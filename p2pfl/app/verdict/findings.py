@@ -88,7 +88,7 @@ class Verdict:
     comparison: Comparison = field(default_factory=Comparison)
     notes: tuple[str, ...] = ()
 
-    def figures(self, classes: Sequence[str], seat: int | None = None) -> dict[str, Any]:
+    def entries(self, classes: Sequence[str], seat: int | None = None) -> dict[str, Any]:
         """The entry `verdict` of report.json. `seat`: that of this host; None in a simulation."""
         lines = [*self._headline(classes), *self._comparison(seat), *self._warnings(classes)]
         notes = (*self.notes, *[_MERGED] * bool(self.quality and self.quality.merged))

@@ -16,7 +16,6 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.runs.verdict_lines import training_rows_note
 from p2pfl.app.verdict.alone import in_one_place, steps_of, trained_alone
@@ -105,7 +104,7 @@ class Judge:
         if verdict.quality is not None:
             verdict = replace(verdict, comparison=await self._compared(verdict.quality))
             verdict = replace(verdict, cause=await asyncio.to_thread(self._cause, verdict))
-        return verdict.figures(self.setup.dataset.classes, self.seat)
+        return verdict.entries(self.setup.dataset.classes, self.seat)
 
     # -- the rows ------------------------------------------------------------------------------------------------------
 
@@ -122,10 +121,7 @@ class Judge:
     @property
     def _is_personal(self) -> bool:
         """Whether the result of the course is a model for each site."""
-        course = self.setup.config.course
-        personal = entry_of(course.name).kind == "personal" and course.name != "pooled"
-        varied = self.setup.variants is not None and self.seat is None
-        return personal or varied or bool(getattr(course, "private", ()))
+        return self.setup.config.shape.has_personal_models or (self.setup.variants is not None and self.seat is None)
 
     @cached_property
     def _sites(self) -> list[Learner]:
@@ -224,11 +220,11 @@ class Judge:
         if pooled.reason and self._has_own_files and not self.setup.parts and self.setup.variants is None:
             notes.append(f"the metrics are not pooled over the sites: {pooled.reason}")
         tested = len(self.setup.dataset.test_indices) if "loss" in self.metrics and self._has_own_files else 0
-        if quality is not None and 0 < tested < quality.rows and entry_of(config.course.name).kind == "server":
+        if quality is not None and 0 < tested < quality.rows and config.shape.entry.kind == "server":
             notes.append(f"the rounds and the result are measured only on the server's {tested:,} held-out rows")
-        if quality is not None and getattr(config.course, "keep", "") == "best":
+        if quality is not None and config.shape.settings.keep == "best":
             notes.append("course.keep chose the round by its metrics, so these may be slightly too good")
-        if quality is not None and self.setup.parts and getattr(config.course, "patience", False):
+        if quality is not None and self.setup.parts and config.shape.settings.patience:
             notes.append("course.patience chose the trees by these rows, so the metrics may be slightly too good")
         if quality is not None and self._is_undecided(quality):
             notes.append('accuracy says little about rare labels; add "auc" to metrics.own')
@@ -254,7 +250,7 @@ class Judge:
             return f"pooled over {parts} sites{', each with its own model' * self._is_personal}"
         if self.seat is not None:
             return "of this site only" if self._has_own_files or self._is_personal else ""
-        if parts and self.own and entry_of(self.setup.config.course.name).kind == "gossip" and not self._is_personal:
+        if parts and self.own and self.setup.config.shape.entry.kind == "gossip" and not self._is_personal:
             return "with the mean of all nodes' models"
         return "of one site only" if self._has_own_files and not parts else ""
 
@@ -266,7 +262,7 @@ class Judge:
         if (
             self.compare == "never"
             or not trains
-            or config.course.name == "local"
+            or config.shape.entry.sends == "nothing"
             or setup.parts
             or setup.has_external_model
         ):

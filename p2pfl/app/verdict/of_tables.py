@@ -41,18 +41,18 @@ _UNKNOWN_CLASS = -30.0  # the logit of a class that a site has too few rows of
 
 
 def table_verdict(
-    setup: Setup, figures: Mapping[str, Any], compare: Literal["auto", "always", "never"], seat: int | None = None
+    setup: Setup, report: Mapping[str, Any], compare: Literal["auto", "always", "never"], seat: int | None = None
 ) -> dict[str, Any]:
     """The entry `verdict` for a report.json with these contents; no entry unless its model has a label.
 
     `seat`: that of this host; None in a simulation. Nothing leaves the host. Raises ConfigError.
     """
-    model = result_of(figures)
+    model = result_of(report)
     if not isinstance(model, TableModel) or model.design.label is None:
         return {}
-    with reading_result(method_of(figures)):
+    with reading_result(method_of(report)):
         classes = model.design.label.values or [] if model.predicts == "label" else []
-        return {"verdict": _TableJudge(setup, model, compare, seat).verdict(len(classes)).figures(classes, seat)}
+        return {"verdict": _TableJudge(setup, model, compare, seat).verdict(len(classes)).entries(classes, seat)}
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ class _TableJudge:
         comparison, notes = self._compared(quality)
         if not self._holds_out:
             notes.append("the model has learned from these rows, so it will do less well on new ones")
-        elif getattr(self.setup.config.course, "patience", 0):
+        elif self.setup.config.shape.settings.patience:
             notes.append("course.patience chose the trees by these rows, so the metrics may be slightly too good")
         return Verdict(
             quality=quality,
@@ -154,7 +154,7 @@ class _TableJudge:
         if not config.privacy.plain:  # alone, a site needs no noise, and none of the settings that suit it
             usual = {name: getattr(type(config.course)(), name) for name in _OF_NOISE if hasattr(config.course, name)}
             config = replace(config, privacy=PrivacySpec(), course=replace(config.course, **usual))
-        if getattr(config.course, "patience", 0):
+        if config.shape.settings.patience:
             config = replace(config, seed=config.seed + 1)
         elif self._holds_out:
             config = replace(config, course=replace(config.course, holdout=0.0))

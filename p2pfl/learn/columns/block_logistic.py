@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from p2pfl.learn.metrics.definitions import METRICS
 
-__all__ = ["LOGISTIC", "SQUARED", "Block", "Coefficients", "Floats", "figures", "momentum", "sigmoid"]
+__all__ = ["LOGISTIC", "SQUARED", "Block", "Coefficients", "Floats", "logistic_metrics", "momentum", "sigmoid"]
 
 Floats = npt.NDArray[np.float64]
 LOGISTIC, SQUARED = 0.25, 1.0
@@ -71,10 +71,10 @@ def sigmoid(z: Floats) -> Floats:
     return found
 
 
-def figures(z: Floats, y: Floats) -> dict[str, float]:
+def logistic_metrics(z: Floats, y: Floats) -> dict[str, float]:
     """Accuracy, mean loss and area under the ROC curve (`auc`) of scores, for targets of 0 and 1.
 
-    >>> figures(np.array([-1.0, 2.0, 1.0, 1.0]), np.array([0.0, 1.0, 0.0, 1.0]))["auc"]
+    >>> logistic_metrics(np.array([-1.0, 2.0, 1.0, 1.0]), np.array([0.0, 1.0, 0.0, 1.0]))["auc"]
     0.875
     """
     loss = float(np.mean(np.logaddexp(0, z) - y * z))

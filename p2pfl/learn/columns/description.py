@@ -14,7 +14,7 @@ from msgspec import Struct
 from p2pfl.data.changes import DataChange
 from p2pfl.learn.columns.small_cells import Count
 
-__all__ = ["QUANTILES", "ColumnPart", "ColumnStatistics", "SiteFigures", "SiteStatistics", "Statistics"]
+__all__ = ["QUANTILES", "ColumnPart", "ColumnStatistics", "SiteStatistics", "SiteSummary", "Statistics"]
 
 QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
 
@@ -57,7 +57,7 @@ class ColumnStatistics(Struct, kw_only=True):
     """With noise: it has moved each mean by at most this, with a probability of 95 %."""
 
 
-class SiteFigures(Struct, kw_only=True):
+class SiteSummary(Struct, kw_only=True):
     """One column at one site."""
 
     missing: Count
@@ -72,7 +72,7 @@ class SiteStatistics(Struct, kw_only=True):
 
     name: str = ""
     rows: Count
-    columns: list[SiteFigures]
+    columns: list[SiteSummary]
     """In the order of `Statistics.columns`."""
 
 

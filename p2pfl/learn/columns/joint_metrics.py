@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pfl.learn.columns.block_logistic import Floats, figures
+from p2pfl.learn.columns.block_logistic import Floats, logistic_metrics
 from p2pfl.learn.columns.tree_objectives import TreeObjective
 from p2pfl.learn.metrics.definitions import METRICS
 
@@ -23,6 +23,6 @@ def joint_metrics(scores: Floats, y: Floats, classes: int, *, absolute: bool = F
         loss = TreeObjective.of(classes).losses(scores, y).mean()
         return {"accuracy": METRICS["accuracy"].of(scores, y.astype(np.int64)), "loss": float(loss)}
     if classes:
-        return figures(scores, y)
+        return logistic_metrics(scores, y)
     errors = {name: METRICS[name].of(scores, y) for name in ("rmse", "mae")}
     return {"loss": errors["mae"] if absolute else float(np.mean((scores - y) ** 2)), **errors}

@@ -288,7 +288,7 @@ def table_algorithm(
         assert noisy is not None, "the compatibility table has checked it"
         return NoisyMethod(noisy(context), SumNoise.of(context.privacy, len(holders(context))))
 
-    def play(context: SeatContext) -> tuple[object, ...]:
+    def roles(context: SeatContext) -> tuple[object, ...]:
         return (TableNode(context, chosen(context), holders(context)),)
 
     def check(context: SeatContext) -> None:
@@ -310,6 +310,6 @@ def table_algorithm(
 
     modes = () if noisy is None else ("ldp", "ddp")
     algorithm = Algorithm(
-        name, settings, (TableNode,), play, _learners, "star", _needs, privacy=modes, check=check, of_tables=True
+        name, settings, (TableNode,), roles, _learners, "star", _needs, privacy=modes, check=check, of_tables=True
     )
     return algorithm

@@ -148,7 +148,7 @@ def test_a_client_that_was_cut_off_is_asked_again():
 
 def test_certificates_name_whom_and_how_much_was_kept():
     trial = Trial(FEDBUFF, FedBuffSettings(goal=2), build("star", 5), ())
-    found = [event.certificate.contributions for _, event in trial.play(1, ()).of(RoundCommitted) if event.certificate]
+    found = [event.certificate.contributions for _, event in trial.run(1, ()).of(RoundCommitted) if event.certificate]
     assert len(found) == 3
     keeps = {4 * Staleness()(age) for age in range(3)}
     for contributions in found:

@@ -12,7 +12,7 @@ import pandas as pd
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
-from p2pfl.app.runs.method_results import result_figures, result_of
+from p2pfl.app.runs.method_results import result_entries, result_of
 from p2pfl.app.simulation.run import simulate
 from p2pfl.learn.columns.regression.estimates import CoxResult, GlmResult
 from p2pfl.learn.columns.regression.survival import SurvivalResult
@@ -49,7 +49,7 @@ def fitted(name, frames, data, **settings):
 
 def decoded(name, result):
     """The result of any method on tables."""
-    return result_of({"config": {"course": {"name": name}}, **result_figures(name, result)})
+    return result_of({"config": {"course": {"name": name}}, **result_entries(name, result)})
 
 
 def column(result, field):

@@ -16,7 +16,7 @@ from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteProtocolError
-from p2pfl.learn.columns.block_logistic import Floats, figures, sigmoid
+from p2pfl.learn.columns.block_logistic import Floats, logistic_metrics, sigmoid
 from p2pfl.learn.columns.boosted_trees import Trees, cuts_of, merged_cuts
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import SeatContext
@@ -104,7 +104,9 @@ def test_it_is_plain_boosting_over_the_joined_columns() -> None:
     owners = setup.layout.views(outcome.params.numpy())["0.owner"]
     assert set(owners.ravel().tolist()) == {0, 1}, "both have splits"
     test = setup.dataset.test_indices.numpy()
-    assert outcome.rounds[-1].metrics["loss"] == pytest.approx(figures(expected[test], y[test])["loss"], abs=1e-5)
+    assert outcome.rounds[-1].metrics["loss"] == pytest.approx(
+        logistic_metrics(expected[test], y[test])["loss"], abs=1e-5
+    )
 
 
 def test_two_classes_have_the_trees_of_release_266ab05() -> None:

@@ -13,7 +13,8 @@ import pytest
 import torch
 
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.notes import data_notes, scaling_figures
+from p2pfl.app.course.building.model_notes import scaling_entries
+from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.building.seats import why_without_data
 from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.simulation.run import simulate
@@ -52,7 +53,7 @@ def test_seats_that_prepare_alone_scale_by_the_figures_of_the_first_that_has_dat
         assert shard.dataset.scaling == alone.dataset.scaling
         host = prepare(config, seat, ExpectedSchema.of(alone.dataset, "the first"))
         assert torch.equal(host.shards[seat].dataset.x, shard.dataset.x)
-    assert set(scaling_figures(setup)["standardised"]) == {"age", "income", "smoker"}  # type: ignore[call-overload]
+    assert set(scaling_entries(setup)["standardised"]) == {"age", "income", "smoker"}  # type: ignore[call-overload]
     assert any("data.standardise = false leaves them as they are" in note for note in data_notes(setup))
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from p2pfl.app.runs.drawings import drawn, markup
 from p2pfl.app.runs.layout import BarLayout, CurveLayout, ForestLayout
-from p2pfl.app.runs.method_results import result_figures, result_files, shown_result
+from p2pfl.app.runs.method_results import result_entries, result_files, shown_result
 from p2pfl.app.runs.text_pictures import picture_lines
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.measuring import concordance_totals
@@ -95,7 +95,7 @@ def test_bars_are_sorted_shares_and_the_rest_is_named():
 
 def test_the_result_of_an_own_method_is_a_plain_table_whatever_its_keys():
     result = {"boost": {"../x": [1, 2.5, None]}, "rows": [{"name": "x" * 500}], "many": [[0]] * 500}
-    figures = result_figures("./mine.py:boost", orjson.dumps(result))
+    figures = result_entries("./mine.py:boost", orjson.dumps(result))
     assert set(figures) == {"result_hash", "result"} and result_files(figures) == {}
     (table,) = shown_result(figures).tables
     assert table.rows[0] == ["boost.../x", "1, 2.5, null"] and table.rows[1][0] == "rows[0].name"
@@ -105,7 +105,7 @@ def test_the_result_of_an_own_method_is_a_plain_table_whatever_its_keys():
 @pytest.mark.parametrize("result", [b"[]", b"{", b'{"a":' * 300 + b"1" + b"}" * 300, b'{"a":' + b"[" * 10**5], ids=len)
 def test_a_result_that_cannot_be_stored_is_refused(result):
     with pytest.raises(CourseError):
-        result_figures("./mine.py:METHOD", result)
+        result_entries("./mine.py:METHOD", result)
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -61,15 +61,15 @@ def test_a_run_under_no_faults_ends_with_a_model_everywhere() -> None:
 def test_equal_seeds_give_equal_histories(trial: Trial) -> None:
     for seed in range(3):
         faults = schedule(seed, trial.ground)
-        first, again = (trial.play(seed, faults) for _ in range(2))
+        first, again = (trial.run(seed, faults) for _ in range(2))
         assert list(map(str, first.entries)) == list(map(str, again.entries))
         assert first.models.keys() == again.models.keys()
-    assert list(map(str, first.entries)) != list(map(str, trial.play(seed + 1, faults).entries))
+    assert list(map(str, first.entries)) != list(map(str, trial.run(seed + 1, faults).entries))
 
 
 def test_who_is_restarted_goes_on_from_its_journal() -> None:
     trial = star(3)
-    (committed,) = [entry.seconds for entry, event in trial.play(0, ()).of(RoundCommitted) if event.round == 2]
+    (committed,) = [entry.seconds for entry, event in trial.run(0, ()).of(RoundCommitted) if event.round == 2]
     found, history = trial.violations(0, (Crash(committed + 0.02, committed + 0.5, 0),))
     assert not found
     assert [event.round for entry, event in history.of(RoundStarted)] == [1, 2, 3, 3], "the third had begun"
@@ -80,7 +80,7 @@ def test_who_is_restarted_goes_on_from_its_journal() -> None:
 def test_it_has_three_rounds_at_most_and_faults_for_three_times_as_long() -> None:
     long = Trial(FEDAVG, FedAvgSettings(rounds=100), build("star", 4), ())
     assert long.settings.rounds == 3 and star(1).settings.rounds == 1
-    plain = long.play(0, ())
+    plain = long.run(0, ())
     assert long.ground.seconds == pytest.approx(3 * plain.entries[-1].seconds)
     assert set(long.ground.links) == {(0, 1), (0, 2), (0, 3), (1, 0), (2, 0), (3, 0)}
 

@@ -93,7 +93,7 @@ def test_every_moment_is_in_one_part(stretches: list[tuple[Purpose, int, int]]) 
     profile = Profile(lambda: next(clock))
     for purpose, _, _ in stretches:
         profile.note(purpose)
-    figures = profile.figures()
+    figures = profile.entries()
     for purpose in Purpose:
         assert figures[purpose]["seconds"] == sum(wall for at, wall, _ in stretches if at is purpose)
     whole_row = figures.pop("all")
@@ -107,7 +107,7 @@ def test_what_was_not_looked_at_in_the_end_is_not_lost() -> None:
     clock = iter([(0.0, 0.0), (3.0, 2.0), (4.0, 2.5)])
     profile = Profile(lambda: next(clock))
     profile.note(Purpose.TRAINING)
-    figures = profile.figures()
+    figures = profile.entries()
     assert figures["training"] == {"seconds": 3.0, "share": 0.75, "cpu_seconds": 2.0, "cpu_share": 0.8}
     assert figures["other"] == {"seconds": 1.0, "share": 0.25, "cpu_seconds": 0.5, "cpu_share": 0.2}
     console = Console(width=80)

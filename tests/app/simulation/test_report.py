@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import course_hash, from_mapping
-from p2pfl.app.simulation.report import figures_of
+from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import simulate
 from p2pfl.learn.params import model_hash
 
@@ -13,7 +13,7 @@ def test_a_run_is_told_by_its_course_its_model_and_its_costs() -> None:
     tables = {"course": {"name": "fedavg", "rounds": 2}, "topology": {"n": 3}, "data": {"subsample": 0.1}}
     setup = prepare(from_mapping(tables))
     outcome = simulate(setup)
-    figures = figures_of(setup, outcome, 1.5)
+    figures = report_entries(setup, outcome, 1.5)
     assert (figures["course"], figures["model_hash"]) == (course_hash(setup.config), model_hash(outcome.params))
     assert (figures["rounds"], figures["ended"], figures["seconds"]) == (2, "all 2 rounds are done", 1.5)
     assert figures["metrics"] == outcome.rounds[-1].metrics

@@ -156,7 +156,7 @@ def test_a_model_that_knows_its_persons_but_no_new_ones_has_memorised_them(tmp_p
 def test_a_site_does_not_gain_over_a_model_that_has_diverged():
     comparison = findings.Comparison((findings.SiteGain(2, "rmse", 4.4, np.nan, 1, 100, False),), np.nan)
     quality = Quality(100, "rmse", {"rmse": 4.4}, {"rmse": 5.0})
-    text = " ".join(findings.Verdict(quality=quality, comparison=comparison).figures(())["lines"])
+    text = " ".join(findings.Verdict(quality=quality, comparison=comparison).entries(())["lines"])
     assert "diverged" in text and "gains" not in text and "undefined" not in text
 
 
@@ -177,7 +177,7 @@ def test_a_rare_class_that_is_never_predicted_gets_a_warning():
 
 def test_a_good_ranking_does_not_hide_useless_classes():
     quality = Quality(500, "auc", {"auc": 0.8, "accuracy": 0.05}, {"auc": 0.5, "accuracy": 0.95})
-    assert len(warnings(findings.Verdict(quality=quality).figures(("no", "yes")))) == 1
+    assert len(warnings(findings.Verdict(quality=quality).entries(("no", "yes")))) == 1
 
 
 def test_held_out_rows_that_another_site_trains_on_are_found():

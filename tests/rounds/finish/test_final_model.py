@@ -8,7 +8,7 @@ import torch
 
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.building.notes import hash_figures
+from p2pfl.app.course.building.model_notes import hash_entries
 from p2pfl.app.inference.trained_model import open_run
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
@@ -114,7 +114,7 @@ def test_personal_models_are_stored_and_the_last_lines_say_why_hashes_differ(tmp
     [({}, "course.finish"), ({"finish": "agree"}, ""), ({"name": "fedavg"}, ""), ({"name": "plexus"}, "")],
 )
 def test_only_runs_whose_hashes_differ_explain_it(course, setting):
-    why = hash_figures(setup_of({"n": 5}, **course)).get("hashes_differ", "")
+    why = hash_entries(setup_of({"n": 5}, **course)).get("hashes_differ", "")
     assert setting in why and bool(why) == bool(setting)
 
 

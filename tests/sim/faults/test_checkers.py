@@ -113,7 +113,7 @@ def test_i2_sees_it_whatever_is_made_of_the_updates(
 ) -> None:
     """Also where the server is killed and its half goes on from what it remembered."""
     subject = replace(trial(course, "I2"), compress=compress)
-    committed = next(entry.seconds for entry, _ in subject.play(0, ()).of(RoundCommitted))
+    committed = next(entry.seconds for entry, _ in subject.run(0, ()).of(RoundCommitted))
     crash = Crash(committed + 0.01, committed + 0.1, 0)
     assert not found(subject, crash)
     monkeypatch.setattr(clients, "WeightedMean", CountsTheFirstTwice)
@@ -123,7 +123,7 @@ def test_i2_sees_it_whatever_is_made_of_the_updates(
 def tampered(change: Callable[[Certificate], Certificate], *invariants: str) -> list[Violation]:
     """What is said of a sound run whose certificates are changed afterwards."""
     subject = trial(FEDAVG)
-    history = subject.play(0, ())
+    history = subject.run(0, ())
     for index, entry in enumerate(history.entries):
         if isinstance(entry.what, RoundCommitted) and entry.what.certificate is not None:
             event = replace(entry.what, certificate=change(entry.what.certificate))
@@ -161,7 +161,7 @@ class Forgets(Server):
 
 def test_i3_sees_a_round_that_is_played_and_committed_again() -> None:
     server = as_a(Forgets, Server)
-    committed = next(entry.seconds for entry in trial(FEDAVG).play(0, ()).entries if "is committed" in str(entry.what))
+    committed = next(entry.seconds for entry in trial(FEDAVG).run(0, ()).entries if "is committed" in str(entry.what))
     crash = Crash(committed + 0.01, committed + 0.1, 0)
     violations = found(trial(FEDAVG, "I3", recast=server), crash)
     assert "seat 0 begins round 1 after it has committed 1" in sentences(violations)

@@ -105,7 +105,7 @@ def test_own_models_may_differ_after_a_damaged_file() -> None:
     subject = trial("local")
     faults = [Rot(1.49, 1.49, 0, 0.2243), Crash(1.49, 1.855, 0)]
     found, history = subject.violations(16, faults)
-    assert not found and not history.models[1].equal(subject.play(0, ()).models[1])
+    assert not found and not history.models[1].equal(subject.run(0, ()).models[1])
 
 
 def test_i12_allows_for_nodes_that_repeat_the_last_round_while_they_wait() -> None:

@@ -1,11 +1,11 @@
-"""Notes about the examples and the model of a course that trains one."""
+"""Notes about the examples and the model of a course that trains one, and entries for its report."""
 
 from __future__ import annotations
 
 import importlib.util
 from itertools import islice
 
-from p2pfl.app.course.building.seats import hides_figures
+from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.described import reading_notes, summary
@@ -19,8 +19,9 @@ from p2pfl.learn.tasks.table import task_name
 from p2pfl.learn.training.backends import gains_together
 from p2pfl.learn.training.flops import sketched_flops
 from p2pfl.learn.training.private import private_notes
+from p2pfl.rounds.gossip.settings import GossipSettings
 
-__all__ = ["example_notes", "training_notes"]
+__all__ = ["example_notes", "hash_entries", "scaling_entries", "training_notes"]
 
 _MANY = 10  # clients; fewer gain nothing by being trained together
 _SOME = 100  # of them, whose sizes tell of all
@@ -31,7 +32,7 @@ def example_notes(setup: Setup, record: DataRecord) -> list[str]:
     """Notes about how the examples were read, scaled and divided. `record`: the changes to their tables."""
     dataset, config = setup.dataset, setup.config
     scaled = bool(config.data.standardise is True or setup.parts or dataset.scaling)
-    hidden = config.data.standardise is not False and hides_figures(config) and not dataset.pooled_rows
+    hidden = config.data.standardise is not False and hides_statistics(config) and not dataset.pooled_rows
     why_not = "as the course hides what others could learn, hosts share no means of features" if hidden else ""
     read = reading_notes(dataset.columns, dataset.notes, standardised=scaled, why_not=why_not)
     read += record.lines()
@@ -86,3 +87,20 @@ def training_notes(setup: Setup) -> list[str]:
     return [
         "--train.tier functional would train clients together, with results that agree with those of hosts to rounding"
     ]
+
+
+def hash_entries(setup: Setup) -> dict[str, object]:
+    """For the report of a gossip run: a sentence on why the hashes of its nodes differ, if they are meant to."""
+    config, settings = setup.config, setup.config.course
+    if not isinstance(settings, GossipSettings) or setup.topology.n == 1:
+        return {}
+    why = settings.why_models_differ(
+        common=setup.algorithm.rotates or setup.algorithm.streams(settings, config.compress)
+    )
+    return {"hashes_differ": why} if why else {}
+
+
+def scaling_entries(setup: Setup) -> dict[str, object]:
+    """The scale of standardised features, for the report of a run. New data for the model need the same scale."""
+    scaling = setup.dataset.scaling
+    return {} if scaling is None else {"standardised": scaling.by_name(setup.dataset.features)}

@@ -1,11 +1,9 @@
-"""Notes for the user about a course, and entries for its report."""
+"""Notes for the user about a course and its data."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.aggregators.spec import RobustSpec
-from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.described import reading_notes
@@ -16,10 +14,7 @@ from p2pfl.topology.file import loads
 if TYPE_CHECKING:
     from p2pfl.app.course.building.setup import Setup
 
-__all__ = [
-    "attack_notes", "compression_notes", "data_notes", "data_record", "hash_figures", "privacy_notes",
-    "scaling_figures", "topology_notes",
-]  # fmt: skip
+__all__ = ["attack_notes", "compression_notes", "data_notes", "data_record", "privacy_notes", "topology_notes"]
 
 
 def topology_notes(config: Config[Any]) -> list[str]:
@@ -31,27 +26,26 @@ def topology_notes(config: Config[Any]) -> list[str]:
 
 def privacy_notes(config: Config[Any]) -> list[str]:
     """Notes about what others can learn from this node's updates, one line each; none if updates are hidden."""
-    if not config.privacy.plain and ALGORITHMS[config.course.name].of_tables:
+    if not config.privacy.plain and config.shape.flow == "tables":
         return config.privacy.notes
-    if not config.privacy.plain or getattr(config.course, "privacy", "plain") not in ("plain", MASKED):
+    if not config.privacy.plain or config.shape.settings.privacy not in ("plain", MASKED):
         absences = absence_notes(config.course, config.privacy.mode, is_open=config.topology.open)
         return [*config.privacy.notes, *server_notes(config.course), *absences]
     usual = "privacy is plain: links are encrypted, but anyone who receives an update can infer training data"
-    selection = getattr(config.course, "exposed_selection", ())
-    return [*str(getattr(config.course, "exposed", usual)).splitlines(), *selection]
+    settings = config.shape.settings
+    return [*(settings.exposed or usual).splitlines(), *settings.exposed_selection]
 
 
 def attack_notes(config: Config[Any]) -> list[str]:
     """Notes about attackers, and about a robust rule without an effect, one line each."""
-    robust = getattr(config.course, "robust", RobustSpec())
     open_to_all = "course.robust.rule is mean, which keeps no malicious update out"
-    idle = [open_to_all] if robust.plain and robust != RobustSpec() else []
+    idle = [open_to_all] if config.shape.settings.has_idle_rule else []
     return [str(config.attack), *idle] if config.attack.name else idle
 
 
 def compression_notes(config: Config[Any]) -> list[str]:
     """A note if an algorithm for compressed messages has no compression."""
-    idle = getattr(config.course, "uncompressed", "")
+    idle = config.shape.settings.uncompressed
     return [idle] if idle and config.compress.up.plain else []
 
 
@@ -79,17 +73,3 @@ def data_record(setup: Setup) -> DataRecord:
     has_files = setup.config.partition.scheme == "own" or setup.variants is not None
     datasets = [shard.dataset for shard in setup.shards.values()] if has_files else []
     return DataRecord.total(each.record for each in datasets or [setup.dataset])
-
-
-def hash_figures(setup: Setup) -> dict[str, object]:
-    """For the report of a gossip run: a sentence on why the hashes of its nodes differ, if they are meant to."""
-    config, settings = setup.config, setup.config.course
-    common = setup.algorithm.rotates or setup.algorithm.streams(settings, config.compress)
-    why = getattr(settings, "why_models_differ", lambda common: "")(common=common) if setup.topology.n > 1 else ""
-    return {"hashes_differ": why} if why else {}
-
-
-def scaling_figures(setup: Setup) -> dict[str, object]:
-    """The scale of standardised features, for the report of a run. New data for the model need the same scale."""
-    scaling = None if setup.algorithm.of_tables else setup.dataset.scaling
-    return {} if scaling is None else {"standardised": scaling.by_name(setup.dataset.features)}

@@ -1,4 +1,4 @@
-"""Decides how the data of a course are scaled: by pooled figures, by public ones, or by those of one data set."""
+"""Decides how the data of a course are scaled: by pooled statistics, by public ones, or by those of one data set."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from dataclasses import replace
 from fractions import Fraction
 from typing import Any
 
-from p2pfl.app.course.building.seats import hides_figures
+from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.config import Config
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.names import listed, matches
-from p2pfl.data.pooled import Sums, label_figures, label_scale, prepared, summand, united
+from p2pfl.data.pooled import Sums, label_moments, label_scale, prepared, summand, united
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.sources import standardised
@@ -56,7 +56,7 @@ def simulated(config: Config[Any], first: Dataset, sites: Sequence[Dataset]) -> 
 
 
 def standardised_alone(config: Config[Any], dataset: Dataset) -> Dataset:
-    """Apply `data.standardise = true` by the figures of this data set."""
+    """Apply `data.standardise = true` by the statistics of this data set."""
     if config.data.standardise is not True or config.data.ranges:
         return dataset
     if config.data.smiles:  # atoms are one-hot, and `scaled_alone` scales the label
@@ -69,23 +69,24 @@ def _require_scalable_label(config: Config[Any], dataset: Dataset) -> None:
     only = "data.standardise is true, which scales only the label of molecules"
     number = config.data.task == "regression" and dataset.y[0].numel() == 1
     require(number and _scales_label(config), f"{only}, but this is no regression of one label by mse; leave it out")
-    require(not hides_figures(config), f"{only}, but the course's privacy hides its mean; scale it in the file instead")
+    hidden = f"{only}, but the course's privacy hides its mean; scale it in the file instead"
+    require(not hides_statistics(config), hidden)
     require(config.data.prepare == "together", f"{only}, alike for all hosts; set data.prepare to 'together'")
 
 
 def scaled_alone(config: Config[Any], dataset: Dataset) -> Dataset:
-    """Scale features and labels by `data.ranges`, or by the figures of this data set if they are far from 1."""
+    """Scale features and labels by `data.ranges`, or by the statistics of this data set if they are far from 1."""
     if dataset.scaling is not None or dataset.label_scale is not None:
         return dataset
     if config.data.ranges and config.data.standardise is not False:
         return _by_ranges(config, dataset)
-    if hides_figures(config):
+    if hides_statistics(config):
         return dataset
     if config.data.standardise == "auto":
         needed = Scaling.needed(dataset.x, dataset.features, dataset.train_indices)
         dataset = dataset.scaled(needed and needed.without(_ids(config, dataset)))
     if config.data.prepare == "together" and _scales_label(config):
-        dataset = dataset.with_label_scale(label_scale(label_figures(dataset), config.data.standardise))
+        dataset = dataset.with_label_scale(label_scale(label_moments(dataset), config.data.standardise))
     return dataset
 
 

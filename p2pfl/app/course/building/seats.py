@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from p2pfl.data.dataset import Dataset
 
 __all__ = [
-    "AlreadyRead", "build_topology", "has_source", "hides_figures", "may_pool", "pools", "settled", "source_of_seat",
+    "AlreadyRead", "build_topology", "has_source", "hides_statistics", "may_pool", "pools", "settled", "source_of_seat",
     "told_kind", "training_seats", "why_without_data",
 ]  # fmt: skip
 
@@ -79,7 +79,7 @@ def why_without_data(config: Config[Any], holders: Sequence[int], seat: int, *, 
     why = "--without-data is given" if chosen else f"{source_of_seat(config.data, seat)} does not exist on this host"
     trains = f"{why}, but seat {seat} of the course trains; give this node examples with --data.source"
     require(seat not in holders and ALGORITHMS[config.course.name].party_model is None, trains)
-    evaluate = getattr(config.course, "evaluate", "none")
+    evaluate = config.shape.settings.evaluate
     tests = f"{why}, but course.evaluate is {evaluate!r}, which tests the model on this node; set it to 'clients'"
     require(evaluate in ("clients", "none"), f"{tests}, or give this node examples with --data.source")
     return why
@@ -89,9 +89,9 @@ def told_kind(config: Config[Any], dataset: Dataset) -> DataSchema:
     """The description of the data that other hosts receive.
 
     It leaves out the mean of ratings where the course hides such statistics. Where one data set is partitioned, every
-    host with data can scale them by itself, so hosts of `data.prepare = "alone"` get no figures.
+    host with data can scale them by itself, so hosts of `data.prepare = "alone"` get no statistics.
     """
-    kind = replace(kind_of(dataset), level=0.0) if hides_figures(config) else kind_of(dataset)
+    kind = replace(kind_of(dataset), level=0.0) if hides_statistics(config) else kind_of(dataset)
     told = config.partition.scheme == "own" or config.data.prepare == "together"
     return kind if told else replace(kind, scaling=None)
 
@@ -117,16 +117,16 @@ def has_source(spec: DataSpec, seat: int) -> bool:
     return source in BUILT_IN_DATA or names_function(source) or Path(source).expanduser().exists()
 
 
-def hides_figures(config: Config[Any]) -> bool:
+def hides_statistics(config: Config[Any]) -> bool:
     """Whether a host must keep the means of its own features secret, because the course's privacy hides them."""
-    shared = getattr(config.course, "privacy", "plain") != "plain"
+    shared = config.shape.settings.has_secure_sums
     return not config.privacy.plain or (shared and config.partition.scheme == "own")
 
 
 def may_pool(config: Config[Any], sites: int) -> bool:
     """Whether so many sites prepare their data together, if the data need it. A hidden sum needs enough of them."""
     data, own = config.data, config.partition.scheme == "own" and not ALGORITHMS[config.course.name].of_tables
-    possible = config.privacy.plain and (sites >= MIN_MASKED or not hides_figures(config))
+    possible = config.privacy.plain and (sites >= MIN_MASKED or not hides_statistics(config))
     own = own and not seat_tables(config).with_data
     return own and possible and data.prepare == "together" and data.source not in BUILT_IN_DATA and not data.ranges
 

@@ -22,7 +22,7 @@ from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_op
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.renamed import formerly
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext, TableContext
-from p2pfl.rounds.endless import ENDLESS
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.topology.graph import OPEN
 from p2pfl.topology.schedule import Schedule
 
@@ -125,7 +125,7 @@ class Setup:
     @property
     def is_endless(self) -> bool:
         """Whether the course goes on until its nodes are stopped."""
-        return bool(self.config.course.rounds == ENDLESS)
+        return self.config.shape.is_endless
 
     @property
     def has_server(self) -> bool:
@@ -273,7 +273,7 @@ class Setup:
             from p2pfl.rounds.gossip.open_roles import with_overlay  # noqa: PLC0415 - loads the overlay
 
             roles = with_overlay(roles, context)
-        if getattr(context.settings, "has_finale", False):
+        if CommonSettings(context.settings).has_finale:
             from p2pfl.rounds.finish.final_model import finishing  # noqa: PLC0415 - loads the engines of gossip
 
             roles = finishing(roles, context)

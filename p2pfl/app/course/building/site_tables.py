@@ -53,7 +53,7 @@ def site_tables(
         dealt = dict(zip(holders, _dealt(config, whole, len(holders)), strict=True))
         tables = {each: dealt[each] for each in wanted}
     is_person = spec.person and spec.person == spec.group
-    ids = () if spec.group == getattr(config.course, "by", "") and not is_person else (spec.group,)
+    ids = () if spec.group == config.shape.settings.by and not is_person else (spec.group,)
     return {each: _without(table, ids) for each, table in tables.items()}
 
 
@@ -117,7 +117,7 @@ def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]
     spec, scheme = config.data, config.partition.scheme
     dealing = replace(config.partition, scheme="iid") if scheme == "own" else config.partition
     if (times := table.timeline) is not None:  # one period for all sites
-        table = replace(table, timeline=replace(times, start=times.first_held(getattr(config.course, "holdout", 0))))
+        table = replace(table, timeline=replace(times, start=times.first_held(config.shape.settings.holdout)))
     skewed = scheme in ("dirichlet", "classes")
     labels = _codes(table, "data.label", spec.label)[0] if skewed else np.zeros(len(table), np.int64)
     groups, names = _codes(table, "data.group", spec.group) if spec.group else (None, ())

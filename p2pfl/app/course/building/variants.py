@@ -108,7 +108,7 @@ def read_variants(
                 seats |= dict.fromkeys(found.shards, maker.variant(config, own, found.dataset, general))
                 shards |= found.shards
                 tests |= found.tests
-    variants = SeatVariants(general, seats, getattr(config.course, "private", ()))
+    variants = SeatVariants(general, seats, config.shape.settings.private)
     _check_all(config, variants, whole=seat is None)
     maker.models.update(
         {at: variants[at].model for at in holders if seat is None or at in seats or not tables.name_of(at)}
@@ -158,7 +158,7 @@ class _Maker:
         metrics = suitable_metrics(own.metrics.own, dataset)
         own = replace(own, metrics=replace(own.metrics, own=metrics))
         model = self.build(own, dataset)
-        if patterns := tuple(each for each in getattr(own.course, "private", ()) if matching(model.layout, [each])):
+        if patterns := tuple(each for each in own.shape.settings.private if matching(model.layout, [each])):
             own = replace(own, course=replace(own.course, private=patterns))
         shared = self._shared(model, own)
         pieces = Pieces(model.layout, shared)
@@ -176,7 +176,7 @@ class _Maker:
         traits = self.algorithm.traits
         if traits is not None and traits.kept is not None:
             return names.difference(traits.kept(model, config.course))
-        return names - matching(model.layout, getattr(config.course, "private", ()))
+        return names - matching(model.layout, config.shape.settings.private)
 
 
 def suitable_metrics(names: Sequence[str], dataset: Dataset) -> tuple[str, ...]:
@@ -198,8 +198,8 @@ def _compare(model: Model, shared: frozenset[str], general: Model, common: froze
     """Raise ConfigError if the shared tensors of a model are not those of the general one."""
     ours = {name: rest for name, *rest in model.layout.schema if name in shared}
     theirs = {name: rest for name, *rest in general.layout.schema if name in common}
-    patterns = getattr(config.course, "private", None)
-    mend = "add it to course.private" if patterns is not None else "take an algorithm with course.private, like fedper"
+    patterns, can_keep = config.shape.settings.private, config.shape.settings.can_keep_tensors
+    mend = "add it to course.private" if can_keep else "take an algorithm with course.private, like fedper"
     for name in (*ours, *theirs):
         if name not in ours or name not in theirs:
             whose = "these seats" if name in ours else "[model]"

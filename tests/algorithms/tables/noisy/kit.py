@@ -7,7 +7,7 @@ import polars as pl
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
-from p2pfl.app.runs.method_results import result_figures, result_of
+from p2pfl.app.runs.method_results import result_entries, result_of
 from p2pfl.compute.inline import Inline
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.ledger import PrivacyLedger
@@ -80,7 +80,7 @@ def result(setup, seed=0):
             question = method.advance(question.state, await total_of(sites, question))
         return question
 
-    return result_of(result_figures(setup.config.course.name, asyncio.run(run())))
+    return result_of(result_entries(setup.config.course.name, asyncio.run(run())))
 
 
 def table_of(frame):

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 
-from p2pfl.app.course.compute_options import ComputeOptions, device_figures, make_compute
+from p2pfl.app.course.compute_options import ComputeOptions, device_usage, make_compute
 from p2pfl.compute.job import Compute, EvaluateJob, FitJob
 from p2pfl.compute.spawned import DeviceProcesses
 from p2pfl.errors import ComputeError, ConfigError
@@ -60,7 +60,7 @@ async def shares_after_training(compute: Compute, folder: Path) -> list[tuple[st
         assert await compute.run(evaluation) == evaluation()
     finally:
         await compute.close()
-    workers: Any = device_figures(compute, 1.0)["device_workers"]
+    workers: Any = device_usage(compute, 1.0)["device_workers"]
     return [(worker["device"], worker["memory_bytes"] / BACKEND.total) for worker in workers]
 
 

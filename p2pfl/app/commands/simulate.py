@@ -12,9 +12,10 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from p2pfl.app.commands.main import loading
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes, topology_notes
-from p2pfl.app.course.compute_options import ComputeOptions, device_figures, device_lines, make_compute
+from p2pfl.app.course.compute_options import ComputeOptions, device_lines, device_usage, make_compute
 from p2pfl.app.course.config import check_config, check_end, load_config, to_mapping
 from p2pfl.app.course.options import CourseOptions, parse_options
 from p2pfl.app.course.permission import code_notes
@@ -137,7 +138,8 @@ class SimulateOptions(CourseOptions):
 
 def simulate_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
-    options = parse_options(SimulateOptions, arguments, "p2pfl simulate", _HELP)
+    with loading():  # the algorithm of the course
+        options = parse_options(SimulateOptions, arguments, "p2pfl simulate", _HELP)
     where = Path(arguments[0])
     if options.resume and _tell_again(options, where):
         return Exit.DONE
@@ -186,7 +188,7 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
             raise
         outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
         seconds = time.perf_counter() - started
-        results: dict[str, Any] = report_entries(setup, outcome, seconds) | device_figures(compute, seconds)
+        results: dict[str, Any] = report_entries(setup, outcome, seconds) | device_usage(compute, seconds)
         if profile is not None:
             results["profile"] = profile.entries()
         long_rounds.end_course()

@@ -14,7 +14,7 @@ from p2pfl.errors import require, unknown
 if TYPE_CHECKING:
     from p2pfl.compute.job import Compute
 
-__all__ = ["COMPUTES", "ComputeOptions", "device_figures", "device_lines", "make_compute"]
+__all__ = ["COMPUTES", "ComputeOptions", "device_lines", "device_usage", "make_compute"]
 
 COMPUTES = ("inline", "cohort", "threads", "processes", "ray")
 _LEAST = 100_000  # weights: a rule of thumb, below which an accelerator waits longer for its orders than it computes
@@ -82,7 +82,7 @@ def _on_cpu(name: str, workers: int) -> Compute:
     return Threads(workers or 1) if name == "threads" else Inline()
 
 
-def device_figures(compute: Compute, seconds: float) -> dict[str, object]:
+def device_usage(compute: Compute, seconds: float) -> dict[str, object]:
     """The devices that a backend has used in a run of so many seconds, for report.json."""
     usages = getattr(compute, "usages", [])  # only the backends for accelerators have them
     if not usages:
@@ -98,7 +98,7 @@ def device_figures(compute: Compute, seconds: float) -> dict[str, object]:
 
 
 def device_lines(usage: Mapping[str, Any]) -> list[str]:
-    """The result of `device_figures` for people; nothing for the CPU."""
+    """The result of `device_usage` for people; nothing for the CPU."""
     if usage["device"] == "cpu":
         return []
     name, peak = usage["device_name"], usage["device_peak_bytes"]

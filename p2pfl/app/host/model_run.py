@@ -14,7 +14,7 @@ from torch import Tensor
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.model_notes import hash_entries, scaling_entries
 from p2pfl.app.course.building.notes import data_notes, data_record
-from p2pfl.app.course.compute_options import device_figures, device_lines
+from p2pfl.app.course.compute_options import device_lines, device_usage
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.new_data import NewData
@@ -199,7 +199,7 @@ class ModelRun(SeatRun):
 
     def _report_model(self, ran: RunResult, params: Tensor, verdict: dict[str, Any], **more: object) -> None:
         setup = self.setup
-        more |= scaling_entries(setup) | device_figures(self.compute, (time.time_ns() - self.started_ns) / 1e9)
+        more |= scaling_entries(setup) | device_usage(self.compute, (time.time_ns() - self.started_ns) / 1e9)
         more |= hash_entries(setup) | data_record(setup).entries()
         for line in device_lines(more):
             self.display.line(line)

@@ -18,7 +18,6 @@ from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
 from p2pfl.rounds.endless import ENDLESS
-from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY, SecAggSpec
 from p2pfl.topology.file import loads
 
 __all__ = ["OWN_MODEL", "CourseShape", "Flow", "Membership", "ModelSource"]
@@ -166,12 +165,6 @@ class CourseShape:
         return self.entry.corrects or entry_of(self.settings.personal).corrects
 
     @property
-    def sums(self) -> str:
-        """The kind of secure sum; empty if there is none."""
-        mode = self.settings.privacy
-        return mode if mode in (*PRIVACY[1:], HOOD, MASKED) else ""
-
-    @property
     def all_add(self) -> bool:
         """Whether the sites of a method on tables are peers, each of which adds the sums."""
         return self.flow == "tables" and self.topology_family == "full"
@@ -195,11 +188,6 @@ class CourseShape:
     def partition(self) -> PartitionSpec:
         """The table [partition]."""
         return self._table(PartitionSpec, "partition")
-
-    @cached_property
-    def secagg(self) -> SecAggSpec:
-        """The table [course.secagg] of a course with a server."""
-        return self._table(SecAggSpec, "course", "secagg")
 
     @cached_property
     def nodes(self) -> dict[str, NodeSpec]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 from p2pfl.app.course.shape import CourseShape
@@ -15,7 +16,7 @@ from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.privacy.spec import LARGE_DELTA
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.common_settings import Setting
-from p2pfl.rounds.secure_settings import HOOD, SECAGG
+from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY, SECAGG, SecAggSpec
 
 __all__ = ["WEAK_EPSILON", "Terms"]
 
@@ -44,6 +45,17 @@ class Terms(CourseShape):
         """The table [data], with the values that [nodes] has for a seat. None: without any."""
         name = "" if seat is None else SeatTables.of(self.nodes, self.groups).name_of(seat)
         return Terms(self.with_values("data", self.nodes[name].data)).data if name else self.data
+
+    @property
+    def sums(self) -> str:
+        """The kind of secure sum; empty if there is none."""
+        mode = self.settings.privacy
+        return mode if mode in (*PRIVACY[1:], HOOD, MASKED) else ""
+
+    @cached_property
+    def secagg(self) -> SecAggSpec:
+        """The table [course.secagg] of a course with a server."""
+        return self._table(SecAggSpec, "course", "secagg")
 
     @property
     def own_sums(self) -> str:

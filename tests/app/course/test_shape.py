@@ -56,7 +56,7 @@ def declared_flow(name: str) -> str:
 def test_the_hub_and_a_site_derive_the_same_shape_and_it_is_that_of_the_declaration(name):
     config = Config(ALGORITHMS[name].settings())
     ours, theirs = config.shape, CourseShape(as_sent(config))
-    for fact in ("flow", "membership", "model_source", "result", "sums", *settings_of(CourseShape)):
+    for fact in ("flow", "membership", "model_source", "result", *settings_of(CourseShape)):
         assert getattr(ours, fact) == getattr(theirs, fact), fact
     for setting in settings_of(CommonSettings).keys() - DERIVED:
         assert getattr(ours.settings, setting) == getattr(theirs.settings, setting), setting

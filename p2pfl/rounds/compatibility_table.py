@@ -295,7 +295,7 @@ TABLE = (
         Requirement(
             {"privacy.mode": only(mode)},
             {"algorithm.privacy": including(mode)},
-            "the algorithm has no place for this noise",
+            "this algorithm does not support this privacy mode",
             unless=_DP_SGD,
         )
         for mode in (*COORDINATED, "decor")

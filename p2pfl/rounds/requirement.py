@@ -45,7 +45,7 @@ class Requirement:
     """If all fields of `when` have their values, all fields of `needs` must have theirs, too.
 
     Fields are written as in a course file: `course.keep`. A table without a field name, such as `compress`, is SET
-    unless it is as by default. `algorithm.NAME` is a declaration of the algorithm: see Algorithm and UpdateKind.
+    unless it is as by default. `algorithm.NAME` is a declaration of the algorithm: see Algorithm and Traits.
     """
 
     when: Mapping[str, Values]

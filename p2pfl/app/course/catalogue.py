@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ALGORITHMS", "CATALOGUE", "DEFAULT_ALGORITHM", "FLOWER", "AlgorithmEntry", "Family", "Result",
-    "entry_of", "has_label",
+    "entry_of",
 ]  # fmt: skip
 
 Family = Literal["server", "personal", "gossip", "vertical", "tables", "own"]
@@ -177,11 +177,6 @@ FLOWER = "flower"
 def entry_of(name: str) -> AlgorithmEntry:
     """The entry of an algorithm. Any name that p2pfl does not have is of the kind `own`. Nothing is imported."""
     return CATALOGUE.get(name, AlgorithmEntry("own", ""))
-
-
-def has_label(name: str) -> bool:
-    """Whether an algorithm reads `data.label`."""
-    return entry_of(name).has_label
 
 
 class _Catalogue(Mapping[str, "Algorithm"]):

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from p2pfl.app.course.catalogue import CATALOGUE, entry_of
-from p2pfl.app.course.shape import OWN_MODEL, CourseShape
+from p2pfl.app.course.catalogue import entry_of
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import ConfigError
 
-__all__ = ["BY_STEP_LENGTH", "CORRECTING", "OWN_MODEL", "refuse_own_code", "why_not_own_code"]
-
-CORRECTING = frozenset(name for name, entry in CATALOGUE.items() if entry.corrects)
-BY_STEP_LENGTH = frozenset(name for name, entry in CATALOGUE.items() if entry.counts_steps)
+__all__ = ["refuse_own_code", "why_not_own_code"]
 
 
 def why_not_own_code(algorithm: str, *, hooks: bool) -> str:

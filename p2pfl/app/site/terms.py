@@ -15,7 +15,6 @@ from p2pfl.learn.training.per_seat import HostTrain, SeatTables
 from p2pfl.privacy.protocols.exact import MIN_MASKED
 from p2pfl.privacy.spec import LARGE_DELTA
 from p2pfl.privacy.spent import Spent
-from p2pfl.rounds.common_settings import Setting
 from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY, SECAGG, SecAggSpec
 
 __all__ = ["WEAK_EPSILON", "Terms"]
@@ -29,9 +28,6 @@ class Terms(CourseShape):
     """The shape of a course that is given as nested tables, with what follows from it for a site's privacy."""
 
     tables: Mapping[str, Any]
-
-    server_trains = Setting(False, "course.server_trains")
-    hosts_may_set = Setting[tuple[str, ...]]((), "course.hosts_may_set")
 
     def with_values(self, table: str, values: Mapping[str, Any]) -> dict[str, Any]:
         """The tables, with other values in one of them."""

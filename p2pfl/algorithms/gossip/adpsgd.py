@@ -24,7 +24,6 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError
-from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -32,7 +31,7 @@ from p2pfl.rounds.algorithm import RoleState, Traits
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, async_gossip_algorithm
 from p2pfl.rounds.gossip.node import consensus_distance
 from p2pfl.rounds.gossip.settings import DefendedSettings
-from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.offload import offload
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -70,16 +69,8 @@ class AdpsgdNode(AsyncGossip):
     _settings: AdpsgdSettings
     _stays = True  # slower nodes still ask it to average
 
-    def __init__(
-        self,
-        learner: Learner,
-        settings: AdpsgdSettings,
-        neighbors: tuple[int, ...],
-        stop: int | None = None,
-        journal: Journal | None = None,
-    ) -> None:
-        """`stop`: pause before this round (from 0)."""
-        super().__init__(learner, settings, neighbors, stop, journal)
+    def _set_up(self) -> None:
+        super()._set_up()
         self._moving = asyncio.Lock()
         self.exchanges = 0
 

@@ -23,7 +23,6 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pfl.bounds import bounded
-from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import Traits
@@ -32,7 +31,6 @@ from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.node import finite_models
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.synchronous import Model
-from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.offload import offload
 
 __all__ = ["EPIDEMIC", "EpidemicNode", "EpidemicSettings"]
@@ -58,15 +56,8 @@ class EpidemicNode(AsyncGossip):
 
     _settings: EpidemicSettings
 
-    def __init__(
-        self,
-        learner: Learner,
-        settings: EpidemicSettings,
-        neighbors: tuple[int, ...],
-        stop: int | None = None,
-        journal: Journal | None = None,
-    ) -> None:
-        super().__init__(learner, settings, neighbors, stop, journal)
+    def _set_up(self) -> None:
+        super()._set_up()
         self._mailbox: defaultdict[int, dict[int, Tensor]] = defaultdict(dict)  # by round and seat
 
     async def _run_round(self, node: Node, round: int) -> None:

@@ -38,7 +38,6 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded, one_of
 from p2pfl.errors import ImpossibleValue, require
-from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -48,7 +47,6 @@ from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.gossip.token_account import Generalized, Proactive, Randomized, Simple, TokenAccount, TokenStrategy
-from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.offload import offload
 from p2pfl.wire.reveals import Reveals
 
@@ -121,17 +119,10 @@ class Forwarder(AsyncGossip):
 
     _settings: GossipLearningSettings
 
-    def __init__(
-        self,
-        learner: Learner,
-        settings: GossipLearningSettings,
-        neighbors: tuple[int, ...],
-        stop: int | None = None,
-        journal: Journal | None = None,
-    ) -> None:
-        super().__init__(learner, settings, neighbors, stop, journal)
+    def _set_up(self) -> None:
+        super()._set_up()
         self.age = 0
-        self.account = TokenAccount(settings.strategy)
+        self.account = TokenAccount(self._settings.strategy)
         self._mail = Mailbox()
 
     def state(self) -> RoleState:

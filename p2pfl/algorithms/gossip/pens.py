@@ -31,14 +31,12 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.errors import require
-from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import RoleState, Traits
 from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, async_gossip_algorithm
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.gossip.synchronous import Model
-from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.offload import offload
 
 __all__ = ["PENS", "ComparisonCount", "PensNode", "PensSettings"]
@@ -114,18 +112,11 @@ class PensNode(AsyncGossip):
 
     _settings: PensSettings
 
-    def __init__(
-        self,
-        learner: Learner,
-        settings: PensSettings,
-        neighbors: tuple[int, ...],
-        stop: int | None = None,
-        journal: Journal | None = None,
-    ) -> None:
-        super().__init__(learner, settings, neighbors, stop, journal)
+    def _set_up(self) -> None:
+        super()._set_up()
         self.tally = ComparisonCount()
         self._mail = Mailbox()
-        self._compared = min(settings.candidates, len(neighbors))  # models per comparison
+        self._compared = min(self._settings.candidates, len(self._neighbors))  # models per comparison
 
     @property
     def chosen(self) -> tuple[int, ...]:

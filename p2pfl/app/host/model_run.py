@@ -27,14 +27,12 @@ from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.app.verdict.pooling import MetricsPool
+from p2pfl.compute.amending import Checkpointed, FormerTiers, SecretSeeds
 from p2pfl.compute.array_functions import ArrayFunctions, ArrayResult
 from p2pfl.compute.attempts import Attempts
-from p2pfl.compute.checkpointed import Checkpointed
-from p2pfl.compute.former_tiers import FormerTiers
 from p2pfl.compute.job import Compute
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.compute.own_code import OwnCompute
-from p2pfl.compute.secret_seeds import SecretSeeds
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.training.per_seat import TrainSpecs

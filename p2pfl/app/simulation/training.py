@@ -11,9 +11,9 @@ from torch import Tensor
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.simulation.checkpoint import RunTotals
+from p2pfl.compute.amending import FormerTiers
 from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.cohort import CohortCompute
-from p2pfl.compute.former_tiers import FormerTiers
 from p2pfl.compute.job import Compute
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.rounds.server.client import Trainer

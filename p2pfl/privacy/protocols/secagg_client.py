@@ -28,17 +28,9 @@ from p2pfl.crypto.shares import split
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.privacy.protocols.enlisting import ListedClient
 from p2pfl.privacy.protocols.secagg_masks import SeededMask
-from p2pfl.privacy.secagg import (
-    KEY_BYTES,
-    AdvertisedKeys,
-    AggregationSession,
-    Dealt,
-    Revealed,
-    SessionRoster,
-    SessionStage,
-    digest_of,
-)
+from p2pfl.privacy.secagg import KEY_BYTES, AdvertisedKeys, AggregationSession, Dealt, Revealed, SessionStage, digest_of
 
 __all__ = ["Client"]
 
@@ -47,38 +39,23 @@ _FIELD_BYTES = 48  # random bytes from which an element of the field is drawn
 _SHARES_BYTES = 2 * SCALAR_BYTES  # a share of the own seed, then one of the mask key
 
 
-class Client:
+class Client(ListedClient):
     """One client in one session. After any exception, the session is over for it: see `wipe`."""
 
     def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
-        self.session = session
+        super().__init__(session, signer, floors)
         self.stage = SessionStage.ADVERTISED
-        self._signer = signer
-        self._floors = floors
         self._share_key = bytearray(signer.draw(KEY_BYTES))
         self._mask_seed = bytearray(_drawn(signer))
         self._own_seed = bytearray(_drawn(signer))
         self._mask_key = bytearray(mask_key(_number(self._mask_seed)))
-        self._roster: SessionRoster | None = None
         self._agreed: dict[str, bytearray] = {}  # keys that encrypt shares, by neighbour
         self._held: dict[str, bytearray] = {}  # shares of both seeds of our neighbours and ourselves, by owner
         self._sharers: frozenset[str] = frozenset()
         self._survivors: frozenset[str] = frozenset()
         self._answers: dict[SessionStage, tuple[bytes, object]] = {}
         keys = public_of(self._share_key) + public_of(self._mask_key) + signer.draw(KEY_BYTES)
-        self.advert = AdvertisedKeys(signer.peer_id, keys, signer.sign(session.advertised(keys)))
-
-    @property
-    def roster(self) -> SessionRoster:
-        """The list of clients. Raises AggregationAborted before it has arrived."""
-        if self._roster is None:
-            raise AggregationAborted("there is no list of clients yet")
-        return self._roster
-
-    @property
-    def me(self) -> str:
-        """Our peer id."""
-        return self._signer.peer_id
+        self._advertise(keys)
 
     # -- the stages ------------------------------------------------------------------------------------------------
 
@@ -87,11 +64,7 @@ class Client:
         return self._once(SessionStage.SHARED, msgspec.json.encode(adverts), lambda: self._deal(adverts))
 
     def _deal(self, adverts: Sequence[AdvertisedKeys]) -> Dealt:
-        roster = SessionRoster(self.session, adverts, self._signer.verifies)
-        if self.me not in roster or roster[self.me] != self.advert:
-            raise AggregationAborted("the list of clients does not have our own entry as we signed it")
-        self._floors.check(roster)
-        self._roster = roster
+        roster = self._accept(adverts)
         holders, threshold = roster.holders(self.me), roster.plan.threshold
         own, mask = (
             split(_number(seed), threshold, [*holders.values()], self._coefficient)

@@ -15,34 +15,24 @@ from p2pfl.crypto.masks import SCALAR_BYTES, agree, commitment, mask_key, public
 from p2pfl.crypto.shares import PRIME, SharesInconsistent, combine, correct
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Words
+from p2pfl.privacy.protocols.enlisting import ListKeeper
 from p2pfl.privacy.protocols.secagg_masks import SeededMask, masking
-from p2pfl.privacy.secagg import (
-    AdvertisedKeys,
-    AggregationSession,
-    Dealt,
-    Revealed,
-    SessionRoster,
-    SessionStage,
-    Verifies,
-)
+from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed, SessionStage, Verifies
 
 __all__ = ["Aggregator"]
 
 _SEALED_BYTES = 2 * SCALAR_BYTES + TAG_BYTES
 
 
-class Aggregator:
+class Aggregator(ListKeeper):
     """One session. Each stage accepts answers until it is closed; closing it returns the data for the next request."""
 
     def __init__(self, session: AggregationSession, size: int, verifies: Verifies) -> None:
         """`size`: the length of a vector before it is encoded."""
-        self.session = session
+        super().__init__(session, verifies)
         self.culprits: dict[str, str] = {}
         """Peers that have broken the protocol without ending the session, and what they did."""
-        self._verifies = verifies
         self._stage = SessionStage.ADVERTISED
-        self._adverts: dict[str, AdvertisedKeys] = {}
-        self._roster: SessionRoster | None = None
         self._dealt: dict[str, Dealt] = {}
         self._sharers: frozenset[str] = frozenset()
         self._sum: Words = np.zeros(session.terms.encoding.size(size), dtype=session.terms.ring.dtype)
@@ -53,12 +43,6 @@ class Aggregator:
         self._revealed: dict[str, Revealed] = {}
 
     @property
-    def roster(self) -> SessionRoster:
-        """The list of clients. It exists after `close_list`."""
-        assert self._roster is not None, "`close_list` runs first"
-        return self._roster
-
-    @property
     def survivors(self) -> frozenset[str]:
         """The clients whose vectors are in the sum. Empty before `close_sum`."""
         return self._survivors
@@ -66,19 +50,14 @@ class Aggregator:
     # -- advertise -------------------------------------------------------------------------------------------------
 
     def enlist(self, peer: str, advert: AdvertisedKeys) -> None:
-        """Accept a client's keys."""
         self._expect(SessionStage.ADVERTISED)
-        if advert.peer != peer:
-            raise AggregationAborted("has sent another client's keys", culprits=(peer,))
-        advert.check(self.session, self._verifies)
-        self._adverts[peer] = advert
+        super().enlist(peer, advert)
 
     def close_list(self) -> tuple[AdvertisedKeys, ...]:
-        """The whole list, sorted by id. Raises AggregationAborted if it is not valid."""
         self._expect(SessionStage.ADVERTISED)
-        self._roster = SessionRoster(self.session, (self._adverts[peer] for peer in sorted(self._adverts)), None)
+        adverts = super().close_list()
         self._stage = SessionStage.SHARED
-        return self._roster.adverts
+        return adverts
 
     # -- share -----------------------------------------------------------------------------------------------------
 

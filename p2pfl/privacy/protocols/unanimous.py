@@ -1,4 +1,4 @@
-"""Steps that all secure sums without dropouts share: keys and the list at the start, signed summands at the end.
+"""Steps that all secure sums without dropouts share: a key at the start, signed summands at the end.
 
 The module has both sides, without I/O. additive.py and neighbourhood.py add the steps in between. The list, keys and
 signatures are those of secagg.py: two clients agree on the same key only if both have seen the same list and session
@@ -16,35 +16,21 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Words
 from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.secagg import KEY_BYTES, AdvertisedKeys, AggregationSession, SessionRoster, SessionStage, Verifies
+from p2pfl.privacy.protocols.enlisting import ListedClient, ListKeeper
+from p2pfl.privacy.secagg import KEY_BYTES, AdvertisedKeys, AggregationSession, SessionStage, Verifies
 
 __all__ = ["Collector", "Party"]
 
 
-class Party:
+class Party(ListedClient):
     """The side of a node whose vector is part of the sum, in one session."""
 
     def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
-        self.session = session
+        super().__init__(session, signer, floors)
         self._stage = SessionStage.ADVERTISED
-        self._signer = signer
-        self._floors = floors
         self._key = bytearray(signer.draw(KEY_BYTES))
-        self._roster: SessionRoster | None = None
         keys = public_of(self._key) + signer.draw(2 * KEY_BYTES)  # one key is enough: the rest is random
-        self.advert = AdvertisedKeys(signer.peer_id, keys, signer.sign(session.advertised(keys)))
-
-    @property
-    def me(self) -> str:
-        """Our peer id."""
-        return self._signer.peer_id
-
-    @property
-    def roster(self) -> SessionRoster:
-        """The list of clients. Raises AggregationAborted before it has arrived."""
-        if self._roster is None:
-            raise AggregationAborted("there is no list of clients yet")
-        return self._roster
+        self._advertise(keys)
 
     @property
     def others(self) -> tuple[str, ...]:
@@ -54,11 +40,7 @@ class Party:
     def join(self, adverts: Sequence[AdvertisedKeys]) -> None:
         """Check the whole list. Raises AggregationAborted."""
         self._advance(SessionStage.ADVERTISED, SessionStage.SHARED)
-        roster = SessionRoster(self.session, adverts, self._signer.verifies)
-        if self.me not in roster or roster[self.me] != self.advert:
-            raise AggregationAborted("the list of clients does not have our own entry as we signed it")
-        self._floors.check(roster)
-        self._roster = roster
+        self._accept(adverts)
 
     def sign(self, digest: bytes) -> str:
         """Our signature on the hash of our contribution to the sum."""
@@ -84,44 +66,20 @@ class Party:
         return f"<{type(self).__name__} of session {self.session.nonce[:8]} {self._stage.name.lower()}>"
 
 
-class Collector:
+class Collector(ListKeeper):
     """The side of the node that receives the sum. It adds up all contributions."""
 
     def __init__(self, session: AggregationSession, size: int, verifies: Verifies) -> None:
         """`size`: number of integers in an encoded vector."""
-        self.session = session
+        super().__init__(session, verifies)
         self.size = size
-        self._verifies = verifies
-        self._adverts: dict[str, AdvertisedKeys] = {}
-        self._roster: SessionRoster | None = None
         self._sum: Words = np.zeros(size, dtype=session.terms.ring.dtype)
         self._added: dict[str, bytes] = {}
-
-    @property
-    def roster(self) -> SessionRoster:
-        """The list of clients. It exists after `close_list`."""
-        assert self._roster is not None, "`close_list` runs first"
-        return self._roster
 
     @property
     def added(self) -> Mapping[str, bytes]:
         """The hashes of the contributions in the sum, by sender."""
         return self._added
-
-    def enlist(self, peer: str, advert: AdvertisedKeys) -> None:
-        """Accept a client's keys."""
-        if advert.peer != peer:
-            raise AggregationAborted("has sent another client's keys", culprits=(peer,))
-        advert.check(self.session, self._verifies)
-        self._adverts[peer] = advert
-
-    def close_list(self) -> tuple[AdvertisedKeys, ...]:
-        """The whole list, sorted by id.
-
-        From here on, no client may drop out. Raises AggregationAborted if it is invalid.
-        """
-        self._roster = SessionRoster(self.session, (self._adverts[peer] for peer in sorted(self._adverts)), None)
-        return self._roster.adverts
 
     def add(self, peer: str, words: Words, digest: bytes, signature: str) -> None:
         """Add a client's contribution to the sum, and keep its hash."""

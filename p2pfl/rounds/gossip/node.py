@@ -161,6 +161,10 @@ class Gossiping:
         self._ended: set[int] = set()  # neighbours that have finished
         self._skipped = 0  # rounds that it has left out to catch up
         self._unconfirmed = 0  # rounds in which, for all it knows, nobody has trained
+        self._set_up()
+
+    def _set_up(self) -> None:
+        """Create the attributes of a subclass that needs no further arguments."""
 
     def open(self, overlay: Overlay) -> None:
         """Take the neighbours from an overlay, as in an open course. Call this before `run`."""

@@ -23,7 +23,6 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from p2pfl.errors import ImpossibleValue, LinkClosed
-from p2pfl.journal.journal import Journal
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import RoundStarted, Trouble
 from p2pfl.node.node import Node
@@ -33,8 +32,6 @@ from p2pfl.rounds.gossip.authorship import Claim, is_signed, signature_of
 from p2pfl.rounds.gossip.catch_up import links
 from p2pfl.rounds.gossip.node import Gossiping, awaited_until, change_by
 from p2pfl.rounds.gossip.robust import ModelScreen
-from p2pfl.rounds.gossip.settings import GossipSettings
-from p2pfl.rounds.learner import Learner
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
 
@@ -207,17 +204,9 @@ class OwnPace(Gossiping):
     _at_own_pace = True
     """False for nodes that run their rounds in step; these need no repetitions."""
 
-    def __init__(
-        self,
-        learner: Learner,
-        settings: GossipSettings,
-        neighbors: tuple[int, ...],
-        stop: int | None = None,
-        journal: Journal | None = None,
-    ) -> None:
-        super().__init__(learner, settings, neighbors, stop, journal)
-        self._line = FinishLine(learner.seat)
-        self._screen = None if settings.defence.plain else ModelScreen(learner, settings)
+    def _set_up(self) -> None:
+        self._line = FinishLine(self._learner.seat)
+        self._screen = None if self._settings.defence.plain else ModelScreen(self._learner, self._settings)
         self._finished = False  # it has run its rounds
         self._parted = False  # it runs no more rounds and has sent all its news
         # by neighbour: the link, and the last note that was sent over it

@@ -30,7 +30,6 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.errors import CourseError, LinkError, RemoteError, RemoteProtocolError
-from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import is_finite
 from p2pfl.node.events import RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node
@@ -41,7 +40,7 @@ from p2pfl.rounds.gossip.assemble import everybody
 from p2pfl.rounds.gossip.catch_up import Lead, Pull, Pulled
 from p2pfl.rounds.gossip.node import Gossiping, RoundsDone, RoundsSkipped, consensus_distance
 from p2pfl.rounds.gossip.settings import GossipSettings
-from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import Finish, Finished, number
 from p2pfl.topology.graph import Topology
 from p2pfl.wire.message import Message, Request
@@ -124,17 +123,8 @@ class Sampled(Gossiping, ABC):
 
     _settings: SamplingSettings
 
-    def __init__(
-        self,
-        learner: Learner,
-        settings: SamplingSettings,
-        neighbors: tuple[int, ...],
-        stop: int | None = None,
-        journal: Journal | None = None,
-    ) -> None:
-        """`neighbors`: the seats of all other nodes. `stop`: pause before this round (from 0)."""
-        super().__init__(learner, settings, neighbors, stop, journal)
-        self._view = ActivityView(len(neighbors) + 1, learner.seat)
+    def _set_up(self) -> None:
+        self._view = ActivityView(len(self._neighbors) + 1, self._learner.seat)
         self._worked = -1  # the last round in which we trained
         self._made = 0  # the highest round whose model was averaged here
         self._furthest = 0  # the highest round that any node had reached when we last asked

@@ -7,18 +7,18 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, TypeVar
 
 import numpy as np
 from torch import Tensor
 
-from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.privacy.protocols.enlisting import ListedClient
 from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
@@ -47,19 +47,7 @@ _MAX_REMEMBERED = 1000  # recorded digests of sent updates
 _USED = "this client has already helped to reveal a sum from this model, so it needs a slightly shifted one"
 
 
-class Takes(Protocol):
-    """A client's side of a session. It begins with its advert, the signed keys."""
-
-    session: AggregationSession
-    advert: AdvertisedKeys
-
-    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None: ...
-
-    def wipe(self) -> None:
-        """End the session and erase its secrets."""
-
-
-ClientT = TypeVar("ClientT", bound=Takes)
+ClientT = TypeVar("ClientT", bound=ListedClient)
 ReplyT = TypeVar("ReplyT", bound=Message)
 
 

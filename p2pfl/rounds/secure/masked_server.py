@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
 import numpy as np
 import torch
@@ -23,6 +23,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.privacy.encoding import Encoding, Words
+from p2pfl.privacy.protocols.enlisting import ListKeeper
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
 from p2pfl.rounds.client_metrics import weighted_mean
@@ -47,16 +48,7 @@ _Take = Callable[[Peer, ReplyT, float], Awaitable[None]]
 """Uses an answer. The last argument is the time that it took, in seconds."""
 
 
-class Enlists(Protocol):
-    """The server's side of a session. Its first stage collects keys."""
-
-    session: AggregationSession
-
-    def enlist(self, peer: str, advert: AdvertisedKeys) -> None:
-        """Add a client's keys."""
-
-
-AggregatorT = TypeVar("AggregatorT", bound=Enlists)
+AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
 
 
 class SessionState(Generic[AggregatorT]):

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2pfl.app.audit.findings import AttackResult, Likenesses
 from p2pfl.app.audit.protection import AuditedProtection
-from p2pfl.app.status.html_page import document
+from p2pfl.app.status.html_page import document, grid
 from p2pfl.data.dataset import Dataset
 
 __all__ = ["audit_page", "headline"]
@@ -76,16 +76,12 @@ def _png(image: Tensor, low: float, high: float) -> str:
 
 def _rows(pairs: Likenesses, dataset: Dataset) -> str:
     names = (dataset.features or [str(at) for at in range(pairs.true[0].numel())])[:_COLUMNS]
-    head = "".join(f'<th scope="col">{escape(name)}</th>' for name in ("", *names))
-    lines = []
-    for true, found, caption in zip(*pairs, strict=True):
-        for kind, row in (("true", true), (f"attack: {caption}", found)):
-            cells = "".join(
-                f"<td>{round(value, 2) + 0:g}</td>" for value in _unscaled(row, dataset)[:_COLUMNS].tolist()
-            )
-            lines.append(f'<tr><th scope="row">{escape(kind)}</th>{cells}</tr>')
-    body = f"<thead><tr>{head}</tr></thead><tbody>{''.join(lines)}</tbody>"
-    return f'<div class="wide" tabindex="0"><table>{body}</table></div>'
+    rows = [
+        [kind, *(f"{round(value, 2) + 0:g}" for value in _unscaled(row, dataset)[:_COLUMNS].tolist())]
+        for true, found, caption in zip(*pairs, strict=True)
+        for kind, row in (("true", true), (f"attack: {caption}", found))
+    ]
+    return grid(("", *names), rows)
 
 
 def _unscaled(row: Tensor, dataset: Dataset) -> Tensor:

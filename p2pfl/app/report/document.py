@@ -13,13 +13,13 @@ import msgspec
 
 from p2pfl.app.course.model_inputs import read_inputs
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.report.markup import STYLE, bullets, facts, figure, grid, paragraph, section
+from p2pfl.app.report.markup import STYLE, bullets, facts, figure, paragraph, section
 from p2pfl.app.report.results import curves, headline, measurements, method_parts, quality_in
 from p2pfl.app.runs.method_results import reading_result, result_of, shown_importance, shown_result
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import WARNING
 from p2pfl.app.site.readers import PrivacyAnswer, as_sentence
-from p2pfl.app.status.html_page import document
+from p2pfl.app.status.html_page import document, grid
 from p2pfl.app.status.sent import sent_totals
 from p2pfl.app.status.status import NodeStatus
 from p2pfl.app.status.stored import status_of

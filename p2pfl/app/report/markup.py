@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from html import escape
 
-__all__ = ["STYLE", "bullets", "facts", "figure", "grid", "paragraph", "section"]
+__all__ = ["STYLE", "bullets", "facts", "figure", "paragraph", "section"]
 
 STYLE = """
 body { max-width: 820px; }
@@ -56,17 +56,6 @@ def facts(values: Mapping[str, object]) -> str:
     """A list of named values, without the empty ones."""
     items = (f"<dt>{escape(name)}</dt><dd>{escape(str(value))}</dd>" for name, value in values.items() if value)
     return f"<dl>{''.join(items)}</dl>"
-
-
-def grid(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A table whose first column names its rows."""
-    head = "".join(f'<th scope="col">{escape(column)}</th>' for column in columns)
-    lines = (
-        f'<tr><th scope="row">{escape(name)}</th>{"".join(f"<td>{escape(cell)}</td>" for cell in cells)}</tr>'
-        for name, *cells in rows
-    )
-    table = f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(lines)}</tbody></table>"
-    return f'<div class="wide" tabindex="0">{table}</div>'
 
 
 def figure(title: str, note: str, content: str) -> str:

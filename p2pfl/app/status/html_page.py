@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from html import escape
 from typing import Any
 
@@ -14,7 +14,7 @@ from p2pfl.app.status.svg_charts import ChartLine, chart, key
 from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["document", "page"]
+__all__ = ["document", "grid", "page"]
 
 _X: Mapping[str, Callable[[Mapping[str, Any]], float | None]] = {
     "round": lambda row: row["round"],
@@ -35,8 +35,7 @@ def page(
     """Make the whole file. `rows`: one table row per result. The charts of the metric of `goal` come first."""
     body = "\n".join(f"<figure><h2>{escape(name)}</h2>{lines}</figure>" for name, lines in _charts(results, goal.by))
     verdicts = "".join(_verdict(result) for result in results if result.verdict)
-    table = f'<div class="wide" tabindex="0">{_table(columns, rows)}</div>'
-    main = f'{table}\n{verdicts}\n<div class="charts">\n{body}\n</div>'
+    main = f'{grid(columns, rows, keyed=True)}\n{verdicts}\n<div class="charts">\n{body}\n</div>'
     footnote = "The symbol before the name of a run shows its line in all charts."
     compared = comparison_of(results, goal)
     return document(title, (compared.about, compared.sentence, compared.detail), main, footnote)
@@ -63,13 +62,14 @@ def document(title: str, headline: tuple[str, str, str], main: str, footnote: st
 """
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def grid(columns: Sequence[str], rows: Iterable[Sequence[str]], *, keyed: bool = False) -> str:
+    """A table whose first column names its rows. `keyed`: each name has the symbol of its line in the charts."""
     head = "".join(f'<th scope="col">{escape(column)}</th>' for column in columns)
-    lines = [f"<table>\n<thead><tr>{head}</tr></thead>\n<tbody>"]
+    body = ""
     for place, (name, *cells) in enumerate(rows):
         told = "".join(f"<td>{escape(cell)}</td>" for cell in cells)
-        lines.append(f'<tr><th scope="row">{key(place)} {escape(name)}</th>{told}</tr>')
-    return "\n".join([*lines, "</tbody></table>"])
+        body += f'<tr><th scope="row">{f"{key(place)} " * keyed}{escape(name)}</th>{told}</tr>'
+    return f'<div class="wide" tabindex="0"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
 
 
 def _verdict(result: Result) -> str:

@@ -14,13 +14,9 @@ from importlib.metadata import version
 from typing import get_args
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    InfoMetricFamily,
-    Metric,
-    SummaryMetricFamily,
-)
+from prometheus_client.core import CounterMetricFamily as Total
+from prometheus_client.core import GaugeMetricFamily as Gauge
+from prometheus_client.core import InfoMetricFamily, Metric, SummaryMetricFamily
 
 from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.status.progress import CourseProgress
@@ -95,9 +91,7 @@ class NodeMetrics:
         yield from self._of_course()
         if self._board is not None:
             yield from _of_status(self._board)
-        waiting = GaugeMetricFamily(
-            "p2pfl_waiting_seconds", "Time since the node began to wait for something.", labels=["what"]
-        )
+        waiting = Gauge("p2pfl_waiting_seconds", "Time since the node began to wait for something.", labels=["what"])
         for what, seconds in self._longest_waits().items():
             waiting.add_metric([what], seconds)
         yield waiting
@@ -107,33 +101,31 @@ class NodeMetrics:
         about = {"peer_id": node.id, "name": node.name, "version": self._version}
         yield InfoMetricFamily("p2pfl_node", "Id, name and version of this node.", about)
         if node.seat is not None:
-            yield _gauge("p2pfl_seat", "The node's place in the topology.", node.seat)
-        yield _gauge("p2pfl_peers", "Peers with a link to this node.", counts.peers)
-        yield _gauge(
-            "p2pfl_peers_quarantined", "Peers that are blocked for breaking the protocol.", self._quarantined()
-        )
-        yield _counter("p2pfl_sent_messages", "Messages sent to peers.", counts.messages_sent)
-        yield _counter("p2pfl_received_messages", "Messages received from peers.", counts.messages_received)
-        yield _counter("p2pfl_sent_bytes", "Bytes sent to peers, as on the wire.", counts.bytes_sent)
-        yield _counter("p2pfl_received_bytes", "Bytes received from peers, as on the wire.", counts.bytes_received)
-        yield _counter(
+            yield Gauge("p2pfl_seat", "The node's place in the topology.", node.seat)
+        yield Gauge("p2pfl_peers", "Peers with a link to this node.", counts.peers)
+        yield Gauge("p2pfl_peers_quarantined", "Peers that are blocked for breaking the protocol.", self._quarantined())
+        yield Total("p2pfl_sent_messages", "Messages sent to peers.", counts.messages_sent)
+        yield Total("p2pfl_received_messages", "Messages received from peers.", counts.messages_received)
+        yield Total("p2pfl_sent_bytes", "Bytes sent to peers, as on the wire.", counts.bytes_sent)
+        yield Total("p2pfl_received_bytes", "Bytes received from peers, as on the wire.", counts.bytes_received)
+        yield Total(
             "p2pfl_handler_failures", "Handlers of this node that raised an exception.", counts.handler_failures
         )
-        yield _counter("p2pfl_violations", "Messages from peers that broke the protocol.", counts.violations)
+        yield Total("p2pfl_violations", "Messages from peers that broke the protocol.", counts.violations)
         for kind, (name, documentation) in _HAPPENED.items():
-            yield _counter(name, documentation, self._happened[kind])
-        yield _gauge(
+            yield Total(name, documentation, self._happened[kind])
+        yield Gauge(
             "p2pfl_event_loop_lag_seconds",
             f"The longest delay of a timer in the last {self._lag.window_seconds:g} s.",
             self._lag.longest(),
         )
 
     def _of_peers(self) -> Iterator[Metric]:
-        seat = GaugeMetricFamily("p2pfl_peer_seat", "A linked peer's place in the topology.", labels=["peer"])
-        sent = CounterMetricFamily("p2pfl_peer_sent_bytes", "Bytes sent to a peer.", labels=["peer"])
-        received = CounterMetricFamily("p2pfl_peer_received_bytes", "Bytes received from a peer.", labels=["peer"])
-        rtt = GaugeMetricFamily("p2pfl_peer_rtt_seconds", "Round trip of the last ping.", labels=["peer"])
-        named = GaugeMetricFamily("p2pfl_peer_info", "A linked peer's name.", labels=["peer", "name"])
+        seat = Gauge("p2pfl_peer_seat", "A linked peer's place in the topology.", labels=["peer"])
+        sent = Total("p2pfl_peer_sent_bytes", "Bytes sent to a peer.", labels=["peer"])
+        received = Total("p2pfl_peer_received_bytes", "Bytes received from a peer.", labels=["peer"])
+        rtt = Gauge("p2pfl_peer_rtt_seconds", "Round trip of the last ping.", labels=["peer"])
+        named = Gauge("p2pfl_peer_info", "A linked peer's name.", labels=["peer", "name"])
         for peer in self._node.peers:
             if peer.seat is None or not _admitted(self._peers, peer.id, MAX_PEERS):
                 continue
@@ -148,19 +140,17 @@ class NodeMetrics:
 
     def _of_course(self) -> Iterator[Metric]:
         progress = self._progress
-        yield _gauge("p2pfl_round", "The round that began last; 0 before the first.", progress.round)
-        yield _gauge("p2pfl_round_participants", "Clients that took part in that round.", progress.participants)
+        yield Gauge("p2pfl_round", "The round that began last; 0 before the first.", progress.round)
+        yield Gauge("p2pfl_round_participants", "Clients that took part in that round.", progress.participants)
         yield SummaryMetricFamily(
             "p2pfl_round_duration_seconds", "Duration of the rounds.", progress.rounds_ended, progress.seconds
         )
-        figures = GaugeMetricFamily("p2pfl_round_figure", "A figure of the last round, by name.", labels=["figure"])
+        figures = Gauge("p2pfl_round_figure", "A figure of the last round, by name.", labels=["figure"])
         for name, value in progress.figures.items():
             if _admitted(self._figures, name, MAX_WORDS):
                 figures.add_metric([plain(name)], value)
         yield figures
-        missing = CounterMetricFamily(
-            "p2pfl_updates_missing", "Updates that were missing in a round.", labels=["cause"]
-        )
+        missing = Total("p2pfl_updates_missing", "Updates that were missing in a round.", labels=["cause"])
         for name, count in self._missing.items():
             missing.add_metric([name], count)
         yield missing
@@ -207,8 +197,8 @@ def _of_status(board: StatusBoard) -> Iterator[Metric]:
         ("disk_free_bytes", "Free space for the run folder.", status.machine.disk_free_bytes),
         ("privacy_epsilon", "The privacy budget that is spent.", None if budget is None else budget.spent),
     ):
-        yield GaugeMetricFamily(f"p2pfl_{name}", documentation, value)
-    lost = GaugeMetricFamily("p2pfl_member_lost_timestamp_seconds", "When a missing node was lost.", labels=["seat"])
+        yield Gauge(f"p2pfl_{name}", documentation, value)
+    lost = Gauge("p2pfl_member_lost_timestamp_seconds", "When a missing node was lost.", labels=["seat"])
     for member in gone:
         if member.since is not None and member.seat <= MAX_PEERS:
             lost.add_metric([str(member.seat)], member.since)
@@ -220,11 +210,3 @@ def _admitted(known: dict[str, None], label: str, most: int) -> bool:
     if label not in known and len(known) < most:
         known[label] = None
     return label in known
-
-
-def _gauge(name: str, documentation: str, value: float) -> Metric:
-    return GaugeMetricFamily(name, documentation, value)
-
-
-def _counter(name: str, documentation: str, value: float) -> Metric:
-    return CounterMetricFamily(name, documentation, value)

@@ -22,7 +22,7 @@ from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.arrays import vector_hash
 from p2pfl.learn.first_model import FirstModel
 
-__all__ = ["check_model", "draft_of", "first_model", "likeness_of", "read_course", "text_of", "withheld_start"]
+__all__ = ["check_model", "draft_of", "expected_by", "first_model", "read_course", "text_of", "withheld_start"]
 
 
 def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
@@ -145,6 +145,6 @@ def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:
     return config
 
 
-def likeness_of(course: CourseText) -> ExpectedSchema:
+def expected_by(course: CourseText) -> ExpectedSchema:
     """The data that a peer's course needs. A draft has at most an outline."""
     return ExpectedSchema(course.kind, "the hub", outline=course.draft)

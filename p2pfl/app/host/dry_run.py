@@ -6,23 +6,19 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, config_of
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.course.shape import OWN_MODEL
-from p2pfl.app.host.course_text import likeness_of
+from p2pfl.app.host.course_text import expected_by
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.joining.offers import checked_tables, readable
 from p2pfl.app.host.joining.resume import begun
-from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
-from p2pfl.app.status.budget import budget_warning, refuse_spent
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import BUILT_IN_DATA
-from p2pfl.errors import ConfigError, PolicyError
-from p2pfl.privacy.account import Account
+from p2pfl.errors import ConfigError
 from p2pfl.rounds.secure_settings import absence_notes, server_notes, stranger_notes
 
 __all__ = ["Review", "review_course"]
@@ -46,7 +42,7 @@ async def review_course(enrolment: Enrolment) -> Review:
         more: list[Breach] = []
         if not site.is_absent(config, seat):
             setup = await site.read(config, seat, ExpectedSchema.unknown())
-            facts, more = site.facts(setup, seat, describes=True), _budget(options, setup, seat)
+            facts, more = site.facts(setup, seat, describes=True), enrolment.opener.budget_breaches(setup, seat)
         return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
     course = (await enrolment.opener.offer(begun(options, enrolment.node.id), chosen=config is not None)).course
     try:
@@ -58,9 +54,8 @@ async def review_course(enrolment: Enrolment) -> Review:
         return Review(terms, SiteFacts(describes=course.draft), [Breach("code", str(error))], [])
     terms = terms_of(config)
     facts = replace(site.before_reading(config, options.seat, course.columns), describes=course.draft)
-    has_data = (
-        bool(enrolment.data.source or enrolment.config) or config_of(config, options.seat).data.source in BUILT_IN_DATA
-    )
+    is_built_in = config_of(config, options.seat).data.source in BUILT_IN_DATA
+    has_data = is_built_in or bool(enrolment.data.source or enrolment.config)
     binding = any(each.binding and each.rule == "columns" for each in breaches(options, terms, facts))
     more = enrolment.policy.changes(terms, course)
     if config.model.name == OWN_MODEL:  # a script has the data
@@ -68,9 +63,9 @@ async def review_course(enrolment: Enrolment) -> Review:
     elif has_data and not (options.without_data or binding):
         seat = holders_of(config)[terms.family == "vertical"] if options.seat is None else options.seat
         try:
-            setup = await site.read(config, seat, likeness_of(course))
+            setup = await site.read(config, seat, expected_by(course))
             facts = replace(site.facts(setup, seat, describes=course.draft), seat=options.seat)
-            more += _budget(options, setup, seat)
+            more += enrolment.opener.budget_breaches(setup, seat)
             notes = (
                 data_notes(setup)
                 if setup.algorithm.of_tables
@@ -80,22 +75,6 @@ async def review_course(enrolment: Enrolment) -> Review:
         except ConfigError as error:
             more.append(Breach("fitting data", f"the data of this site do not fit the course: {error}"))
     return Review(terms, facts, more, _notes(enrolment, config, options.seat))
-
-
-def _budget(options: NodeOptions, setup: Setup, seat: int) -> list[Breach]:
-    """A warning if the rest of this site's privacy budget is not enough for the course; a refusal if for no round."""
-    if setup.budgets is None or setup.data_of(seat) is None:
-        return []
-    noise = setup.config.privacy
-    with options.ledgers.of_data(seat, create=False, unit=noise.unit) as ledger:
-        account, rounds = Account(ledger, setup.budgets.plan(seat), "a new run"), setup.config.course.rounds
-        try:
-            refuse_spent(account, rounds)
-        except PolicyError as error:
-            return [Breach(error.rules[0], str(error))]
-        sentence = budget_warning(account, rounds)
-    rule = "example_epsilon_max" if noise.per_example else "epsilon_max"
-    return [Breach(rule, sentence, binding=False)] if sentence else []
 
 
 def _notes(enrolment: Enrolment, config: Config[Any], seat: int | None) -> list[str]:

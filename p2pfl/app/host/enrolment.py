@@ -70,9 +70,7 @@ class Enrolment:
             setup, allocator = enrolled.setup, self.founder.seat_allocator
             if setup.config.shape.is_hubless:
                 await self._admit_newcomers(enrolled)
-            elif (
-                allocator is not None and not setup.algorithm.of_tables and not setup.parts and setup.model.layout.numel
-            ):
+            elif allocator and not (setup.algorithm.of_tables or setup.parts) and setup.model.layout.numel:
                 self._serve_first_model(setup, lambda peer: allocator.seat_of(peer) is not None)
         except BaseException:
             self.opener.files.close()

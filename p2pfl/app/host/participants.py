@@ -13,7 +13,7 @@ from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, from_mapping, seat_tables, to_mapping
 from p2pfl.app.course.identity import differences
-from p2pfl.app.host.course_text import check_model, likeness_of
+from p2pfl.app.host.course_text import check_model, expected_by
 from p2pfl.app.host.joining.description import describe_data, refuse_older_hub
 from p2pfl.app.host.joining.driver import Participant
 from p2pfl.app.host.joining.first_model import (
@@ -32,13 +32,11 @@ from p2pfl.app.host.run_opening import Enrolled, RunOpener
 from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.host.source_files import different_sources
-from p2pfl.app.site.rules import Breach
-from p2pfl.app.status.budget import refuse_spent
+from p2pfl.app.site.rules import Breach, refuse
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import is_table
 from p2pfl.errors import CourseError
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.privacy.account import Account
 
 __all__ = ["participant_for"]
 
@@ -83,18 +81,12 @@ class _DataHost(_Host):
         reads = accepted.before is None and not (options.without_data or seat_tables(config).with_data)
         if reads and alike and (counts or limited):  # a table is quick to read twice
             any_seat = holders_of(config)[0]
-            setup = await self.site.read(config, any_seat, likeness_of(course))
+            setup = await self.site.read(config, any_seat, expected_by(course))
             facts = self.site.facts(setup, any_seat, describes=course.lacks_statistics)
             self.policy.check(self.terms, replace(facts, seat=options.seat))
             if limited:
-                await asyncio.to_thread(self._check_budget, setup, any_seat, course.run)
+                refuse(await asyncio.to_thread(self.opener.budget_breaches, setup, any_seat, course.run))
         await super().confirm(accepted)
-
-    def _check_budget(self, setup: Setup, seat: int, run: str) -> None:
-        """Raise PolicyError if the budget of this host's examples allows no round."""
-        assert setup.budgets is not None, "the course has noise"
-        with self.options.ledgers.of_data(seat, create=False, unit="example") as ledger:
-            refuse_spent(Account(ledger, setup.budgets.plan(seat), run), setup.config.course.rounds)
 
     async def complete(self, seated: Seated) -> CourseText:
         config, course, seat, holders = self.config, seated.course, seated.own.seat, holders_of(self.config)
@@ -118,7 +110,7 @@ class _DataHost(_Host):
         config, seat, kind = self.config, kept.mark.seat, None
         if trains:
             raw = self._setup = self._setup or await self.opener.prepared(
-                config, seat, likeness_of(draft), describes=True
+                config, seat, expected_by(draft), describes=True
             )
             if not self.site.is_raw(raw):
                 raise CourseError("the hub asks for pooled statistics, but its course does not pool such data")
@@ -130,7 +122,7 @@ class _DataHost(_Host):
             return await offer_data(self.node, draft, kind)
 
     async def load(self, seated: Seated) -> Enrolled:
-        course, seat, setup, like = seated.course, seated.own.seat, self._setup, likeness_of(seated.course)
+        course, seat, setup, like = seated.course, seated.own.seat, self._setup, expected_by(seated.course)
         config = self.opener.own_part(course, seated.before)  # the hub may have settled what its draft left open
         if setup is None and self.site.is_absent(config, seat):
             setup = await self.site.read(config, seat, like, blank=True)
@@ -182,4 +174,4 @@ class _ExternalModelHost(_Host):
         self.policy.check(terms_of(config), self.site.before_reading(config, seat, course.columns))
         if isinstance(first, ModelLayout):
             first = await fetch_weights(self.node.peer(course.hub), first, self._own_first, is_hub=True)
-        return await self.opener.enrolled(seated, await self.opener.bare(config, seat, first, likeness_of(course)))
+        return await self.opener.enrolled(seated, await self.opener.bare(config, seat, first, expected_by(course)))

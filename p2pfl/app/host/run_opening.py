@@ -27,13 +27,15 @@ from p2pfl.app.host.joining.steps import Ready, Seated
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.runs.agreement import Agreement
+from p2pfl.app.site.rules import Breach
 from p2pfl.app.status.budget import budget_warning, refuse_spent
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport
-from p2pfl.errors import require
+from p2pfl.errors import PolicyError, require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import as_options
+from p2pfl.privacy.account import Account
 
 __all__ = ["Enrolled", "OwnCode", "RunOpener", "as_begun"]
 
@@ -101,12 +103,8 @@ class RunOpener(Joiner):
         with_host_trains(agreed, {holders_of(agreed)[0]: self.data.train} if self.data.train else {})  # only checks
         if self.has_external_model(agreed):
             return replace(bare_part(agreed, self.config, self.options.code), data=agreed.data)
-        if (
-            (self.options.without_data or self.options.dry_run)
-            and not source
-            and agreed.data.source not in BUILT_IN_DATA
-        ):
-            source = NO_FILE
+        if (self.options.without_data or self.options.dry_run) and agreed.data.source not in BUILT_IN_DATA:
+            source = source or NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
         data = replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
         return replace(config, data=replace(data, former_split=before is not None and has_former_split(before.course)))
@@ -169,6 +167,20 @@ class RunOpener(Joiner):
             self.display.line(f"this site trains with {as_options(self.data.train)}, as course.hosts_may_set allows")
         return Enrolled(ready.courier, kept, own, export, self.files.close)
 
+    def budget_breaches(self, setup: Setup, seat: int, run: str = "a new run") -> list[Breach]:
+        """A warning if this site's privacy budget is not enough for the course; a refusal if for no round."""
+        if setup.budgets is None or setup.data_of(seat) is None:
+            return []
+        noise, rounds = setup.config.privacy, setup.config.course.rounds
+        with self.options.ledgers.of_data(seat, create=False, unit=noise.unit) as ledger:
+            try:
+                refuse_spent(account := Account(ledger, setup.budgets.plan(seat), run), rounds)
+            except PolicyError as error:
+                return [Breach(error.rules[0], str(error))]
+            sentence = budget_warning(account, rounds)
+        rule = "example_epsilon_max" if noise.per_example else "epsilon_max"
+        return [Breach(rule, sentence, binding=False)] if sentence else []
+
     def _with_ledger(self, seated: Seated, setup: Setup, held: ExitStack) -> Setup:
         assert setup.budgets is not None, "the course has noise"
         budgets, seat, rounds = setup.budgets.kept(self.options.ledgers), seated.own.seat, setup.config.course.rounds
@@ -187,12 +199,7 @@ def as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any]
     """The course with the hosts' agreement from the start of the run, and the description of their data, if known."""
     if before is None:
         return config, None
-    agreement = Agreement.of(before.journal)
-    if agreement is None:  # begun by an older p2pfl, which standardised only if data.standardise was true
-        return replace(
-            config, data=replace(config.data, standardise=config.data.standardise is True, prepare="alone")
-        ), None
-    like = ExpectedSchema(agreement.kind, "the hub") if agreement.kind.shape else None
-    return replace(
-        config, data=replace(config.data, standardise=agreement.standardise, prepare=agreement.prepare)
-    ), like
+    older = Agreement(DataSchema(), config.data.standardise is True)  # an older p2pfl stored none, and knew no "auto"
+    agreement = Agreement.of(before.journal) or older
+    data = replace(config.data, standardise=agreement.standardise, prepare=agreement.prepare)
+    return replace(config, data=data), ExpectedSchema(agreement.kind, "the hub") if agreement.kind.shape else None

@@ -336,24 +336,20 @@ async def fetch_from_hub(node: Node, hub: str, *, drafts: bool = False) -> Cours
 
 async def _answer_of(node: Node, hub: str, ask: Callable[[Peer], Awaitable[AnswerT]]) -> AnswerT:
     while True:
-        peer, looked = await _linked(node, hub), node.changes
+        with node.waiting(f"a link to {hub[:10]}, which began this run and gives the seats"):
+            while not node.peer(hub).connected:
+                if (member := node.members.get(hub)) is not None:
+                    node.dialler.want_peer(member)  # only this id counts; any node can claim the seat
+                await node.change()
+        looked = node.changes
         try:
-            return await ask(peer)
+            return await ask(node.peer(hub))
         except LinkClosed:
             raise
         except LinkError:
             continue  # asking twice is safe: a node gets the same seat again
         except RemoteUnready:
             await node.change(looked)  # it announces its seat as soon as it can give seats to others
-
-
-async def _linked(node: Node, peer_id: str) -> Peer:
-    with node.waiting(f"a link to {peer_id[:10]}, which began this run and gives the seats"):
-        while not node.peer(peer_id).connected:
-            if (member := node.members.get(peer_id)) is not None:
-                node.dialler.want_peer(member)  # only this id counts; any node can claim the seat
-            await node.change()
-    return node.peer(peer_id)
 
 
 def contacts(node: Node, run: str) -> list[Peer]:

@@ -26,6 +26,7 @@ from p2pfl.wire.reveals import Reveals
 if TYPE_CHECKING:
     from p2pfl.app.course.config import Config
     from p2pfl.data.dataset import Dataset
+    from p2pfl.data.pooled import Sums
 
 __all__ = ["DataOffers", "JointPreparation", "Offer", "OfferData", "offer_data"]
 
@@ -146,7 +147,7 @@ class JointPreparation:
             )
         if sites:
             masked = len(sites) >= MIN_MASKED and self.node.transport.signer is not None
-            total = (await SumAdder(self.node, self.draft.run, _TOPIC, sites, masked=masked).total(b"")).reals
+            total: Sums = (await SumAdder(self.node, self.draft.run, _TOPIC, sites, masked=masked).total(b"")).reals
         else:
             assert own is not None, "a hub without data has the outline from a site with data"
             total = await asyncio.to_thread(summand, own, outline, self.min_rows)

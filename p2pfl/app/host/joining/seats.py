@@ -43,7 +43,9 @@ class OwnSeat(NamedTuple):
 
 def hub_seat(run: str, seat: int, signer: Signer | None) -> OwnSeat:
     """The seat that the hub of a new run gives to itself."""
-    return OwnSeat(seat, signer and Grant.signed(signer, _next_number(), run=run, seat=seat, holder=signer.peer_id))
+    if signer is None:
+        return OwnSeat(seat, None)
+    return OwnSeat(seat, Grant.signed(signer, _next_number(), run=run, seat=seat, holder=signer.peer_id))
 
 
 def claim_seat(run: str, peer_id: str, wanted: int | None, taken: Collection[int | None] = ()) -> OwnSeat:

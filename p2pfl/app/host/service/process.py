@@ -10,8 +10,9 @@ import logging
 import os
 import signal
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -19,7 +20,7 @@ from p2pfl.app.host.service.contact import remembered
 from p2pfl.app.host.service.duplicate_identity import HostNode, TwinGuard
 from p2pfl.app.host.service.folder_identities import KeyOwner
 from p2pfl.app.host.service.interruption import interrupted_by
-from p2pfl.app.host.service.isolation_timeout import patience
+from p2pfl.app.host.service.isolation_timeout import isolated
 from p2pfl.app.host.service.link_options import IdentityOptions, make_transport
 from p2pfl.app.host.service.logs import LogOptions, Patience, StderrLog
 from p2pfl.app.host.service.narrator import Narrator
@@ -208,12 +209,7 @@ class NodeProcess:
                     if self._monitor.where:
                         port = parse_address(self._monitor.where.removeprefix("http://"))
                         self._tell_of_page(port.host, port, allowed=True)
-                    async with (
-                        narrator.telling(),
-                        patience(node, self._options.patience_seconds, resuming=bool(self._remembered)),
-                        interrupted_by(self._twins.proven, lambda: self._twins.dialled(node, self._options.peers)),
-                        interrupted_by(self._access.watch),
-                    ):
+                    async with narrator.telling(), self._guarded(node):
                         yield node
                     if not self._previews:
                         self._access.finish()
@@ -223,6 +219,12 @@ class NodeProcess:
                 raise
             finally:
                 watching.cancel()
+
+    def _guarded(self, node: Node) -> AbstractAsyncContextManager[None]:
+        """End a block if the node is alone for too long, has a twin, or is removed from the course."""
+        alone = partial(isolated, node, self._options.patience_seconds, resuming=bool(self._remembered))
+        dialled = partial(self._twins.dialled, node, self._options.peers)
+        return interrupted_by(alone, self._twins.proven, dialled, self._access.watch)
 
     def _endless(self) -> bool:
         return self.board.tracker.facts.shape.is_endless

@@ -6,11 +6,16 @@ import asyncio
 
 import pytest
 
-from p2pfl.app.host.service.isolation_timeout import patience
+from p2pfl.app.host.service.interruption import interrupted_by
+from p2pfl.app.host.service.isolation_timeout import isolated
 from p2pfl.errors import PeersLost
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundEnded
 from tests.node.kit import QUIET, make, until
+
+
+def patience(node, seconds, *, resuming):
+    return interrupted_by(lambda: isolated(node, seconds, resuming=resuming))
 
 
 async def test_who_hears_of_nobody_gives_up_in_the_end() -> None:

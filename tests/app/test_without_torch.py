@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
+import re
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +82,43 @@ def test_the_command_simulates_each_method(tmp_path: Path, name: str, change: di
     report = json.loads((tmp_path / "runs/one/report.json").read_text())
     assert report["ended"] == "all sums are done" and ("privacy" in report) == (change is NOISE)
     assert "verdict" in report or name in ("kaplan-meier", "kmeans", "statistics")
+
+
+@pytest.mark.parametrize(
+    ("name", "change"),
+    [
+        ("glm", {"topology": {"family": "full"}}),
+        ("boost", NOISE | {"privacy": {"mode": "ddp", "unit": "example", "epsilon": 8.0}}),
+    ],
+    ids=["among peers", "with noise"],
+)
+def test_hosts_reach_one_result(tmp_path: Path, name: str, change: dict[str, Any]) -> None:
+    sites = {"topology": {"n": 3}, "partition": {"scheme": "own"}, "course": {"server_trains": name == "boost"}}
+    (tmp_path / "course.toml").write_text(course_text(p2pfl.from_mapping(course(tmp_path, name, sites, change))))
+    with ExitStack() as running:
+
+        def start(folder: str, *words: str) -> subprocess.Popen[str]:
+            (home := tmp_path / folder).mkdir()
+            line, own = [sys.executable, "-c", COMMAND, *words], {**os.environ, "XDG_DATA_HOME": str(home)}
+            pipes: dict[str, Any] = {
+                "stdin": subprocess.DEVNULL,
+                "stdout": subprocess.PIPE,
+                "stderr": subprocess.STDOUT,
+            }
+            process = running.enter_context(subprocess.Popen(line, cwd=home, env=own, text=True, **pipes))
+            running.callback(process.kill)
+            return process
+
+        hub = start("hub", "host", "../course.toml", "--listen", "127.0.0.1:0")
+        assert hub.stdout is not None
+        invitation = next(found[1] for line in hub.stdout if (found := re.search(r"p2pfl join (\S+)", line)))
+        joining = ("join", invitation, "--data", "../table.csv", "--yes")
+        for node in [start("a", *joining), start("b", *joining), hub]:
+            said, _ = node.communicate()
+            assert node.returncode == 0, said
+    reports = [json.loads(path.read_text()) for path in tmp_path.glob("*/runs/*/report.json")]
+    assert len(reports) == 3 and len({report["result_hash"] for report in reports}) == 1
+    assert all("verdict" in report and ("privacy" in report) == (name == "boost") for report in reports)
 
 
 def test_a_program_gets_the_same_result_as_with_torch(tmp_path: Path) -> None:

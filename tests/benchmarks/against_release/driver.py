@@ -27,6 +27,11 @@ topology = {n = 2}
 partition = {examples_per_client = 10}
 model = {name = "logistic"}
 """
+TABLE_HOSTS = """
+course = {name = "glm", server_trains = true}
+topology = {n = 3}
+data = {source = "../table.csv", label = "y"}
+"""
 PATIENCE_SECONDS = 300
 
 
@@ -109,6 +114,35 @@ def idle_node() -> None:
             await asyncio.sleep(0.1)
 
     asyncio.run(listen())
+
+
+def table_hosts(whole: bool) -> None:
+    """Three nodes fit a regression on 600 rows. Not `whole`: only the start of the hub, until it listens."""
+    import random
+    import re
+    import subprocess
+
+    if not Path(os.environ["PYTHONPATH"], "p2pfl/algorithms/tables").is_dir():
+        sys.exit("there is no command for methods on tables")
+
+    def start(name: str, *options: str) -> subprocess.Popen:
+        Path(name).mkdir()
+        line = [sys.executable, "-P", __file__, "command", json.dumps({"words": ["node", *options]})]
+        return subprocess.Popen(line, cwd=name, stdout=subprocess.PIPE, text=True)
+
+    draw = random.Random(0).random
+    rows = "".join(f"{(a := draw()):.3f},{draw():.3f},{draw() < a:d}\n" for _ in range(600))
+    Path("table.csv").write_text(f"a,b,y\n{rows}", encoding="utf-8")
+    Path("course.toml").write_text(TABLE_HOSTS, encoding="utf-8")
+    with start("hub", "--course", "../course.toml", "--listen", "127.0.0.1:0") as hub:
+        address = next(found[0] for line in hub.stdout if (found := re.search(r"127\.0\.0\.1:[1-9]\d*", line)))
+        if not whole:
+            hub.kill()
+            return
+        for node in [hub, *(start(name, "--peers", address, "--data", "../table.csv") for name in "ab")]:
+            node.communicate(timeout=PATIENCE_SECONDS)
+            if node.returncode:
+                sys.exit("a node has failed")
 
 
 def hosts(rounds: int) -> dict[str, float]:

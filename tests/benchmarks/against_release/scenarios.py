@@ -70,6 +70,8 @@ SCENARIOS = {
     "link": Scenario("link", {"megabytes": 32, "times": 16}, {"megabytes": 1, "times": 1}, **_SHORT),
     "idle-node": Scenario("idle_node", {}, memory=True, **_SHORT),
     "start-node": Scenario("hosts", {"rounds": 0}),
+    "start-table-node": Scenario("table_hosts", {"whole": False}, memory=True, **_SHORT),
+    "table-nodes": Scenario("table_hosts", {"whole": True}, memory=True, **_SHORT),
     "start-simulate": Scenario("command", {"words": ["simulate", "digits", "--course.rounds", "1"]}),
     "help": Scenario("command", {"words": ["--help"]}, pairs=7, max_pairs=15),
     **{

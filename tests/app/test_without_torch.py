@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -58,10 +57,14 @@ def course(folder: Path, name: str, *changes: dict[str, Any]) -> dict[str, Any]:
     return tables
 
 
+def environment(folder: Path) -> dict[str, str]:
+    return {**os.environ, "XDG_DATA_HOME": str(folder)}
+
+
 def python(folder: Path, program: str, *arguments: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-c", program, *arguments], cwd=folder, capture_output=True, text=True, check=False
-    )
+    """The output of a program that runs in `folder`."""
+    line = [sys.executable, "-c", program, *arguments]
+    done = subprocess.run(line, cwd=folder, env=environment(folder), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -99,7 +102,7 @@ def test_hosts_reach_one_result(tmp_path: Path, name: str, change: dict[str, Any
 
         def start(folder: str, *words: str) -> subprocess.Popen[str]:
             (home := tmp_path / folder).mkdir()
-            line, own = [sys.executable, "-c", COMMAND, *words], {**os.environ, "XDG_DATA_HOME": str(home)}
+            line, own = [sys.executable, "-c", COMMAND, *words], environment(home)
             pipes: dict[str, Any] = {
                 "stdin": subprocess.DEVNULL,
                 "stdout": subprocess.PIPE,
@@ -111,8 +114,9 @@ def test_hosts_reach_one_result(tmp_path: Path, name: str, change: dict[str, Any
 
         hub = start("hub", "host", "../course.toml", "--listen", "127.0.0.1:0")
         assert hub.stdout is not None
-        invitation = next(found[1] for line in hub.stdout if (found := re.search(r"p2pfl join (\S+)", line)))
-        joining = ("join", invitation, "--data", "../table.csv", "--yes")
+        assert any(line.startswith("seat 0") for line in hub.stdout)
+        invitation = max(python(tmp_path / "hub", COMMAND, "invite").split(), key=len)
+        joining = ("join", invitation, "--data", "../table.csv")
         for node in [start("a", *joining), start("b", *joining), hub]:
             said, _ = node.communicate()
             assert node.returncode == 0, said

@@ -75,8 +75,8 @@ SCENARIOS = {
     "start-simulate": Scenario("command", {"words": ["simulate", "digits", "--course.rounds", "1"]}),
     "help": Scenario("command", {"words": ["--help"]}, pairs=7, max_pairs=15),
     **{
-        f"help-{name}": Scenario("command", {"words": [name, "--help"]}, **({} if command.torch else _SHORT))
-        for name, command in COMMANDS.items()
+        f"help-{name}": Scenario("command", {"words": [name, "--help"]}, **_SHORT)
+        for name in COMMANDS
     },
 }  # fmt: skip
 

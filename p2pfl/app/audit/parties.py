@@ -121,7 +121,7 @@ class PartyAudit(RowAudit):
             for honest, curious in _CURIOUS:
                 if isinstance(party, honest):
                     party.__class__ = type(honest.__name__, (curious, type(party)), {"views": self._views})
-        rounds = self.play(roles)
+        rounds = self.run_roles(roles)
         rows = self._parties[0].training
         self.about = f"seats 0 and {self.seat} kept what they received about {rows:,} training rows, in {rounds} rounds"
 

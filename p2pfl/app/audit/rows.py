@@ -51,7 +51,7 @@ class RowAudit(ABC):
     def run(self, name: str) -> AttackResult:
         """Try one of `attacks`, after `simulate`."""
 
-    def play(self, roles: Mapping[int, tuple[object, ...]]) -> int:
+    def run_roles(self, roles: Mapping[int, tuple[object, ...]]) -> int:
         """Run these roles until the course, `rounds` or `seconds` end. Returns the number of rounds."""
         end, ended = time.monotonic() + self.seconds, [0]
 
@@ -83,7 +83,7 @@ class TableAudit(RowAudit):
         roles: dict[int, Any] = {seat: self.setup.roles(seat, Inline()) for seat in range(self.setup.topology.n)}
         adder = roles[0][0]
         adder.watch = lambda question, total: self.heard.append((replace(question, state=b""), total))
-        self._method, rounds = adder.method, self.play(roles)
+        self._method, rounds = adder.method, self.run_roles(roles)
         self.about = (
             f"totals of {len(self.setup.tables)} sites that seat 0 added: {len(self.heard)}, in {rounds} rounds"
         )

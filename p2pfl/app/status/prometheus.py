@@ -179,10 +179,10 @@ def _of_status(board: StatusBoard) -> Iterator[Metric]:
     """The metrics from the node's status. One whose value is not known has no sample."""
     status, tracker = board.status(), board.tracker
     members, budget = [*filter(None, (status.coordinator, *status.members))], status.privacy.budget
-    playing = status.state in ("running", "waiting")
+    running = status.state in ("running", "waiting")
     gone = [member for member in members if member.state == "missing" and member.link == "none"]
     leads = status.view == "gossip" and tracker.open and not tracker.facts.rotates
-    due = playing and (leads or status.view == "server")  # others do not hear when a round ends without them
+    due = running and (leads or status.view == "server")  # others do not hear when a round ends without them
     for name, documentation, value in (
         ("rounds", "The number of rounds of the course.", status.rounds),
         ("round_start_timestamp_seconds", "When the latest round began.", status.round_started),

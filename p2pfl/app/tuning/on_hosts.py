@@ -14,7 +14,7 @@ from p2pfl.app.site.search import AnnouncedTrial, SearchedSetting, space_faults
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.tuning.search import TrialSearch
 from p2pfl.app.tuning.space import Choices, Space
-from p2pfl.app.tuning.worker import TrialFailed, TrialPlayed
+from p2pfl.app.tuning.worker import TrialDone, TrialFailed
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import rows_of
 from p2pfl.rounds.common_settings import value_at
@@ -92,7 +92,7 @@ class HubSearch:
             rows = rows_of((ended[self._step.trial] / "metrics.jsonl").read_bytes())
             rounds = [Round(row["round"], 0.0, 0, row["participants"], row["metrics"]) for row in rows]
             trained = any(done.participants for done in rounds)
-            self._search.tell(self._step, TrialPlayed(rounds) if trained else TrialFailed("no round brought an update"))
+            self._search.tell(self._step, TrialDone(rounds) if trained else TrialFailed("no round brought an update"))
             self._step = self._search.ask()
         return self._step is not None
 

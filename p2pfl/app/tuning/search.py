@@ -50,23 +50,23 @@ class TrialSearch:
         firsts = accumulate(sizes, initial=1)
         self._brackets = [Bracket(rungs, first) for rungs, first in zip(self.plan.ladders, firsts, strict=False)]
 
-    def run(self, players: Sequence[TrialWorker]) -> TrialResult:
+    def run(self, workers: Sequence[TrialWorker]) -> TrialResult:
         """Run all trials on these processes. Returns the best trial. Raises CourseError if all trials failed."""
         under_way: dict[TrialWorker, TrialStep] = {}
         while True:
-            for player in players:
-                if player not in under_way and (step := self.ask()) is not None:
-                    player.begin(self._task(step))
-                    under_way[player] = step
+            for worker in workers:
+                if worker not in under_way and (step := self.ask()) is not None:
+                    worker.begin(self._task(step))
+                    under_way[worker] = step
             if not under_way:
                 return self.best()
-            ready = wait([player.pipe for player in under_way])
-            for player in [player for player in under_way if player.pipe in ready]:
-                answer = player.hear()
+            ready = wait([worker.pipe for worker in under_way])
+            for worker in [worker for worker in under_way if worker.pipe in ready]:
+                answer = worker.hear()
                 if isinstance(answer, int):
-                    self._progress(under_way[player].trial, answer)
+                    self._progress(under_way[worker].trial, answer)
                 else:
-                    self.tell(under_way.pop(player), answer)
+                    self.tell(under_way.pop(worker), answer)
 
     def ask(self) -> TrialStep | None:
         """The next step without a stored result; None if no step is possible now."""
@@ -131,8 +131,8 @@ class TrialSearch:
         bracket.tell(finding.trial, finding.merit)
         self._found[finding.trial] = finding
         self._progress(finding.trial, finding.round)
-        figures = [f"{name} {value:.4f}" for name, value in self._shown(finding).items()]
-        said = "  ".join([*figures, *(f"{name}={value}" for name, value in finding.settings.items())])
+        metrics = [f"{name} {value:.4f}" for name, value in self._shown(finding).items()]
+        said = "  ".join([*metrics, *(f"{name}={value}" for name, value in finding.settings.items())])
         failed = f"  failed: {finding.failure}" if finding.failure else ""
         say = self.display.line if failed else self.display.progress
         say(f"trial {finding.trial:3d}  round {finding.round:4d}  {said}{failed}")
@@ -153,15 +153,15 @@ class TrialSearch:
         best, path = ranked[0], self.record.path / "best.toml"
         if best.merit is None:
             raise CourseError(f"every trial failed; the error of trial {best.trial}: {best.failure}")
-        figures = list(dict.fromkeys(name for finding in ranked for name in self._shown(finding)))
+        metrics = list(dict.fromkeys(name for finding in ranked for name in self._shown(finding)))
         settings = list(dict.fromkeys(name for finding in ranked for name in finding.settings))
         rows = [
             [str(finding.trial), str(finding.round)]
-            + [f"{finding.metrics[name]:.4f}" if name in finding.metrics else "" for name in figures]
+            + [f"{finding.metrics[name]:.4f}" if name in finding.metrics else "" for name in metrics]
             + [str(finding.settings.get(name, "")) for name in settings]
             for finding in ranked[:_MAX_ROWS]
         ]
-        self.display.table(table("trials, best first", ["trial", "round", *figures, *settings], rows))
+        self.display.table(table("trials, best first", ["trial", "round", *metrics, *settings], rows))
         if len(ranked) > _MAX_ROWS:
             self.display.line(f"and {len(ranked) - _MAX_ROWS} more, in {self.record.path / 'trials.jsonl'}")
         if note := _tie_note(ranked, self.goal):

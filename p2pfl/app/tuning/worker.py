@@ -29,7 +29,7 @@ from p2pfl.errors import P2pflError
 from p2pfl.node.events import Event
 from p2pfl.sim.report import Round
 
-__all__ = ["Answer", "TrialFailed", "TrialJob", "TrialPlayed", "TrialWorker", "play"]
+__all__ = ["Answer", "TrialDone", "TrialFailed", "TrialJob", "TrialWorker", "run_trial"]
 
 
 class TrialJob(msgspec.Struct):
@@ -41,7 +41,7 @@ class TrialJob(msgspec.Struct):
     every: int  # rounds between two checkpoints; 0: no checkpoints
 
 
-class TrialPlayed(msgspec.Struct, tag=True):
+class TrialDone(msgspec.Struct, tag=True):
     """The answer after a step: the trial has reached its end, or the requested round."""
 
     rounds: list[Round]  # all, from round 1
@@ -53,11 +53,11 @@ class TrialFailed(msgspec.Struct, tag=True):
     reason: str
 
 
-Answer = int | TrialPlayed | TrialFailed
+Answer = int | TrialDone | TrialFailed
 """A worker's message to the search. A number reports the end of that round."""
 
 
-def play(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
+def run_trial(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
     """Run a trial up to a round, starting from its last checkpoint, if any. `ended` is called after each round.
 
     The trial has an ordinary run folder, so `p2pfl simulate --resume` can finish an eliminated trial. Raises the errors
@@ -158,7 +158,7 @@ def _serve(pipe: Connection[Any, Any], _held: Connection[Any, Any] | None) -> No
         while True:
             task = msgspec.msgpack.decode(pipe.recv_bytes(), type=TrialJob)
             try:
-                tell(TrialPlayed(play(task, lambda done: tell(done.round))))
+                tell(TrialDone(run_trial(task, lambda done: tell(done.round))))
             except P2pflError as error:
                 tell(TrialFailed(str(error)))
             except Exception as error:  # noqa: BLE001 - a user's own model may raise anything; the search continues

@@ -17,7 +17,7 @@ from p2pfl.app.tuning.record import Record
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Range
 from p2pfl.app.tuning.tpe import GaussianProcessGuide, Tpe
-from p2pfl.app.tuning.worker import TrialPlayed
+from p2pfl.app.tuning.worker import TrialDone
 from p2pfl.errors import MissingPackage
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
@@ -73,7 +73,7 @@ def steps_of(folder: Path, guide: Recording, most: int):
             steps.append((step.trial, step.rounds, lr := search.config(step).train.lr))
             if len(steps) > most:
                 break
-            search.tell(step, TrialPlayed([Round(step.rounds, 0.0, 0, 1, {"accuracy": lr})]))
+            search.tell(step, TrialDone([Round(step.rounds, 0.0, 0, 1, {"accuracy": lr})]))
     return steps
 
 

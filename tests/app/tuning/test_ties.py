@@ -17,7 +17,7 @@ from p2pfl.app.tuning.halving import Rung
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record, TrialResult
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch, _tie_note
-from p2pfl.app.tuning.worker import TrialPlayed
+from p2pfl.app.tuning.worker import TrialDone
 from p2pfl.rounds.stopping import Goal
 
 
@@ -64,5 +64,5 @@ def searched(folder: Path, arguments: list[str]) -> tuple[TrialResult, list[Tria
     with Record(folder, {}) as record, Display(as_json=False, total=plan.rounds) as display:
         search = TrialSearch(plan, variants, options.goal, record, display)
         while (step := search.ask()) is not None:
-            search.tell(step, TrialPlayed(simulate(prepare(search.config(step))).rounds))
+            search.tell(step, TrialDone(simulate(prepare(search.config(step))).rounds))
         return search.best(), list(record.findings.values())

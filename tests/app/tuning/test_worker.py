@@ -18,7 +18,7 @@ from p2pfl.app.course.run_files import CHECKPOINT
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.tuning.record import Record
-from p2pfl.app.tuning.worker import TrialFailed, TrialJob, TrialPlayed, TrialWorker, play
+from p2pfl.app.tuning.worker import TrialDone, TrialFailed, TrialJob, TrialWorker, run_trial
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
 
@@ -38,7 +38,7 @@ def test_a_trial_that_pauses_has_the_bytes_of_one_that_does_not(name: str, tmp_p
     course, told = tables(name), []
     folder = str(tmp_path / "trial")
     for rounds in (2, 4, 5):
-        found = play(TrialJob(course, folder, rounds, every=2), lambda done: told.append(done.round))
+        found = run_trial(TrialJob(course, folder, rounds, every=2), lambda done: told.append(done.round))
         assert len(found) == rounds
     assert told == [1, 2, 3, 4, 5], "no round is played twice"
     whole = simulate(prepare(from_mapping(course)), start=Checkpoint(RunTotals(every=2)))
@@ -49,63 +49,63 @@ def test_a_trial_that_pauses_has_the_bytes_of_one_that_does_not(name: str, tmp_p
 
 def test_what_was_played_before_the_process_was_ended_is_not_played_again(tmp_path: Path) -> None:
     task = TrialJob(tables(), str(tmp_path / "trial"), 2, every=2)
-    found = play(task, lambda done: None)
-    assert play(task, lambda done: pytest.fail("it is there")) == found
+    found = run_trial(task, lambda done: None)
+    assert run_trial(task, lambda done: pytest.fail("it is there")) == found
 
 
 def test_a_trial_that_was_left_is_an_ordinary_run(tmp_path: Path) -> None:
-    play(TrialJob(tables(), str(tmp_path / "trial"), 2, every=2), lambda done: None)
+    run_trial(TrialJob(tables(), str(tmp_path / "trial"), 2, every=2), lambda done: None)
     assert (tmp_path / "trial" / CHECKPOINT).exists()
     assert main(["simulate", str(tmp_path / "trial"), "--resume"]) == 0
     report = orjson.loads((tmp_path / "trial" / "report.json").read_bytes())
     assert report["rounds"] == 5
 
 
-def heard(player: TrialWorker) -> list[int | TrialPlayed | TrialFailed]:
-    answers = [player.hear()]
+def heard(worker: TrialWorker) -> list[int | TrialDone | TrialFailed]:
+    answers = [worker.hear()]
     while isinstance(answers[-1], int):
-        answers.append(player.hear())
+        answers.append(worker.hear())
     return answers
 
 
 def test_a_process_tells_each_round_and_survives_what_fails(tmp_path: Path) -> None:
-    player = TrialWorker()
+    worker = TrialWorker()
     try:
         broken = tables(model={"name": "./nobody.py:Net"})
-        player.begin(TrialJob(broken, str(tmp_path / "broken"), 5, 0))
-        (failed,) = heard(player)
+        worker.begin(TrialJob(broken, str(tmp_path / "broken"), 5, 0))
+        (failed,) = heard(worker)
         assert isinstance(failed, TrialFailed)
         assert "there is no file nobody.py" in failed.reason
-        player.begin(TrialJob(tables(), str(tmp_path / "whole"), 5, 0))
-        *told, played = heard(player)
+        worker.begin(TrialJob(tables(), str(tmp_path / "whole"), 5, 0))
+        *told, played = heard(worker)
         assert told == [1, 2, 3, 4, 5]
-        assert isinstance(played, TrialPlayed)
+        assert isinstance(played, TrialDone)
         assert len(played.rounds) == 5
     finally:
-        player.end()
+        worker.end()
 
 
 def test_a_process_that_has_died_costs_its_trial_and_there_is_another(tmp_path: Path) -> None:
-    player = TrialWorker()
+    worker = TrialWorker()
     try:
-        os.kill(player.pid, signal.SIGKILL)
-        failed = player.hear()
+        os.kill(worker.pid, signal.SIGKILL)
+        failed = worker.hear()
         assert isinstance(failed, TrialFailed)
         assert failed.reason == "its process died with exit code -9; check that there is enough memory"
-        player.begin(TrialJob(tables(), str(tmp_path / "whole"), 5, 0))
-        assert isinstance(heard(player)[-1], TrialPlayed)
+        worker.begin(TrialJob(tables(), str(tmp_path / "whole"), 5, 0))
+        assert isinstance(heard(worker)[-1], TrialDone)
     finally:
-        player.end()
+        worker.end()
 
 
 def test_a_folder_stays_locked_while_a_process_may_write_to_it(tmp_path: Path) -> None:
     with Record(tmp_path, {}) as record:
-        player = TrialWorker(record.lock)
+        worker = TrialWorker(record.lock)
     try:
         with pytest.raises(ConfigError, match="in use"):
             Record(tmp_path, {})
     finally:
-        player.end()
+        worker.end()
     with Record(tmp_path, {}):
         pass
 

@@ -30,7 +30,7 @@ from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["PLEXUS", "Accepted", "Participant", "PlexusSettings", "Push"]
+__all__ = ["PLEXUS", "Participant", "PlexusSettings", "Push", "PushAnswer"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,13 +42,13 @@ class PlexusSettings(SamplingSettings):
     """The share of a sample whose models are enough to continue."""
 
 
-class Accepted(Answer, reveals=Reveals.NOTHING):
+class PushAnswer(Answer, tag="Accepted", reveals=Reveals.NOTHING):
     """The answer to Push: whether the node takes part in the round."""
 
     taken: bool
 
 
-class Push(Request[Accepted], reveals=Reveals.COMMON_MODEL):
+class Push(Request[PushAnswer], reveals=Reveals.COMMON_MODEL):
     """The receiver is in the sample of this round (from 0), and should train this model."""
 
     round: int
@@ -92,7 +92,7 @@ class Participant(Sampled):
         return answer is not None and answer.taken
 
     @Push.handler
-    async def push(self, request: Push, peer: Peer) -> Accepted:
+    async def push(self, request: Push, peer: Peer) -> PushAnswer:
         seat = self._check(request.round, peer)
         params = self._learner.vector(request.params)
         await self._ready.wait()
@@ -101,7 +101,7 @@ class Participant(Sampled):
         there = self._learner.seat in self._view.active(0, 0)
         if there:
             self._take_on(peer.node, request.round, params, 0)
-        return Accepted(self._view.seen, there)
+        return PushAnswer(self._view.seen, there)
 
 
 PLEXUS = sampled_gossip_algorithm("plexus", PlexusSettings, Participant)

@@ -20,7 +20,7 @@ import msgspec
 from p2pfl.app.course.identity import differences
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
-from p2pfl.app.host.joining.driver import Joiner, Participant
+from p2pfl.app.host.joining.driver import Joiner, JoiningSite, OwnCode
 from p2pfl.app.host.joining.first_model import has_first, offer_model
 from p2pfl.app.host.joining.offers import CourseText, checked_tables, readable, stored_text
 from p2pfl.app.host.joining.policy_check import PolicyCheck
@@ -40,7 +40,6 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.state_entries import StateEntry
-from p2pfl.node.node import Node
 from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.numpy_client import ArrayTrainer, Bfloat16ArrayTrainer
@@ -102,23 +101,17 @@ class ArrayClient:
         Raises UserError for invalid keys and trust policies.
         """
         self.trainer: ArrayTrainer | None = None
-        self._options = options
-        self._path = path
-        self._fit = fit
-        self._score = score
-        self._check = check
-        self._entered = entered
-        self._script = script
+        self._options, self._check, self._entered, self._script = options, check, entered, script
+        self._has_course = script is not None and script.has_course
+        first, hooks = (None, False) if script is None else (script.first, script.hooks)
+        self._code = OwnCode(
+            fit=fit, score=score, check=self._check_model, entered=self._enter, first=first, hooks=hooks, path=path
+        )
         self._process = NodeProcess(options, bar=False)  # the user's functions may print
+        self.node, self._display = self._process.node, self._process.display
         self.node.announce_pauses()  # they may hold the GIL
-        self._display = self._process.display
         self._policy = PolicyCheck(self.node, options, self._display, self._process.board.sent)
         self._joiner = Joiner(self._policy)
-
-    @property
-    def node(self) -> Node:
-        """The node that runs the course."""
-        return self._process.node
 
     async def preview(self) -> None:
         """Print the terms of the course, without joining it. Raises PolicyError if this site would refuse it."""
@@ -171,13 +164,8 @@ class ArrayClient:
     async def _join(self) -> Ready | None:
         """Join the course of a peer; None if it needs the ordinary roles."""
         with suppress(_NeedsRoles):
-            site = partial(_ArraySite, self._joiner, self._script, self._check_model)
-            return await self._joiner.join(await self._offer(), site)
+            return await self._joiner.join(await self._offer(), partial(_ArraySite, self._joiner, self._code))
         return None
-
-    @property
-    def _has_course(self) -> bool:
-        return self._script is not None and self._script.has_course
 
     async def _offer(self) -> Offered:
         return await self._joiner.offer(begun(self._options, self.node.id), chosen=self._has_course)
@@ -193,23 +181,13 @@ class ArrayClient:
     def _trainer_node(self, offered: str | None) -> TrainerNode:
         from p2pfl.app.client.script_course import script_course  # noqa: PLC0415 - loads torch
         from p2pfl.app.host.options import LocalData, NodeOptions  # noqa: PLC0415 - the same
-        from p2pfl.app.host.run_opening import OwnCode  # noqa: PLC0415 - the same
         from p2pfl.app.host.trainer_node import TrainerNode  # noqa: PLC0415 - the same
 
         script, options, config = self._script, self._options, None
         if script is not None and script.has_course:
             config = script_course(script.file, script.nodes, options.code, offered)
-        code = OwnCode(
-            fit=self._fit,
-            score=self._score,
-            check=self._check_model,
-            entered=self._enter,
-            first=None if script is None else script.first,
-            hooks=script is not None and script.hooks,
-            path=self._path,
-        )
         given = NodeOptions(**{each.name: getattr(options, each.name) for each in fields(SiteOptions)})
-        return TrainerNode(given, config, LocalData(), code, self._policy, self._process)
+        return TrainerNode(given, config, LocalData(), self._code, self._policy, self._process)
 
     def _check_model(self, course: CourseText) -> None:
         """Raise ConfigError if the user's model does not fit the course. Code without a model is told its layout."""
@@ -233,16 +211,16 @@ class ArrayClient:
             self._entered(JoinedCourse(seat, shape.trains[seat], shape, kept.folder.path, trainers, course.state))
 
     def _trainer(self, course: CourseText, kept: OpenRun) -> ArrayTrainer:
-        layout, terms, seat = ArrayLayout(course.layout), course.terms, kept.mark.seat
+        layout, terms, seat, code = ArrayLayout(course.layout), course.terms, kept.mark.seat, self._code
         seats = range(not terms.settings.server_trains, terms.seats)
         self._enter(course, kept, OpenSeats(seats) if terms.is_open else seats)
         role = Bfloat16ArrayTrainer if terms.wire == "bfloat16" else ArrayTrainer
-        trainer = role(self._fit, layout, terms.trains, seed=terms.seed, score=self._score, journal=kept.journal)
+        trainer = role(code.fit, layout, terms.trains, seed=terms.seed, score=code.score, journal=kept.journal)
         facts = replace(_facts(course, self._options), seat=seat, without_torch=True)  # this role uses none in any case
         self._policy.check(terms, facts)
         trainer.check_rows = lambda rows: self._policy.check(terms, replace(facts, rows=rows or None))
         trainer.duties = AllowedRequests.of(terms.algorithm, terms.settings.rounds, terms.settings.evaluate)
-        named = bool(self._path) and self._path == terms.trains[seat].function
+        named = bool(code.path) and code.path == terms.trains[seat].function
         trainer.secret = self._policy.secret(kept.mark, named_by_course=named)
         return trainer
 
@@ -251,13 +229,11 @@ class _NeedsRoles(Exception):
     """The clients of the course do more than train the model that they receive, and this host has torch for that."""
 
 
-class _ArraySite(Participant[Ready]):
+class _ArraySite(JoiningSite[Ready]):
     """What a client without the ordinary roles does between the steps of joining."""
 
-    def __init__(
-        self, joiner: Joiner, script: Script | None, compare: Callable[[CourseText], None], offered: Offered
-    ) -> None:
-        self.joiner, self.script, self.compare, self.course = joiner, script, compare, offered.course
+    def __init__(self, joiner: Joiner, code: OwnCode, offered: Offered) -> None:
+        self.joiner, self.code, self.course = joiner, code, offered.course
         self.terms, self.facts = Terms(checked_tables(offered.course)), _facts(offered.course, joiner.options)
 
     def review(self) -> Sequence[Breach]:
@@ -272,11 +248,10 @@ class _ArraySite(Participant[Ready]):
     async def confirm(self, accepted: Accepted) -> None:
         if not accepted.course.layout:
             with readable():
-                refuse_own_code(self.terms.tables, hooks=self.script is not None and self.script.hooks)
+                refuse_own_code(self.terms.tables, hooks=self.code.hooks)
 
     async def complete(self, seated: Seated) -> CourseText:
-        first = None if self.script is None else self.script.first
-        return await offer_model(self.joiner.policy, seated.course, first, self.terms, self.facts)
+        return await offer_model(self.joiner.policy, seated.course, self.code.first, self.terms, self.facts)
 
     async def check_model(self, course: CourseText) -> None:
         if not course.layout and _has_torch():
@@ -286,7 +261,7 @@ class _ArraySite(Participant[Ready]):
             f"clients of this {self.terms.algorithm} course need torch, because they do more than train the model "
             "that they receive; install torch, and start the same program again",
         )
-        self.compare(course)
+        self.code.check(course)
 
     async def load(self, seated: Seated) -> Ready:
         if (before := seated.before) is not None:  # an earlier release may have stored another hash of the course

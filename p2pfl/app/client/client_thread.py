@@ -9,12 +9,11 @@ import asyncio
 import atexit
 import logging
 import threading
-from collections.abc import Coroutine, Mapping
+from collections.abc import Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
 
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse, Script
 from p2pfl.app.client.forked_children import withhold
@@ -27,21 +26,11 @@ from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
 from p2pfl.learn.specs import TrainSpec
 
-__all__ = ["ClientFailed", "ClientThread", "Ended", "EvaluationRequest", "Item", "TrainingReply", "TrainingRequest"]
+__all__ = ["ClientThread", "EvaluationRequest", "Item", "TrainingRequest"]
 
 log = logging.getLogger("p2pfl.app")
 
-ResultT = TypeVar("ResultT")
 Metrics = Mapping[str, float]
-
-
-@dataclass(frozen=True, slots=True)
-class TrainingReply:
-    """The answer to TrainingRequest. The weights are in its arrays."""
-
-    num_examples: int
-    metrics: dict[str, float]
-    steps: int | None = None  # of the optimizer, if they were counted
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +42,8 @@ class TrainingRequest:
     spec: TrainSpec
     correction: Correction | None
     weights: dict[str, Floats]
-    answer: asyncio.Future[TrainingReply]
+    answer: asyncio.Future[tuple[int, Metrics, int | None]]
+    """The number of examples, the metrics, and the steps of the optimizer if they were counted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,21 +56,8 @@ class EvaluationRequest:
     answer: asyncio.Future[tuple[int, Metrics]]
 
 
-@dataclass(frozen=True, slots=True)
-class Ended:
-    """The course is over. The run folder has the final model."""
-
-    folder: RunFolder
-
-
-@dataclass(frozen=True, slots=True)
-class ClientFailed:
-    """The client has ended with an error."""
-
-    error: Exception
-
-
-Item = JoinedCourse | TrainingRequest | EvaluationRequest | Ended | ClientFailed
+Item = JoinedCourse | TrainingRequest | EvaluationRequest | RunFolder | Exception
+"""The last item is the run folder with the final model, or the error that has ended the client."""
 
 
 class ClientThread:
@@ -108,7 +85,7 @@ class ClientThread:
 
     def next(self) -> Future[Item]:
         """The next item, once there is one."""
-        return self._submitted(self._next())
+        return asyncio.run_coroutine_threadsafe(self._next(), self._loop)
 
     def answer(self, item: TrainingRequest | EvaluationRequest, result: object) -> None:
         """Answer an item. Does nothing if the server no longer waits for it."""
@@ -134,9 +111,6 @@ class ClientThread:
         """Stop the client, and wait for it."""
         self.leave()
         self.join()
-
-    def _submitted(self, work: Coroutine[Any, Any, ResultT]) -> Future[ResultT]:
-        return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     async def _next(self) -> Item:
         while True:
@@ -169,13 +143,13 @@ class ClientThread:
                 client = ArrayClient(
                     self._options, self._fit, score, check=self._check, entered=self._enter, script=self._script
                 )
-                item: Item = Ended(await client.run())
+                item: Item = await client.run()
             except RunReplaced as replaced:
                 log.warning("%s; this client joins the new run", replaced)
                 self._options = replace(self._options, fresh=False)  # the new run must protect no less
                 continue
             except Exception as error:  # noqa: BLE001 - the user's thread raises it
-                item = ClientFailed(error)
+                item = error
             self._items.put_nowait(item)
             return
 
@@ -193,10 +167,9 @@ class ClientThread:
     async def _fit(
         self, weights: dict[str, Floats], spec: TrainSpec, round: int, seed: int, correction: Correction | None = None
     ) -> tuple[dict[str, Floats], int, Metrics, int | None]:
-        answer: asyncio.Future[TrainingReply] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[tuple[int, Metrics, int | None]] = asyncio.get_running_loop().create_future()
         self._items.put_nowait(TrainingRequest(round, seed, spec, correction, weights, answer))
-        trained = await answer
-        return weights, trained.num_examples, trained.metrics, trained.steps
+        return weights, *await answer  # the user's thread has written the trained weights into these arrays
 
     async def _score(self, weights: dict[str, Floats], round: int, seed: int) -> tuple[int, Metrics]:
         answer: asyncio.Future[tuple[int, Metrics]] = asyncio.get_running_loop().create_future()

@@ -16,20 +16,13 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from p2pfl.app.client.array_client import JoinedCourse, Script
-from p2pfl.app.client.client_thread import (
-    ClientFailed,
-    ClientThread,
-    Ended,
-    EvaluationRequest,
-    Item,
-    TrainingReply,
-    TrainingRequest,
-)
+from p2pfl.app.client.client_thread import ClientThread, EvaluationRequest, Item, TrainingRequest
 from p2pfl.app.client.keyword_options import as_keywords, process_options
 from p2pfl.app.client.launched import Launched
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.own_model import OwnModel
 from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import further_parameters
 from p2pfl.errors import ConfigError, P2pflError, require
 from p2pfl.learn.seeded import reseed, seeded
@@ -161,7 +154,7 @@ class Rounds:
         self._evaluate = evaluate
         self._entry: JoinedCourse | None = None
         self._round: Round | None = None
-        self._ended: Ended | None = None
+        self._ended: RunFolder | None = None
         self._is_open = False
 
     @property
@@ -177,7 +170,7 @@ class Rounds:
     @property
     def folder(self) -> Path:
         """The run folder. It has metrics and logs and, after the last round, the final model."""
-        return self._known.folder if self._ended is None else self._ended.folder.path
+        return self._known.folder if self._ended is None else self._ended.path
 
     @property
     def is_over(self) -> bool:
@@ -277,7 +270,7 @@ class Rounds:
         if kind not in (None, GeneratorExit):  # GeneratorExit: the program has left `for round in p2pfl.join(...)`
             return
         if self._ended is not None:
-            self._ended.folder.end()  # last, or a program that is killed before would begin a new run
+            self._ended.end()  # last, or a program that is killed before would begin a new run
         else:
             log.warning("this client leaves before the end of the course; start the program again to continue")
 
@@ -299,11 +292,11 @@ class Rounds:
                 with seeded(item.seed):
                     found = self._evaluate(item.round + 1)
                 self._client.answer(item, _rating(found))
-            case Ended():
+            case RunFolder():
                 self._ended = item
                 self.load_result()
-            case ClientFailed(error):
-                raise as_keywords(error) if isinstance(error, P2pflError) else error
+            case Exception():
+                raise as_keywords(item) if isinstance(item, P2pflError) else item
         return None
 
     def _begin(self, training: TrainingRequest) -> Round:
@@ -315,7 +308,7 @@ class Rounds:
                     f"the model has NaN or infinite numbers after the training of round {training.round + 1}, first in "
                     f"{broken[0]!r}, so it cannot be averaged; lower the learning rate, or clip gradients"
                 )
-            self._client.answer(training, TrainingReply(num_examples, dict(metrics), steps))
+            self._client.answer(training, (num_examples, dict(metrics), steps))
 
         self._model.load(training.weights)
         self._model.begin_training(training.correction)

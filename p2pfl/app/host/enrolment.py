@@ -18,14 +18,15 @@ from p2pfl.app.course.permission import bare_part, host_part
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import first_model, withheld_start
 from p2pfl.app.host.founding import Founder
+from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.first_model import FirstModelServer, has_first, stored_first
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import StoredRun, begun, concluded
 from p2pfl.app.host.joining.steps import Offered
+from p2pfl.app.host.joining_sites import joining_site
 from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.host.participants import participant_for
 from p2pfl.app.host.replaced_runs import following
-from p2pfl.app.host.run_opening import Enrolled, OwnCode, RunOpener, as_begun
+from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun
 from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.site_data import SiteData
@@ -122,7 +123,7 @@ class Enrolment:
             self.display.line("no peer offers the course; this node resumes its own run")
             return await self.founder.found(self._stored(left))
         offered = Offered(course, begun(self.options, self.node.id, course.hash, course.run))
-        return await self.opener.join(offered, partial(participant_for, self.opener))
+        return await self.opener.join(offered, partial(joining_site, self.opener))
 
     async def _conclude(self, before: StoredRun) -> Enrolled:
         """Resume a run that had finished its last round before this node was killed."""

@@ -17,8 +17,8 @@ from p2pfl.app.course.building.notes import data_notes, data_record
 from p2pfl.app.course.compute_options import device_lines, device_usage
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import code_notes
+from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.new_data import NewData
-from p2pfl.app.host.run_opening import OwnCode
 from p2pfl.app.host.running import RunResult, report, run_roles
 from p2pfl.app.host.seat_run import SeatRun
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of

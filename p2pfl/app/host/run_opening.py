@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,7 +17,7 @@ from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import first_model, read_course, text_of
-from p2pfl.app.host.joining.driver import Joiner
+from p2pfl.app.host.joining.driver import Joiner, OwnCode
 from p2pfl.app.host.joining.first_model import has_first, store_first
 from p2pfl.app.host.joining.offers import CourseText, stored_text
 from p2pfl.app.host.joining.policy_check import PolicyCheck
@@ -37,25 +37,7 @@ from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import as_options
 from p2pfl.privacy.account import Account
 
-__all__ = ["Enrolled", "OwnCode", "RunOpener", "as_begun"]
-
-
-@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
-class OwnCode:
-    """The code with which a site trains and evaluates. It reads the data itself."""
-
-    fit: Callable[..., Any]
-    score: Callable[..., Any] | None
-    check: Callable[[CourseText], None]
-    """Raises ConfigError if the code's model does not fit the `layout` and `frozen` of a course."""
-    entered: Callable[[CourseText, OpenRun, Sequence[int]], None]
-    """Called when the site has a seat, with all seats that train."""
-    first: Callable[[], FirstModel] | None = None
-    """Gives the model that the code has begun with, if it has one."""
-    hooks: bool = False
-    """Whether `fit` applies the corrections of gradients; see ArrayFunctions."""
-    path: str = ""
-    """The import path of `fit`, if it has one."""
+__all__ = ["Enrolled", "RunOpener", "as_begun"]
 
 
 @dataclass(frozen=True, slots=True)

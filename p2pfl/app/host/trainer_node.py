@@ -33,7 +33,7 @@ from p2pfl.errors import CourseError, NoUpdates
 from p2pfl.node.node import Node
 
 if TYPE_CHECKING:
-    from p2pfl.app.host.run_opening import OwnCode
+    from p2pfl.app.host.joining.driver import OwnCode
     from p2pfl.compute.job import Compute
 
 __all__ = ["TrainerNode"]

@@ -108,7 +108,7 @@ TRUSTED = {  # by module, the origin of the tables that it reads
     "app.commands.init": "options",
     "app.course.config": "files, which it checks itself",
     "app.host.course_text": "peers, checked there",
-    "app.host.participants": "the name of an algorithm that has been read before",
+    "app.host.joining_sites": "the name of an algorithm that has been read before",
     "app.simulation.api": "a user's program",
     "app.tuning.options": "a course that has been read before",
     "app.tuning.worker": "the same",

@@ -14,9 +14,9 @@ import pytest
 from p2pfl.app.course.config import Config
 from p2pfl.app.host.course_text import first_model
 from p2pfl.app.host.enrolment import Enrolment
+from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.first_model import FirstModelServer
 from p2pfl.app.host.joining.offers import CourseServer
-from p2pfl.app.host.run_opening import OwnCode
 from p2pfl.app.host.running import run_roles
 from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.status.of_setup import facts_of

@@ -16,7 +16,7 @@ from p2pfl.app.client.flower.project import FlowerProject, Setting, arguments_of
 from p2pfl.app.client.flower.roles import AppClient, AppServer
 from p2pfl.app.client.flower.simulation import tell_result
 from p2pfl.app.course.identity import agreed_hash, differences
-from p2pfl.app.host.joining.driver import Joiner, Participant
+from p2pfl.app.host.joining.driver import Joiner, JoiningSite
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, checked_tables, readable
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun, begin, begun
@@ -64,13 +64,8 @@ class AppHub:
         self._options, self._project, self._quorum = replace(options, fresh=True), project, quorum
         self._course = AppCourse.of(project, quorum.nodes)
         self._process = NodeProcess(self._options, bar=False, resumes=False)  # the app prints
-        self._process.node.announce_pauses()  # and may hold the GIL
-        self._display = self._process.display
-
-    @property
-    def node(self) -> Node:
-        """The node that runs the app."""
-        return self._process.node
+        self.node, self._display = self._process.node, self._process.display
+        self.node.announce_pauses()  # and may hold the GIL
 
     async def run(self) -> RunFolder:
         """Run the app to its end. Returns the run folder. Raises CourseError if the app fails."""
@@ -133,21 +128,16 @@ class AppSite:
         self._app = project.load("clientapp")
         self._options, self._project, self._node_config = options, project, node_config
         self._process = NodeProcess(options, bar=False)  # the app prints
-        self._process.node.announce_pauses()  # and may hold the GIL
-        self._display = self._process.display
+        self.node, self._display = self._process.node, self._process.display
+        self.node.announce_pauses()  # and may hold the GIL
         self._joiner = Joiner(PolicyCheck(self.node, options, self._display, self._process.board.sent))
         self.node.dispatch.barred = _barred()
-
-    @property
-    def node(self) -> Node:
-        """The node that runs the app."""
-        return self._process.node
 
     async def preview(self) -> None:
         """Print the terms of the course, without joining it. Raises UserError if this site would refuse it."""
         async with self._process.up():
             offered = await self._offer()
-        site = _AppParticipant(self._joiner, self._project, offered)
+        site = _FlowerSite(self._joiner, self._project, offered)
         found = site.review()
         for line in _TERMS:
             self._display.line(line)
@@ -162,7 +152,7 @@ class AppSite:
 
         with closing(self._joiner.files), ExitStack() as held:  # the node writes to the folder until it has stopped
             async with self._process.up() as node:
-                read = partial(_AppParticipant, self._joiner, self._project)
+                read = partial(_FlowerSite, self._joiner, self._project)
                 ready = await self._joiner.join(await self._offer(), read)
                 text, kept = ready.courier.course, ready.kept
                 course = _app_course(text)
@@ -184,7 +174,7 @@ class AppSite:
         return await self._joiner.offer(begun(self._options, self.node.id), flower=True)
 
 
-class _AppParticipant(Participant[Ready]):
+class _FlowerSite(JoiningSite[Ready]):
     """What the site of a Flower app does between the steps of joining. Such a course is never a draft."""
 
     def __init__(self, joiner: Joiner, project: FlowerProject, offered: Offered) -> None:

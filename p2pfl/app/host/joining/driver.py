@@ -1,9 +1,10 @@
-"""Takes a site through the steps of joining. It asks peers and the disk; a `Participant` adds what differs by site."""
+"""Takes a site through the steps of joining. It asks peers and the disk; a `JoiningSite` adds what differs by site."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from p2pfl.app.course.references import seal_code
@@ -15,14 +16,33 @@ from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.site.rules import Breach
 from p2pfl.errors import CourseError, PolicyError, require
+from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import HostTrain, as_options
 
-__all__ = ["Joiner", "Participant"]
+__all__ = ["Joiner", "JoiningSite", "OwnCode"]
 
 ReadyT_co = TypeVar("ReadyT_co", bound=Ready, covariant=True)
 
 
-class Participant(Protocol[ReadyT_co]):
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class OwnCode:
+    """The code with which a site trains and evaluates. It reads the data itself."""
+
+    fit: Callable[..., Any]
+    score: Callable[..., Any] | None
+    check: Callable[[CourseText], None]
+    """Raises ConfigError if the code's model does not fit the `layout` and `frozen` of a course."""
+    entered: Callable[[CourseText, OpenRun, Sequence[int]], None]
+    """Called when the site has a seat, with all seats that train."""
+    first: Callable[[], FirstModel] | None = None
+    """Gives the model that the code has begun with, if it has one."""
+    hooks: bool = False
+    """Whether `fit` applies the corrections of gradients; see ArrayFunctions."""
+    path: str = ""
+    """The import path of `fit`, if it has one."""
+
+
+class JoiningSite(Protocol[ReadyT_co]):
     """What one kind of site does between the steps, in the order of these methods. Each may refuse by a UserError."""
 
     def review(self) -> Sequence[Breach]:
@@ -57,7 +77,7 @@ class Joiner:
         course = await fetch_offer(self.node, self.options, self.display.line, left, flower=flower, chosen=chosen)
         return Offered(course, begun(self.options, self.node.id, run=course.run))
 
-    async def join(self, offered: Offered, read: Callable[[Offered], Participant[ReadyT_co]]) -> ReadyT_co:
+    async def join(self, offered: Offered, read: Callable[[Offered], JoiningSite[ReadyT_co]]) -> ReadyT_co:
         """Join an offered course. If the site refuses it at any step, the hub is told.
 
         `read`: reads the course for this kind of site, and refuses code that its user has not allowed.
@@ -74,7 +94,7 @@ class Joiner:
         await store_course(ready.kept.journal, ready.courier.course)
         return ready
 
-    async def _seated(self, offered: Offered, site: Participant[Ready]) -> Seated:
+    async def _seated(self, offered: Offered, site: JoiningSite[Ready]) -> Seated:
         breaches = site.review()
         accepted = offered.accept(breaches)
         for breach in breaches:

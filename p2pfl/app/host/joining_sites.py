@@ -15,7 +15,7 @@ from p2pfl.app.course.config import Config, from_mapping, seat_tables, to_mappin
 from p2pfl.app.course.identity import differences
 from p2pfl.app.host.course_text import check_model, expected_by
 from p2pfl.app.host.joining.description import describe_data, refuse_older_hub
-from p2pfl.app.host.joining.driver import Participant
+from p2pfl.app.host.joining.driver import JoiningSite
 from p2pfl.app.host.joining.first_model import (
     ModelLayout,
     fetch_layout,
@@ -38,16 +38,16 @@ from p2pfl.data.specs import is_table
 from p2pfl.errors import CourseError
 from p2pfl.learn.first_model import FirstModel
 
-__all__ = ["participant_for"]
+__all__ = ["joining_site"]
 
 
-def participant_for(opener: RunOpener, offered: Offered) -> Participant[Enrolled]:
+def joining_site(opener: RunOpener, offered: Offered) -> JoiningSite[Enrolled]:
     """Read an offered course. Raises NeedsPermission if it names code that the user has not allowed."""
     config = opener.own_part(offered.course, offered.before)
     return (_ExternalModelHost if opener.has_external_model(config) else _DataHost)(opener, offered, config)
 
 
-class _Host(Participant[Enrolled]):
+class _Host(JoiningSite[Enrolled]):
     """What both kinds of host do before they have a seat."""
 
     def __init__(self, opener: RunOpener, offered: Offered, config: Config[Any]) -> None:

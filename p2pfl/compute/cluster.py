@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from p2pfl.compute.inline import BaseCompute
+from p2pfl.compute.inline import ListCompute
 from p2pfl.compute.job import Job
 from p2pfl.compute.remote import (
     Answer,
@@ -34,7 +34,7 @@ __all__ = ["Ray"]
 ResultT = TypeVar("ResultT")
 
 
-class Ray(BaseCompute):
+class Ray(ListCompute):
     """Trains and evaluates on a Ray cluster, whose hosts have p2pfl installed. Other jobs run on the local event loop.
 
     Each worker is an actor with one CPU. If an actor dies, another one repeats its jobs. A job during which two actors

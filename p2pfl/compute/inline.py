@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, TypeVar
 if TYPE_CHECKING:
     from p2pfl.compute.job import Job
 
-__all__ = ["BaseCompute", "Inline", "outcome", "portable"]
+__all__ = ["Inline", "ListCompute", "outcome", "portable"]
 
 ResultT = TypeVar("ResultT")
 
 
-class BaseCompute(ABC):
+class ListCompute(ABC):
     """A compute that runs a single job as a list of one."""
 
     examples_per_second = None  # unknown before it is measured
@@ -30,7 +30,7 @@ class BaseCompute(ABC):
         """See `Compute.run_all`."""
 
 
-class Inline(BaseCompute):
+class Inline(ListCompute):
     """Runs jobs at once, one after the other. On a host with links to keep alive, use `Threads`."""
 
     parallel = 1

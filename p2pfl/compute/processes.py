@@ -14,7 +14,7 @@ from torch import Tensor
 
 from p2pfl.compute.fork_safety import PolarsSearch, can_fork
 from p2pfl.compute.forked import Forked, JobBatch, Known
-from p2pfl.compute.inline import BaseCompute
+from p2pfl.compute.inline import ListCompute
 from p2pfl.compute.job import Job
 from p2pfl.compute.shared_memory import SharedMemoryPool
 from p2pfl.compute.spawned import DeviceProcesses, Unsendable
@@ -29,7 +29,7 @@ ResultT = TypeVar("ResultT")
 log = logging.getLogger("p2pfl.compute")
 
 
-class Processes(BaseCompute):
+class Processes(ListCompute):
     """Trains and evaluates in `workers` processes of this host. Other jobs run on the local event loop.
 
     The processes are forked at `start` or at the first jobs, and again for models and data that they do not know. Where

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pfl.compute.daemons import Daemons, allow_children, spawning
-from p2pfl.compute.inline import BaseCompute
+from p2pfl.compute.inline import ListCompute
 from p2pfl.compute.job import Job
 from p2pfl.compute.remote import (
     DeviceShare,
@@ -45,7 +45,7 @@ class Unsendable(WorkersBroken):
     """A new interpreter cannot get the model or the data of a job."""
 
 
-class DeviceProcesses(BaseCompute):
+class DeviceProcesses(ListCompute):
     """Trains and evaluates in processes, which take the devices in turn. Other jobs run on the local event loop.
 
     The workers of a device get equal shares of its memory. If a process dies, another one repeats its jobs.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from p2pfl.compute.daemons import Daemons
-from p2pfl.compute.inline import BaseCompute, outcome
+from p2pfl.compute.inline import ListCompute, outcome
 
 if TYPE_CHECKING:
     from p2pfl.compute.job import Job
@@ -17,7 +17,7 @@ __all__ = ["Threads"]
 ResultT = TypeVar("ResultT")
 
 
-class Threads(BaseCompute):
+class Threads(ListCompute):
     """A fixed number of worker threads, which run the jobs in order.
 
     Jobs with the same `Model` cannot run at the same time, so more workers help only with several models.

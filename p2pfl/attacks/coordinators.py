@@ -7,7 +7,6 @@ They use the real protocol with real clients, which should refuse to take part.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -20,15 +19,11 @@ from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
 from p2pfl.rounds.assembly.summing import SecretServer
-from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_server import SecretClients, SessionState
 from p2pfl.rounds.secure.messages import Enlist, Keys, Reveal, Seeds
 from p2pfl.rounds.secure.session import SecAggContext
-from p2pfl.rounds.server.clients import Clients
-from p2pfl.rounds.server.roll_call import Opening
-from p2pfl.rounds.server.round_rules import RoundRules
-from p2pfl.rounds.server.strategy import Strategy, averaging
+from p2pfl.rounds.server.strategy import averaging
 
 __all__ = ["DoubleRevealServer", "InconsistentServer", "SeedsTaken", "suppressed", "usurped"]
 
@@ -123,28 +118,10 @@ class _DoubleReveal(SecretClients):
 class InconsistentServer(SecretServer):
     """Sends all clients but one a model that keeps their updates out of the sum; see `suppressed`."""
 
-    def _clients_of(
-        self,
-        seats: Iterable[int] | Opening,
-        learner: Learner,
-        rules: RoundRules,
-        strategy: Strategy | None,
-        *,
-        certify: bool,
-    ) -> Clients:
-        return _Inconsistent(seats, rules, learner, self._secrecy, certify=certify)
+    clients_type = _Inconsistent
 
 
 class DoubleRevealServer(SecretServer):
     """Asks for shares of both seeds of one client, and reports the result by the event SeedsTaken."""
 
-    def _clients_of(
-        self,
-        seats: Iterable[int] | Opening,
-        learner: Learner,
-        rules: RoundRules,
-        strategy: Strategy | None,
-        *,
-        certify: bool,
-    ) -> Clients:
-        return _DoubleReveal(seats, rules, learner, self._secrecy, certify=certify)
+    clients_type = _DoubleReveal

@@ -45,7 +45,8 @@ class Signature:
 def sends_of(role: type) -> Sends:
     """Find the messages that the methods of a role send. Raises ConfigError if the source cannot be read."""
     sends, seen = Sends(), set[object]()
-    waiting: list[type | FunctionType] = [role]
+    helpers = (each for _, each in inspect.getmembers_static(role, inspect.isclass))  # such as `clients_type`
+    waiting: list[type | FunctionType] = [role, *(each for each in helpers if each.__module__.startswith(_SHARED))]
     while waiting:
         owner = waiting.pop()
         if owner in seen:

@@ -10,7 +10,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
-from p2pfl.rounds.secure.masked_server import SecretClients
+from p2pfl.rounds.secure.masked_server import SecretClients, SummedClients
 from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.secure.shares_client import AdditiveTrainer, ThresholdTrainer
 from p2pfl.rounds.secure.shares_server import AdditiveClients
@@ -28,6 +28,9 @@ __all__ = ["SECRET_ROLES", "SecretServer", "SummingServer", "secret_role"]
 
 class SummingServer(Server):
     """A fixed server that sees only the sum of the updates."""
+
+    clients_type: type[SummedClients[Any]]
+    """The class that runs the sessions."""
 
     def __init__(
         self,
@@ -48,10 +51,6 @@ class SummingServer(Server):
         assert self._member is not None, "a server that trains is given its client"
         return self._member
 
-
-class SecretServer(SummingServer):
-    """A server whose clients mask their updates."""
-
     def _clients_of(
         self,
         seats: Iterable[int] | Opening,
@@ -61,22 +60,19 @@ class SecretServer(SummingServer):
         *,
         certify: bool,
     ) -> Clients:
-        return SecretClients(seats, rules, learner, self._secrecy, self._member, certify=certify)
+        return self.clients_type(seats, rules, learner, self._secrecy, self._member, certify=certify)
+
+
+class SecretServer(SummingServer):
+    """A server whose clients mask their updates."""
+
+    clients_type = SecretClients
 
 
 class AdditiveServer(SummingServer):
     """A server whose clients split their updates into shares."""
 
-    def _clients_of(
-        self,
-        seats: Iterable[int] | Opening,
-        learner: Learner,
-        rules: RoundRules,
-        strategy: Strategy | None,
-        *,
-        certify: bool,
-    ) -> Clients:
-        return AdditiveClients(seats, rules, learner, self._secrecy, self._member, certify=certify)
+    clients_type = AdditiveClients
 
 
 SECRET_ROLES: Mapping[str, tuple[type[SummingServer], type[PledgedTrainer[Any]]]] = {

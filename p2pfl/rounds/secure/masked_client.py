@@ -34,6 +34,7 @@ from p2pfl.rounds.secure.session import (
     SessionInput,
     digest,
     signer_of,
+    tensors_of,
     unhurried,
 )
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
@@ -290,7 +291,7 @@ class SecretTrainer(PledgedTrainer[Client]):
             found = await digest(words)
             await self._give(pledge)
             signature = self._pledged(request.session).client.sign_masked(found)
-        return Masked(self._secrecy.tensors(words), signature)
+        return Masked(tensors_of(words), signature)
 
     @Confirm.handler
     async def confirm(self, request: Confirm, peer: Peer) -> Confirmation:

@@ -147,10 +147,6 @@ class SecAggContext:
         """The schema of a masked update."""
         return words_schema(self.terms.ring, self.size)
 
-    def tensors(self, words: Words) -> Tensors:
-        """Convert a masked update for sending."""
-        return tensors_of(words)
-
     def words(self, tensors: Tensors) -> Words:
         """Read a received masked update without copying it. Raises RemoteProtocolError for an unexpected shape."""
         return words_of(tensors, self.terms.ring, self.size)

@@ -11,7 +11,7 @@ from p2pfl.privacy.protocols.threshold_shares import Sharer
 from p2pfl.privacy.secagg import AdvertisedKeys
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Masked
-from p2pfl.rounds.secure.session import digest, unhurried
+from p2pfl.rounds.secure.session import digest, tensors_of, unhurried
 from p2pfl.rounds.secure.shares_server import AddShares, Split, SplitShares, agreed, packed
 
 __all__ = ["AdditiveTrainer", "ThresholdTrainer"]
@@ -49,7 +49,7 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
             found = await digest(words)
             await self._reveals(pledge)
             self._pledged(request.session)
-        return Masked(self._secrecy.tensors(words), pledge.client.sign(found))
+        return Masked(tensors_of(words), pledge.client.sign(found))
 
 
 class ThresholdTrainer(AdditiveTrainer):

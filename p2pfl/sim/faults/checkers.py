@@ -146,9 +146,7 @@ class _Replay:
         self._vectors = evidence.history.vectors
         self._clients = evidence.clients
         self._strategy = evidence.strategy
-        self._reached: dict[
-            int, tuple[Tensor, RoleState]
-        ] = {}  # by number of rounds: the model, and the state of the strategy
+        self._reached: dict[int, tuple[Tensor, RoleState]] = {}  # by number of rounds: model and strategy's state
         if self._strategy is not None:
             self._reached[0] = evidence.initial, self._strategy.central().state()
 

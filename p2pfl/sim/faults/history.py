@@ -132,9 +132,7 @@ class HistoryEntry:
     def __str__(self) -> str:
         who = "        " if self.seat == NOBODY else f"seat {self.seat:3d}"
         what = str(self.what)
-        if (peer := getattr(self.what, "peer", "")).startswith(
-            _SEAT
-        ):  # events shorten ids so much that all seats look equal
+        if (peer := getattr(self.what, "peer", "")).startswith(_SEAT):  # shortened, all ids would look equal
             what = what.replace(peer[:10], f"seat {_seat_of(peer)}")
         return f"{self.seconds:9.3f} s  {who}  {what}"
 

@@ -36,7 +36,7 @@ from p2pfl.rounds.gossip.synchronous import Mixer
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.messages import Mask, Masked, Reveal, Seeds
-from p2pfl.rounds.secure.session import digest
+from p2pfl.rounds.secure.session import digest, tensors_of
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server import clients
 from p2pfl.rounds.server.client import Trainer
@@ -190,7 +190,7 @@ class Unmasked(SecretTrainer):
     async def mask(self, ask: Mask, peer: Peer) -> Masked:
         await super().mask(ask, peer)
         words = await self._encoded(self._pledged(ask.session))
-        return Masked(self._secrecy.tensors(words), self._pledged(ask.session).client.sign_masked(await digest(words)))
+        return Masked(tensors_of(words), self._pledged(ask.session).client.sign_masked(await digest(words)))
 
 
 class Talkative(SecretTrainer):

@@ -66,7 +66,7 @@ def nodes(spec: PrivacySpec, pairings: list[Pairing | None]) -> list[Noisy]:
 def given(node: Noisy, round: int, params: Tensor, trained: Tensor) -> Tensor:
     """What it gives, once it has paid."""
     node._account.charge(round)
-    node._round = round
+    node._charged = round
     return node.give(params, trained)
 
 

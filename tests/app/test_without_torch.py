@@ -90,7 +90,7 @@ def test_the_command_simulates_each_method(tmp_path: Path, name: str, change: di
 @pytest.mark.parametrize(
     ("name", "change"),
     [
-        ("glm", {"topology": {"family": "full"}}),
+        ("glm", {"topology": {"family": "full"}, "course": {"rejoin_seconds": 2.0}}),
         ("boost", NOISE | {"privacy": {"mode": "ddp", "unit": "example", "epsilon": 8.0}}),
     ],
     ids=["among peers", "with noise"],

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import polars as pl
 import pytest
-import torch
 
 from p2pfl.app.audit.rows import TableAudit
 from p2pfl.app.commands.main import main
@@ -134,7 +133,7 @@ def test_no_row_shows_at_epsilon_1_though_the_same_attacks_read_the_totals_witho
 ) -> None:
     audit = with_noise(name, 1.0, 3000)
     assert [audit.run(attack).score for attack in audit.attacks] == [0, 0]
-    monkeypatch.setattr(integer_noise, "skellam", lambda source, size, variance: torch.zeros(size, dtype=torch.int64))
+    monkeypatch.setattr(integer_noise, "skellam", lambda source, size, variance: np.zeros(size, np.int64))
     audit = with_noise(name, 1e4, ROWS)
     assert audit.run("single values").outcome == "succeeded"
     guesses = checked(noisy_guesses(audit.heard, audit._method), list(audit.setup.tables.values()))

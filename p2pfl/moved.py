@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import importlib
 import warnings
-from collections.abc import Sequence
-from functools import cache, partial
+from collections.abc import Callable, Sequence
+from functools import cache, partial, wraps
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
-__all__ = ["MOVED", "MovedFinder", "moved_attribute", "moves", "new_place"]
+__all__ = ["MOVED", "MovedFinder", "formerly", "moved_attribute", "moves", "new_place"]
+
+ClassT = TypeVar("ClassT", bound=type[Any])
 
 MOVED = {
     # Modules
@@ -280,3 +282,31 @@ class MovedFinder:
             return None
         spec.loader = cast("Any", _Loader(spec.loader))
         return spec
+
+
+def formerly(**names: str) -> Callable[[ClassT], ClassT]:
+    """Decorate a dataclass: each `old="new"` still works as an attribute and as a keyword, with a warning."""
+
+    def decorate(cls: ClassT) -> ClassT:
+        init = cls.__init__
+
+        def current(name: str) -> str:
+            warnings.warn(f"{cls.__name__}.{name} is now {names[name]}", DeprecationWarning, stacklevel=3)
+            return names[name]
+
+        def read(name: str, self: object) -> object:
+            return getattr(self, current(name))
+
+        @wraps(init)
+        def initialise(self: object, *args: object, **keywords: object) -> None:
+            for old in names.keys() & keywords.keys():
+                keywords[current(old)] = keywords.pop(old)
+            init(self, *args, **keywords)
+
+        for old in names:
+            setattr(cls, old, property(partial(read, old)))
+        if cls.__dataclass_fields__.keys() & names.values():
+            cls.__init__ = initialise
+        return cls
+
+    return decorate

@@ -17,7 +17,7 @@ import pytest
 ROOT = Path(__file__).parents[1]
 
 LAYERS = (
-    ("atomic", "bounds", "errors", "moved", "renamed", "text"),
+    ("atomic", "bounds", "errors", "moved", "text"),
     ("wire", "crypto", "topology"),
     ("link", "data"),
     ("node", "learn", "aggregators", "privacy", "compute", "journal"),

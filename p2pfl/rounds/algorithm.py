@@ -16,9 +16,9 @@ from p2pfl.journal.state import State
 from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.specs import ModelSpec
+from p2pfl.moved import formerly
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.spec import PrivacySpec
-from p2pfl.renamed import formerly
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.requirement import Requirement
 from p2pfl.topology.graph import Topology

@@ -19,8 +19,8 @@ from p2pfl.learn.compression.entropy import ByteCount
 from p2pfl.learn.import_path import failure_of
 from p2pfl.learn.specs import Tier, TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, TrainSpecs, as_options
+from p2pfl.moved import formerly
 from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.renamed import formerly
 from p2pfl.rounds.algorithm import Algorithm, Resumes, SeatContext, TableContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.topology.graph import OPEN

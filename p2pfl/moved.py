@@ -14,7 +14,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
 from typing import Any, TypeVar, cast
 
-__all__ = ["MOVED", "MovedFinder", "formerly", "moved_attribute", "moves", "new_place"]
+__all__ = ["MOVED", "MovedFinder", "formerly", "moves", "new_place"]
 
 ClassT = TypeVar("ClassT", bound=type[Any])
 
@@ -159,13 +159,12 @@ MOVED = {
     "sim.{checkers,history,invariants,nemesis,tracer}": "sim.faults.*",
     "tuning.{halving,space,tpe}": "app.tuning.*",
     # Names
-    "algorithms:mixing": "algorithms:gossip_algorithm",
     "app.build:{Setup,prepare}": ":*",
     "app.catalogue:ALGORITHMS": ":ALGORITHMS",
     "app.config:{Config,TopologySpec,from_mapping,load_config}": ":*",
+    "app.course.build:scaling_figures": "app.course.building.model_notes:scaling_entries",
     "app.course.build:training_notes": "app.course.building.model_notes:training_notes",
     "app.course.build:{attack_notes,compression_notes,data_notes}": "app.course.building.notes:*",
-    "app.course.build:scaling_figures": "app.course.building.model_notes:scaling_entries",
     "app.course.build:{privacy_notes,topology_notes}": "app.course.building.notes:*",
     "app.course.catalogue:COURSES": ":ALGORITHMS",
     "app.host.inquiry:Inquiry": "app.host.joining.description:DraftServer",
@@ -230,7 +229,7 @@ def _old_packages() -> set[str]:
     return {module.rpartition(".")[0] for module in _old_modules()}
 
 
-def moved_attribute(module: str, name: str) -> Any:
+def _moved_attribute(module: str, name: str) -> Any:
     """The `__getattr__` of a module that has moved, or that names have left."""
     new_module, new_name = new_place(module, name)
     if name == "__all__" and new_module != module:  # for `from module import *`
@@ -252,7 +251,7 @@ class _Loader:
         if self._source:
             spec.loader = self._source  # tools that read a module's files ask its loader
         module = ModuleType(spec.name)
-        vars(module)["__getattr__"] = partial(moved_attribute, spec.name)
+        vars(module)["__getattr__"] = partial(_moved_attribute, spec.name)
         return module
 
     def exec_module(self, module: ModuleType) -> None:

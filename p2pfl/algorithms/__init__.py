@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.algorithms.tables.functions import FinalResult, sum_algorithm
 from p2pfl.learn.columns.site_table import SiteTable
-from p2pfl.moved import moved_attribute
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, only
 from p2pfl.rounds.sums.method import TableSettings
@@ -25,10 +24,14 @@ if TYPE_CHECKING:
     from p2pfl.rounds.server.settings import FedAvgSettings
     from p2pfl.rounds.server.strategy import Averaging, Seatwise, Strategy, Trained, Training
 
+    mixing = gossip_algorithm
+    """The name of `gossip_algorithm` in 0.2.0."""
+
 __all__ = [
     "SET", "UNSET", "Adapt", "Algorithm", "Averaging", "FedAvgSettings", "FinalResult", "Learner", "MixingSettings",
     "Requirement", "RoleState", "SeatContext", "Seatwise", "SiteTable", "Strategy", "TableSettings", "Trained",
-    "Training", "Traits", "as_tensor", "gossip_algorithm", "only", "server_algorithm", "starred", "sum_algorithm",
+    "Training", "Traits", "as_tensor", "gossip_algorithm", "mixing", "only", "server_algorithm", "starred",
+    "sum_algorithm",
 ]  # fmt: skip
 
 _HOMES = {
@@ -44,10 +47,11 @@ _HOMES = {
 if not TYPE_CHECKING:  # a type checker would conclude that every name exists
 
     def __getattr__(name: str) -> Any:
+        name = "gossip_algorithm" if name == "mixing" else name  # not in MOVED: `import *` would warn everybody
         for module, names in _HOMES.items():
             if name in names.split():
                 return getattr(import_module(f"p2pfl.{module}"), name)
-        return moved_attribute(__name__, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def starred(

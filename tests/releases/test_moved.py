@@ -138,6 +138,12 @@ def test_an_old_spelling_of_a_field_warns_at_the_line_of_the_user() -> None:
     assert [each.filename for each in caught] == [__file__] * 2
 
 
+def test_a_star_gives_the_released_names_of_algorithms_without_a_warning() -> None:
+    names: dict[str, object] = {}
+    exec("from p2pfl.algorithms import *", names)
+    assert names["mixing"] is names["gossip_algorithm"] and "starred" in names
+
+
 def test_a_pickle_with_an_old_path_is_read() -> None:
     spec = p2pfl.TopologySpec(n=4)
     written = pickle.dumps(spec, 0).replace(type(spec).__module__.encode(), b"p2pfl.app.config")

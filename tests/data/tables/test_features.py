@@ -145,7 +145,9 @@ def test_a_file_is_looked_into_before_it_is_read(tmp_path: Path) -> None:
 def test_the_reader_keeps_its_released_import_path() -> None:
     from p2pfl.data import tables
 
-    assert tables.read_csv is read_csv and not hasattr(tables, "missing")
+    with pytest.warns(DeprecationWarning, match="features.read_csv"):
+        assert tables.read_csv is read_csv
+    assert not hasattr(tables, "missing")
 
 
 def test_a_value_that_is_not_listed_counts_as_other_and_a_row_needs_its_label(tmp_path: Path) -> None:

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
 __all__ = ["LARGE", "Scaling"]
 
-_Floats = npt.NDArray[np.float64]
 
 LARGE = 10.0
 """Root mean square of a feature above which plain gradient descent often fails."""

@@ -70,4 +70,4 @@ def source_of(deterministic: bool, seed: int, *purpose: object) -> Source:
 def uniform(source: Source, count: int) -> npt.NDArray[np.float64]:
     """Uniform random multiples of 2^-53 in [0, 1), (count,)."""
     words = np.frombuffer(source.draw(8 * count), dtype="<u8")
-    return (words >> np.uint64(11)).view(np.int64) * 2.0**-53
+    return (words >> np.uint64(11)).view(np.int64).astype(np.float64) * 2.0**-53

@@ -17,9 +17,7 @@ from functools import lru_cache
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.privacy.gaussian import smallest
-
-__all__ = ["ORDERS", "Curve", "curve", "epsilon", "gaussian", "noise_multiplier", "sampled_gaussian"]
+__all__ = ["ORDERS", "Curve", "curve", "epsilon", "gaussian", "sampled_gaussian"]
 
 ORDERS = range(2, 257)
 
@@ -76,10 +74,3 @@ def epsilon(spent: Sequence[float], delta: float, orders: Sequence[float] = ORDE
     )
     least, order = min(candidates)
     return max(0.0, least), order
-
-
-def noise_multiplier(target: float, delta: float, rounds: int, rate: float) -> float:
-    """The smallest noise multiplier with which `rounds` sampled Gaussian rounds cost at most epsilon = `target`."""
-    return smallest(
-        lambda sigma: epsilon([rounds * cost for cost in sampled_gaussian(rate, sigma)], delta)[0] <= target
-    )

@@ -5,6 +5,7 @@ import math
 import pytest
 
 from p2pfl.privacy import rdp
+from p2pfl.privacy.gaussian import smallest
 
 GOLDEN = [  # rate, sigma, rounds, delta, epsilon at integer orders, the order, epsilon by privacy loss distributions
     (0.01, 1.1, 10000, 1e-5, 5.654308000, 5, 5.192620),
@@ -59,11 +60,12 @@ def test_is_the_published_sum(order: int) -> None:
     [(0.01, 1000, 2, 1e-5, 1.02229), (0.1, 100, 8, 1e-5, 0.993726), (1, 100, 4, 1e-6, 12.67838)],
 )
 def test_calibration(rate: float, rounds: int, epsilon: float, delta: float, fractional: float) -> None:
-    sigma = rdp.noise_multiplier(epsilon, delta, rounds, rate)
+    def is_enough(sigma: float) -> bool:
+        return rdp.epsilon([rounds * cost for cost in rdp.sampled_gaussian(rate, sigma)], delta)[0] <= epsilon
+
+    sigma = smallest(is_enough)
     assert fractional < sigma < 1.005 * fractional  # the reference also uses orders between the integers
-    assert rdp.epsilon([rounds * cost for cost in rdp.sampled_gaussian(rate, sigma)], delta)[0] <= epsilon
-    less = sigma * (1 - 1e-9)
-    assert rdp.epsilon([rounds * cost for cost in rdp.sampled_gaussian(rate, less)], delta)[0] > epsilon
+    assert is_enough(sigma) and not is_enough(sigma * (1 - 1e-9))
 
 
 def test_what_can_be_no_mechanism_is_refused() -> None:

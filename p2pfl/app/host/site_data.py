@@ -11,6 +11,8 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.seats import (
     AlreadyRead,
@@ -166,9 +168,11 @@ class SiteData:
             facts = self._describing(setup, seat, facts)
         if (learner := setup.learner(seat, Inline())).shard is None:
             return facts
-        shard, measured = learner.shard, replace(learner.measured, indices=learner.measured.indices.unique())
-        repeats, visits = len(shard) - len(shard.indices.unique()), sorted(Counter(shard.persons or ()).values())
-        return replace(facts, rows=shard.units, visits=visits[::-1], repeats=repeats, measured_rows=measured.units)
+        shard, measured = learner.shard, learner.measured
+        repeats = len(shard) - len(np.unique(shard.indices.numpy()))
+        visits = sorted(Counter(shard.persons or ()).values())
+        measured_rows = len(np.unique(measured.indices.numpy())) if measured.persons is None else measured.units
+        return replace(facts, rows=shard.units, visits=visits[::-1], repeats=repeats, measured_rows=measured_rows)
 
     def _known(self, spec: DataSpec, seat: int | None, *, trains: bool, columns: tuple[str, ...] | None) -> SiteFacts:
         person = self._mine(spec.person) or None

@@ -79,8 +79,6 @@ class TrainedModel:
 
 def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False) -> dict[str, ModelInputs]:
     """What a run folder stores about the data of its model; see `read_inputs`. `whole`: with hidden statistics."""
-    if setup.algorithm.of_tables:  # its result describes the columns
-        return {WHOLE: ModelInputs(DataSchema(), own=own or OwnExport())}
     if setup.parts:
         return {str(seat): _party_inputs(setup, seat) for seat in setup.parts}
     varied = () if setup.variants is None else setup.variants.seats

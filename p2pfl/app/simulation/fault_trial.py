@@ -15,6 +15,7 @@ from typing import Any
 from torch import nn
 
 from p2pfl.algorithms.gossip.pushsum import PushSumNode
+from p2pfl.app.course.building.setup import roles_of
 from p2pfl.app.course.config import Config, TopologySpec
 from p2pfl.app.course.privacy_budgets import Budgets, budgets_of, sampling_of
 from p2pfl.compute.inline import Inline
@@ -32,9 +33,10 @@ from p2pfl.node.settings import NodeSettings
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.encoding import MAX_BITS
 from p2pfl.privacy.spec import PrivacySpec
-from p2pfl.rounds.algorithm import Algorithm, HoldsModel, Resumes, SeatContext
+from p2pfl.rounds.algorithm import Algorithm, HoldsModel, SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_options
+from p2pfl.rounds.gossip.open_roles import on_overlay
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure_settings import SecAggSpec
@@ -120,18 +122,15 @@ class Trial:
         problem = None if self.topology.family == OPEN else self.course.needs(self.topology.union)
         require(problem is None, f"topology: {self.course.name} cannot run on {self.topology!r}: {problem}")
         check_options(self.course, {"course": self.settings, "compress": self.compress, "privacy": self.privacy})
-        if CommonSettings(self.settings).rounds > (most := _ROUNDS if self.opening is None else _OPEN_ROUNDS):
-            object.__setattr__(self, "settings", replace(self.settings, rounds=most))
-        if CommonSettings(self.settings).private:
-            object.__setattr__(
-                self, "settings", replace(self.settings, private=_LAST)
-            )  # the layers of Layered have other names
-        if _conceals(self.settings) and (self.privacy.plain or self.privacy.in_steps):
+        common, changes = CommonSettings(self.settings), dict[str, Any]()
+        if common.rounds > (most := _ROUNDS if self.opening is None else _OPEN_ROUNDS):
+            changes["rounds"] = most
+        if common.private:  # the layers of Layered have other names
+            changes["private"] = _LAST
+        if common.has_secure_sums and (self.privacy.plain or self.privacy.in_steps):  # rounding would change the marks
             weighed = {"most_examples": _EXAMPLES} if isinstance(self.settings.secagg, SecAggSpec) else {}
-            finest = replace(self.settings.secagg, bits=MAX_BITS, clip=1.0, **weighed)
-            object.__setattr__(
-                self, "settings", replace(self.settings, secagg=finest)
-            )  # rounding would change the marks of the Tracer
+            changes["secagg"] = replace(self.settings.secagg, bits=MAX_BITS, clip=1.0, **weighed)
+        object.__setattr__(self, "settings", replace(self.settings, **changes))
 
     @property
     def n(self) -> int:
@@ -154,7 +153,7 @@ class Trial:
 
         Elections and secure aggregation rely on what a node has written down, so their nodes do not survive "rot".
         """
-        forgetful = self._elects or _conceals(self.settings)
+        forgetful = self._elects or CommonSettings(self.settings).has_secure_sums
         return tuple(kind for kind in (*FAULTS, *self._turnover) if not forgetful or kind != "rot")
 
     @property
@@ -259,7 +258,7 @@ class Trial:
     @cached_property
     def _strategy(self) -> Strategy | None:
         """The strategy of a single server that sees the updates in plain; None if there is no such server."""
-        if not self.leading or not self.privacy.plain or _conceals(self.settings):
+        if not self.leading or not self.privacy.plain or CommonSettings(self.settings).has_secure_sums:
             return None
         try:
             roles = self._roles(self.leading[0], Inline(), Journal(SimulatedDisk(Random(0)), _RUN), None)
@@ -300,26 +299,9 @@ class Trial:
             seat, self.topology, learner, self.settings, None, journal, self.compress,
             privacy=self.privacy, account=account,
         )  # fmt: skip
-        roles = self._algorithm_roles(place)
-        if (commit := journal.last()) is not None:
-            for role in roles:
-                if isinstance(role, Resumes):
-                    role.resume(commit.state)
-        return roles
-
-    def _algorithm_roles(self, place: SeatContext) -> tuple[object, ...]:
-        if (spec := self.opening) is None:
-            roles = self.course.play(place)
-        else:
-            from p2pfl.rounds.gossip.open_roles import on_overlay, with_overlay  # noqa: PLC0415 - loads the overlay
-
+        if (spec := self.opening) is not None:
             place = replace(place, least=spec.least) if self.leading else on_overlay(place, spec.degree, spec.least)
-            roles = with_overlay(self.course.play(place), place)
-        if not CommonSettings(place.settings).has_finale:
-            return roles
-        from p2pfl.rounds.finish.final_model import finishing  # noqa: PLC0415 - loads the engine that agrees
-
-        return finishing(roles, place)
+        return roles_of(self.course, place)
 
     async def haunted(self, world: World, history: History, faults: Sequence[Fault]) -> None:
         """Run a world with these faults, and record how it ends. Needs a VirtualLoop."""
@@ -353,8 +335,3 @@ class Trial:
 
 def _refused(error: ConfigError) -> ConfigError:
     return ConfigError(f"with the small model of this test, {error}")
-
-
-def _conceals(settings: Any) -> bool:
-    """Whether the course uses secure aggregation."""
-    return CommonSettings(settings).has_secure_sums

@@ -129,8 +129,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         from p2pfl.app.simulation.training import SimulatedTraining  # noqa: PLC0415 - loads torch
 
         training = SimulatedTraining(setup, compute, told, reached.standing)
-    stretch = _Stretch(setup, training, ended, told, learned, made)
-    rounds, skipped = list[Round](), 0
+    stretch, rounds, skipped = _Stretch(setup, training, ended, told, learned, made), list[Round](), 0
     while True:
         recorder, vectors, reached = stretch.run(reached)
         rounds += recorder.rounds
@@ -140,7 +139,8 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         saved(reached)
         if 0 < until <= reached.standing.round:
             break
-    standing, outcome = reached.standing, partial[Outcome](_TableOutcome)
+    standing = reached.standing
+    outcome: Callable[..., Outcome] = _TableOutcome
     if training is not None:
         params, attempts = training.model(vectors), training.attempts
         outcome = partial(
@@ -176,7 +176,7 @@ class _Stretch:
 
     @property
     def balance(self) -> Balance | None:
-        return self.training and self.training.balance
+        return self.training.balance if self.training else None
 
     def run(self, start: Checkpoint) -> tuple[Recorder, dict[int, Tensor], Checkpoint]:
         """Run on from `start`. Returns the record of the rounds, the final models by seat, and the new checkpoint."""

@@ -94,9 +94,8 @@ def hash_entries(setup: Setup) -> dict[str, object]:
     config, settings = setup.config, setup.config.course
     if not isinstance(settings, GossipSettings) or setup.topology.n == 1:
         return {}
-    why = settings.why_models_differ(
-        common=setup.algorithm.rotates or setup.algorithm.streams(settings, config.compress)
-    )
+    common = setup.algorithm.rotates or setup.algorithm.streams(settings, config.compress)
+    why = settings.why_models_differ(common=common)
     return {"hashes_differ": why} if why else {}
 
 

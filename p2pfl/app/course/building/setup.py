@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from p2pfl.privacy.report import PrivacyReport
     from p2pfl.rounds.learner import Learner, SeatExamples
 
-__all__ = ["Setup", "TableSetup", "with_budgets"]
+__all__ = ["Setup", "TableSetup", "roles_of", "with_budgets"]
 
 _ALL_AWAKE = 1000  # clients up to which a simulation holds all of them at once, as hosts would
 
@@ -231,7 +231,7 @@ class Setup:
         public, train = None if self.public is None else self.public.shard, whole_batches(self.trains[seat], shard)
         return Learner(
             seat, config.seed, model, train, compute, shard, validation, test, own_test,
-            own.config.metrics, newer=newer, variety=variant and variant.variety, public=public,
+            own.config.metrics, newer=newer, variety=variant.variety if variant else None, public=public,
         )  # fmt: skip
 
     def renew(self, seat: int, data: Any = None) -> None:
@@ -267,19 +267,7 @@ class Setup:
 
         With a journal, the roles save their rounds there, and resume after the last committed one.
         """
-        context = self.context(seat, compute, stop, journal, floors)
-        roles = self.algorithm.play(context)
-        if self.has_overlay:
-            from p2pfl.rounds.gossip.open_roles import with_overlay  # noqa: PLC0415 - loads the overlay
-
-            roles = with_overlay(roles, context)
-        if CommonSettings(context.settings).has_finale:
-            from p2pfl.rounds.finish.final_model import finishing  # noqa: PLC0415 - loads the engines of gossip
-
-            roles = finishing(roles, context)
-        if journal is not None and (last := journal.last()) is not None:
-            (role,) = (role for role in roles if isinstance(role, Resumes))
-            role.resume(last.state)
+        roles = roles_of(self.algorithm, self.context(seat, compute, stop, journal, floors))
         if self.config.attack.lies and seat in self.config.attack.seats:
             from p2pfl.attacks.lies import corrupt  # noqa: PLC0415 - loads the engines of gossip
 
@@ -359,6 +347,23 @@ class TableSetup(Setup):
     def _context_at(self, seat: int, compute: Compute) -> Callable[..., SeatContext]:
         learner = partial(self.learner, seat, compute)
         return partial(TableContext, seat, self.topology, seed=self.config.seed, make_learner=learner)
+
+
+def roles_of(algorithm: Algorithm, context: SeatContext) -> tuple[object, ...]:
+    """The roles of an algorithm, with any overlay and finale. They resume after the last round in the journal."""
+    roles = algorithm.play(context)
+    if context.topology.family == OPEN:
+        from p2pfl.rounds.gossip.open_roles import with_overlay  # noqa: PLC0415 - loads the overlay
+
+        roles = with_overlay(roles, context)
+    if CommonSettings(context.settings).has_finale:
+        from p2pfl.rounds.finish.final_model import finishing  # noqa: PLC0415 - loads the engines of gossip
+
+        roles = finishing(roles, context)
+    if context.journal is not None and (last := context.journal.last()) is not None:
+        for role in (role for role in roles if isinstance(role, Resumes)):
+            role.resume(last.state)
+    return roles
 
 
 def _tier_of(model: Model, train: TrainSpec) -> Tier:

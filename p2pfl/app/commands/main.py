@@ -9,135 +9,92 @@ import io
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
 import p2pfl
 from p2pfl.app.terminal.exit_codes import EXIT_CODES, Exit, exit_of, leaving
 from p2pfl.errors import P2pflError, UserError, require_posix
 
-__all__ = ["COMMANDS", "Command", "loading", "main", "run", "usage"]
-
-
-class Command(NamedTuple):  # `dataclasses` would take a fifth of the time of `p2pfl --help` to load
-    """A subcommand of `p2pfl`."""
-
-    function: str
-    """The function that takes the arguments and returns the exit code, as module:name below p2pfl.app."""
-    forms: Mapping[str, str]
-    """A summary of the command, for each form of its arguments."""
+__all__ = ["COMMANDS", "loading", "main", "run", "usage"]
 
 
 _GROUPS = {
     "to begin with": {
-        "init": Command("commands.init:init_command", forms={
-            "[FOLDER] [--data FILE]": "write a course file that fits your data",
-            "--policy": "write policy.toml: the rules for what may leave this site",
-        }),
-        "simulate": Command("commands.simulate:simulate_command", forms={
-            "COURSE.toml [OPTIONS]": "run a course in one process, on virtual time",
-        }),
-        "host": Command("commands.host:hub_command", forms={
-            "[COURSE.toml]": "start the hub of a course, and show the others how to join",
-        }),
-        "join": Command("commands.host:join_command", forms={
-            "INVITATION --data FILE": "take part in a course, with your own data",
-        }),
-        "status": Command("commands.status:status_command", forms={
-            "[ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
-        }),
-        "predict": Command("commands.predict:predict_command", forms={
-            "RUN DATA": "apply the model of a run to new data, as a CSV file",
-        }),
+        "init [FOLDER] [--data FILE]": "write a course file that fits your data",
+        "init --policy": "write policy.toml: the rules for what may leave this site",
+        "simulate COURSE.toml [OPTIONS]": "run a course in one process, on virtual time",
+        "host [COURSE.toml]": "start the hub of a course, and show the others how to join",
+        "join INVITATION --data FILE": "take part in a course, with your own data",
+        "status [ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
+        "predict RUN DATA": "apply the model of a run to new data, as a CSV file",
     },
     "results": {
-        "view": Command("commands.view:view_command", forms={
-            "[RUN ...]": "show a stored run in the browser, or compare several",
-        }),
-        "report": Command("commands.report:report_command", forms={
-            "RUN ...": "compare runs: a table, or a page with charts",
-        }),
-        "evaluate": Command("commands.evaluate:evaluate_command", forms={
-            "RUN [--data DATA]": "measure the model of a run on labelled data",
-        }),
-        "export": Command("commands.export:export_command", forms={
-            "RUN": "write the model of a run as ONNX and as a torch program",
-        }),
-        "runs": Command("commands.runs:runs_command", forms={
-            "[remove ...]": "list the runs of this folder, or remove old ones",
-        }),
+        "view [RUN ...]": "show a stored run in the browser, or compare several",
+        "report RUN ...": "compare runs: a table, or a page with charts",
+        "evaluate RUN [--data DATA]": "measure the model of a run on labelled data",
+        "export RUN": "write the model of a run as ONNX and as a torch program",
+        "runs [remove ...]": "list the runs of this folder, or remove old ones",
     },
     "sites and links": {
-        "invite": Command("commands.invite:invite_command", forms={
-            "[--name SITE]": "print an invitation: for anyone, or for one site",
-            "--list": "list the invitations and removals",
-        }),
-        "remove": Command("commands.invite:remove_command", {"SITE": "put a site out of the course, at all nodes"}),
-        "doctor": Command("host.doctor.doctor:doctor_command", forms={
-            "--peers ADDRESS ...": "test the links to other nodes, and explain problems",
-        }),
-        "node": Command("commands.node:run_host", forms={
-            "[OPTIONS]": "run a node on this host (as python -m p2pfl.node)",
-        }),
-        "key": Command("commands.keys:key_command", {"FILE": "make a network key"}),
-        "id": Command("commands.keys:id_command", {"FILE": "the peer id of an identity file; creates a missing file"}),
+        "invite [--name SITE]": "print an invitation: for anyone, or for one site",
+        "invite --list": "list the invitations and removals",
+        "remove SITE": "put a site out of the course, at all nodes",
+        "doctor --peers ADDRESS ...": "test the links to other nodes, and explain problems",
+        "node [OPTIONS]": "run a node on this host (as python -m p2pfl.node)",
+        "key FILE": "make a network key",
+        "id FILE": "the peer id of an identity file; creates a missing file",
     },
     "your own training code": {
-        "client": Command("commands.client:client_command", forms={
-            "--peers ADDRESS --fit F": "join a course with your own numpy function, without torch",
-        }),
-        "launch": Command("commands.launch:launch_command", forms={
-            "N SCRIPT.py [ARGUMENTS]": "try a script with p2pfl.join as N processes on this host",
-        }),
-        "flower": Command("commands.flower:flower_command", forms={
-            "simulate APP": "run a whole Flower app in one process, without Ray",
-            "host APP": "run its ServerApp, and show the others how to join",
-            "join INVITATION APP": "run its ClientApp at this site",
-        }),
-        "emulator": Command("inference.offsite:emulator_command", forms={
-            "MODEL --to FOLDER": "write a part of a language model, whose ends sites can train",
-        }),
+        "client --peers ADDRESS --fit F": "join a course with your own numpy function, without torch",
+        "launch N SCRIPT.py [ARGUMENTS]": "try a script with p2pfl.join as N processes on this host",
+        "flower simulate APP": "run a whole Flower app in one process, without Ray",
+        "flower host APP": "run its ServerApp, and show the others how to join",
+        "flower join INVITATION APP": "run its ClientApp at this site",
+        "emulator MODEL --to FOLDER": "write a part of a language model, whose ends sites can train",
     },
     "prepare and test a course": {
-        "sample": Command("commands.sample:sample_command", forms={
-            "FILE.csv": "write a table of made-up patients, to try things with",
-        }),
-        "data": Command("commands.preview:data_command", forms={
-            "show COURSE.toml": "how the data are partitioned among the clients",
-        }),
-        "topology": Command("commands.topology:topology_command", forms={
-            "show FILE": "table, spectral gap and drawing of a topology",
-            "list": "all built-in topologies and topology families",
-        }),
-        "check": Command("commands.preview:check_command", forms={
-            "COURSE.toml | MODULE": "check the settings of a course, and draw its message flow",
-        }),
-        "tune": Command("commands.tune:tune_command", forms={
-            "COURSE.toml --over ...": "search for the best settings of a course",
-        }),
-        "audit": Command("audit.command:audit_command", forms={
-            "COURSE.toml": "attack a simulated course, and show what its updates reveal",
-        }),
-        "fuzz": Command("commands.fuzz:fuzz_command", forms={
-            "COURSE.toml | MODULE": "run a course with random faults, and check its guarantees",
-        }),
+        "sample FILE.csv": "write a table of made-up patients, to try things with",
+        "data show COURSE.toml": "how the data are partitioned among the clients",
+        "topology show FILE": "table, spectral gap and drawing of a topology",
+        "topology list": "all built-in topologies and topology families",
+        "check COURSE.toml | MODULE": "check the settings of a course, and draw its message flow",
+        "tune COURSE.toml --over ...": "search for the best settings of a course",
+        "audit COURSE.toml": "attack a simulated course, and show what its updates reveal",
+        "fuzz COURSE.toml | MODULE": "run a course with random faults, and check its guarantees",
     },
-}  # fmt: skip
-COMMANDS = {name: _GROUPS[title][name] for title in _GROUPS for name in _GROUPS[title]}
+}
+"""A summary of each form of each command, as `p2pfl --help` lists them."""
+_ELSEWHERE = {
+    "host": "commands.host:hub_command",
+    "join": "commands.host:join_command",
+    "remove": "commands.invite:remove_command",
+    "doctor": "host.doctor.doctor:doctor_command",
+    "node": "commands.node:run_host",
+    "key": "commands.keys:key_command",
+    "id": "commands.keys:id_command",
+    "emulator": "inference.offsite:emulator_command",
+    "data": "commands.preview:data_command",
+    "check": "commands.preview:check_command",
+    "audit": "audit.command:audit_command",
+}
+COMMANDS = {
+    name: _ELSEWHERE.get(name, f"commands.{name}:{name}_command")
+    for name in (form.partition(" ")[0] for title in _GROUPS for form in _GROUPS[title])
+}
+"""The function that takes the arguments of a command and returns its exit code, as module:name below p2pfl.app."""
 _PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status", "sample", "topology")
 """The commands that need neither the file locks nor the signals of POSIX."""
 
 
 def usage() -> str:
     """The text of `p2pfl --help`."""
-    lines = []
-    for title, group in _GROUPS.items():
-        forms = [(f"{name} {form}", does) for name, command in group.items() for form, does in command.forms.items()]
-        lines += ["", f"{title}:", *(f"  {form:<32}  {does}" for form, does in forms)]
-    listed = "\n".join(lines)
+    groups = {title: [f"  {form:<32}  {does}" for form, does in forms.items()] for title, forms in _GROUPS.items()}
+    listed = "\n\n".join("\n".join([f"{title}:", *rows]) for title, rows in groups.items())
     return f"""\
 usage: p2pfl COMMAND ...
+
 {listed}
 
 COURSE.toml is a file of yours, or the name of an example, such as digits.
@@ -192,8 +149,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return Exit.FAILED
 
 
-def _called(command: Command, arguments: list[str]) -> int:
-    module, _, name = command.function.partition(":")
+def _called(command: str, arguments: list[str]) -> int:
+    module, _, name = command.partition(":")
     module = f"p2pfl.app.{module}"
     with loading(module):
         function: Callable[[list[str]], int] = getattr(importlib.import_module(module), name)

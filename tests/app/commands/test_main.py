@@ -217,7 +217,7 @@ _HEAVY = ("torch", "numpy", "aiohttp")
     ],
 )
 def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: tuple[str, ...]) -> None:
-    module = f"p2pfl.app.{COMMANDS[command].function.partition(':')[0]}" if command in COMMANDS else "p2pfl"
+    module = f"p2pfl.app.{COMMANDS[command].partition(':')[0]}" if command in COMMANDS else "p2pfl"
     program = f"import sys, p2pfl.app.commands.main, {module}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, check=True).stdout
     assert set(unneeded).intersection(loaded.split()) == set()
@@ -234,6 +234,18 @@ for name in {light.split()}:
     assert "torch" not in sys.modules, name
 assert main(["join", "no-invitation"]) == main(["host"]) == 2
 assert "torch" not in sys.modules
+"""
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_method_on_tables_is_written_and_simulated_without_torch(tmp_path: Path) -> None:
+    program = """
+import sys
+from p2pfl.app.commands.main import main
+for line in ("sample a.csv --seed 1", "init --data a.csv --algorithm glm", "simulate course.toml"):
+    assert main(line.split()) == 0
+    assert "torch" not in sys.modules, line
 """
     done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -333,6 +333,8 @@ def _of_decay(setup: Setup) -> list[Decision]:
 
 def _of_batches(setup: Setup) -> list[Decision]:
     """Larger batches, if a few persons have all the rows of a round."""
+    if setup.tables:
+        return []
     train, visits = setup.config.train, Counter(setup.dataset.train.persons or ()).most_common(MIN_ROWS)
     size = math.ceil(sum(rows for _, rows in visits) / (train.steps or math.inf))
     reason = f"So large that the batches of a round have rows of {MIN_ROWS} persons, which min_rows asks for."

@@ -12,6 +12,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from p2pfl.link.memory import MemoryNetwork, MemoryTransport
+from p2pfl.moved import formerly
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import Event, PeerLost
 from p2pfl.node.membership import Member, Membership
@@ -78,6 +79,7 @@ class _Tap:
         return None
 
 
+@formerly(play="make_roles")
 @dataclass(slots=True)
 class World:
     """A simulated world of `n` nodes that know each other and their seats from the start.

@@ -12,6 +12,8 @@ import pytest
 
 from p2pfl.algorithms import Traits
 from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.compute.inline import Inline
+from p2pfl.sim.world import World
 from tests.releases.kit import FIRST, RELEASES, old_names
 from tests.releases.public_names import described, parameters, public_names
 
@@ -23,6 +25,7 @@ MOVED = {
     (FIRST, "p2pfl:NodeSettings"): ("direct_seconds",),
 }
 RENAMED = {
+    "p2pfl.sim.world:World": {"play": "make_roles"},
     "p2pfl.algorithms:Algorithm": {"part": "party_model"},
     "p2pfl.algorithms:Traits": {
         "more": "sends_extra_state",
@@ -79,8 +82,9 @@ def test_a_public_name_is_imported_and_called_as_before(release: Path, name: str
 
 
 @pytest.mark.parametrize(("name", "old", "new"), [(name, *pair) for name in RENAMED for pair in RENAMED[name].items()])
-def test_a_renamed_field_is_set_and_read_by_its_former_name(name: str, old: str, new: str) -> None:
-    usual, value = ALGORITHMS["fedavg"] if name.endswith("Algorithm") else Traits(), object()
+async def test_a_renamed_field_is_set_and_read_by_its_former_name(name: str, old: str, new: str) -> None:
+    usuals = {"Algorithm": ALGORITHMS["fedavg"], "Traits": Traits(), "World": World(1, lambda *_: (), Inline())}
+    usual, value = usuals[name.partition(":")[2]], object()
     with pytest.warns(DeprecationWarning, match=new):
         made = replace(usual, **{old: value})
     assert getattr(made, new) is value

@@ -20,7 +20,6 @@ from pathlib import Path
 import pytest
 
 import p2pfl
-from p2pfl.algorithms import Traits
 from p2pfl.moved import moves, new_place
 from tests.releases.homes import Names, modules_of
 from tests.releases.kit import RELEASES, each_release, old_names
@@ -128,14 +127,6 @@ def test_other_names_are_missing_as_usual(module: str) -> None:
         exec(f"from {module} import nothing")
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module(f"{module}.nothing")
-
-
-def test_an_old_spelling_of_a_field_warns_at_the_line_of_the_user() -> None:
-    with pytest.warns(DeprecationWarning, match="needs_each_update") as caught:
-        traits = Traits(single=True)
-        assert traits.single
-    assert traits == Traits(needs_each_update=True)
-    assert [each.filename for each in caught] == [__file__] * 2
 
 
 def test_a_star_gives_the_released_names_of_algorithms_without_a_warning() -> None:

@@ -26,7 +26,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.course.options import parse_options
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.site.policy_file import read_policy

@@ -19,7 +19,7 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.config import course_hash, from_mapping
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.runs import run_folder
 from p2pfl.app.simulation.run import simulate

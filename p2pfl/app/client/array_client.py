@@ -27,7 +27,8 @@ from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun, begun, concluded
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.host.running import RunResult, print_saved_report, report, run_roles
-from p2pfl.app.host.service.process import NodeProcess, SiteOptions
+from p2pfl.app.host.service.process import NodeProcess
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.tracker_processes import tracked
 from p2pfl.app.site.rules import Breach, SiteFacts, columns_of, protection_of

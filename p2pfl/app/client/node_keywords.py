@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TypedDict
 
-from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.terminal.options import options_of
 
 __all__ = ["NodeKeywords"]

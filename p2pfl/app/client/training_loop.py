@@ -21,7 +21,7 @@ from p2pfl.app.client.keyword_options import as_keywords, process_options
 from p2pfl.app.client.launched import Launched
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.own_model import OwnModel
-from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import further_parameters
 from p2pfl.errors import ConfigError, P2pflError, require

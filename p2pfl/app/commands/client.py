@@ -11,7 +11,8 @@ from functools import partial
 
 from p2pfl.app.client.array_client import ArrayClient, JoinedCourse
 from p2pfl.app.client.flower.client_app import FlowerApp
-from p2pfl.app.host.service.process import HostProgram, Preview, SiteOptions, run_program
+from p2pfl.app.host.service.process import HostProgram, Preview, run_program
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat

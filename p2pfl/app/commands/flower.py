@@ -13,7 +13,8 @@ from p2pfl.app.client.flower.project import FlowerProject, read_settings
 from p2pfl.app.client.flower.simulation import simulate_app
 from p2pfl.app.host.service.invitation import is_invitation
 from p2pfl.app.host.service.network_access import hub_key, hub_options, invited, leading_words
-from p2pfl.app.host.service.process import HostProgram, Preview, ProcessOptions, SiteOptions, run_program
+from p2pfl.app.host.service.process import HostProgram, Preview, run_program
+from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.terminal.console import Display

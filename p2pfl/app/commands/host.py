@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pfl.app.commands.node import run_host
 from p2pfl.app.course.config import Config
 from p2pfl.app.host.options import Hosting, NodeOptions, Preset, host_command
 from p2pfl.app.host.service.invitation import is_invitation
@@ -35,7 +34,7 @@ _JOIN_HELP = HelpPage(
 
 def hub_command(arguments: list[str]) -> int:
     """Run `p2pfl host`. Returns the exit code; raises UserError, and SystemExit after --help."""
-    return run_host(*hub_preset(arguments))
+    return _run(*hub_preset(arguments))
 
 
 def hub_preset(arguments: list[str]) -> tuple[list[str], Preset]:
@@ -58,7 +57,7 @@ def hub_preset(arguments: list[str]) -> tuple[list[str], Preset]:
 
 def join_command(arguments: list[str]) -> int:
     """Run `p2pfl join`. Returns the exit code; raises UserError, and SystemExit after --help."""
-    return run_host(*join_preset(arguments))
+    return _run(*join_preset(arguments))
 
 
 def join_preset(arguments: list[str]) -> tuple[list[str], Preset]:
@@ -76,3 +75,9 @@ def _split(arguments: list[str]) -> tuple[str, list[str]]:
         return " ".join(words), rest
     place = next((place for place, each in enumerate(arguments) if is_invitation(each)), None)
     return ("", arguments) if place is None else (arguments[place], arguments[:place] + arguments[place + 1 :])
+
+
+def _run(arguments: list[str], preset: Preset) -> int:
+    from p2pfl.app.commands.node import run_host  # noqa: PLC0415 - loads the node, which --help does not need
+
+    return run_host(arguments, preset)

@@ -102,7 +102,7 @@ def _write(found: PredictedRows, to: Path | None, only: str | None) -> None:
 def _of_parties(options: PredictOptions) -> tuple[int, PredictedRows | None]:
     """Predict together with the other parties of a vertical run. Returns the exit code; see `predict_jointly`."""
     from p2pfl.app.host.joint_prediction import predict_jointly  # noqa: PLC0415 - loads all that a host needs
-    from p2pfl.app.host.service.process import ProcessOptions  # noqa: PLC0415 - the same
+    from p2pfl.app.host.service.process_options import ProcessOptions  # noqa: PLC0415 - the same
 
     mark = read_mark(options.run)
     leads = mark is not None and mark.seat == 0

@@ -11,7 +11,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
 from p2pfl.app.course.identity import FORMER, chooses_bounds, differences
 from p2pfl.app.course.references import NeedsPermission
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError

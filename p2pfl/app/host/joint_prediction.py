@@ -14,7 +14,8 @@ from torch import Tensor
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import to_mapping
-from p2pfl.app.host.service.process import NodeProcess, ProcessOptions, SiteOptions, run_program
+from p2pfl.app.host.service.process import NodeProcess, run_program
+from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.inference.joint_model import JointModel, open_parts
 from p2pfl.app.runs.run_folder import RunMark, read_mark
 from p2pfl.app.site.policy_file import read_policy

@@ -10,7 +10,7 @@ from typing import Any, Literal
 from p2pfl.app.course.compute_options import ComputeOptions
 from p2pfl.app.course.config import Config, written_tables
 from p2pfl.app.course.options import parse_course
-from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.site.policy_file import read_policy
 from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.app.terminal.help import HelpPage

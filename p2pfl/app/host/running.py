@@ -17,7 +17,7 @@ from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.resume import OpenRun, begun, resume_run
 from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.service.contact import remembering
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.divergence import LossHistory, diverging
 from p2pfl.app.runs.method_results import outcome_line, print_hash_note, print_result
 from p2pfl.app.runs.run_folder import RunFolder

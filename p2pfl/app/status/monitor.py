@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
-from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -21,41 +20,19 @@ from p2pfl.app.status.routes import live_routes
 from p2pfl.app.status.sent import read_sent
 from p2pfl.app.status.status import SentItem
 from p2pfl.app.status.stored_runs import folder_named, runs_answer, runs_in
-from p2pfl.app.status.token_file import own_token
-from p2pfl.errors import ConfigError, require
+from p2pfl.app.status.token_file import MonitorOptions, own_token
+from p2pfl.errors import ConfigError
 from p2pfl.link.address import Address, parse_address
 from p2pfl.link.web.pages import Page, PagePort, Pages, is_loopback
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from p2pfl.node.node import Node
 
-__all__ = ["STUCK_SECONDS", "Monitor", "MonitorOptions"]
+__all__ = ["STUCK_SECONDS", "Monitor"]
 
 STUCK_SECONDS = (
     5.0  # with such a delay the event loop has lost its links: peers close a link that is silent for so long
 )
 _LATELY_SECONDS = 15.0  # for so long after such a delay, the node is reported as stuck
-
-
-@dataclass(frozen=True, slots=True)
-class MonitorOptions:
-    """Choose which hosts can read /healthz, /metrics and the live page."""
-
-    metrics_open: bool = False
-    """Serve /healthz and /metrics on the node's own port to other hosts as well, not only to this one."""
-    metrics_off: bool = False
-    """Do not serve them on the node's own port at all. This is needed behind a proxy on this host that forwards
-    requests without the usual headers, because these look like requests of this host. The live page then needs
-    --live-token."""
-    metrics_listen: str = ""
-    """Serve the pages on a port of their own, for a node that only dials out. :9400 is for this host only.
-    0.0.0.0:9400 opens /healthz and /metrics to all hosts that can reach it."""
-    live_token: Path | None = None
-    """A file with a token; it is created if it does not exist. The live page and p2pfl status ADDRESS then need the
-    token, and work from any host. Without it, they work only for this user on this host."""
-
-    def __post_init__(self) -> None:
-        both = self.metrics_open and self.metrics_off
-        require(not both, "--metrics-open and --metrics-off exclude each other; leave one of them out")
 
 
 class Monitor:

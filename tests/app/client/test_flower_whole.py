@@ -21,7 +21,7 @@ from p2pfl.app.client.flower.roles import AppClient, AppServer, Deliver, Deliver
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_offer
 from p2pfl.app.host.service.invitation import Invitation
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.status.stored import saved_status
 from p2pfl.compute.daemons import Daemons
 from p2pfl.errors import ConfigError, RemoteError, RemoteProtocolError

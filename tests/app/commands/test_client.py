@@ -22,7 +22,7 @@ from p2pfl.app.course.config import from_mapping, load_config, to_mapping
 from p2pfl.app.course.identity import agreed_hash
 from p2pfl.app.host.joining.offers import CourseText, checked_tables
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.simulation.run import simulate
 from p2pfl.data.scaling import Scaling

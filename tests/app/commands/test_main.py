@@ -207,6 +207,7 @@ _HEAVY = ("torch", "numpy", "aiohttp")
         ("report", (*_HEAVY, "asyncio")),
         ("view", ("torch", "rich.console")),
         ("status", ("torch", "prometheus_client", "p2pfl.node.node")),
+        ("join", ("torch", "aiohttp", "prometheus_client")),
         full("predict", ("aiohttp", "p2pfl.rounds.vertical.parties")),
         full("simulate", ("aiohttp", "p2pfl.rounds.sums.engine", "p2pfl.rounds.streaming.streamer")),
         full("node", ("p2pfl.app.commands.simulate", "p2pfl.rounds.vertical.tree_active", "p2pfl.rounds.gossip.node")),

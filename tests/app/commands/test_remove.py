@@ -16,7 +16,8 @@ import pytest
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accept, address_for_others, hub_key
-from p2pfl.app.host.service.process import NodeProcess, ProcessOptions
+from p2pfl.app.host.service.process import NodeProcess
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import appoint_managers
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, NotAdmitted

@@ -18,7 +18,7 @@ from p2pfl.app.host.doctor.doctor import _hash_of
 from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.host.joining.offers import CourseText, checked_tables
 from p2pfl.app.host.joining.resume import begin
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError, CourseError

@@ -13,7 +13,7 @@ from p2pfl.app.course.config import Config, course_hash, from_mapping, to_mappin
 from p2pfl.app.course.identity import FORMER, differences
 from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.host.joining.resume import begin, begun
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
 

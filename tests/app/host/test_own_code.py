@@ -20,7 +20,7 @@ from p2pfl.app.client.array_client import ArrayClient
 from p2pfl.app.client.own_model import OwnModel
 from p2pfl.app.host.joining.first_model import FetchLayout, FetchWeights, FirstModelServer, fetch_layout, fetch_weights
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.errors import ConfigError, CourseError, PolicyError, RemoteError
 from p2pfl.learn.first_model import FirstModel

@@ -10,7 +10,7 @@ from safetensors.numpy import load_file
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.host.joining.resume import begin
 from p2pfl.app.host.running import print_saved_report, report, run_roles
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.learn.arrays import ArrayLayout

@@ -11,7 +11,8 @@ import aiohttp
 import orjson
 import pytest
 
-from p2pfl.app.status.monitor import STUCK_SECONDS, Monitor, MonitorOptions
+from p2pfl.app.status.monitor import STUCK_SECONDS, Monitor
+from p2pfl.app.status.token_file import MonitorOptions
 from p2pfl.errors import ConfigError, CourseError, ListenFailed
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import RoundStarted

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.host.service.process import NodeProcess, ProcessOptions
+from p2pfl.app.host.service.process import NodeProcess
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.terminal import long_rounds
 from p2pfl.app.terminal.console import Display
 from p2pfl.compute.job import FitJob

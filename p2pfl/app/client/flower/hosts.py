@@ -24,7 +24,8 @@ from p2pfl.app.host.joining.seats import SeatAllocator, hub_seat
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.host.running import RunResult, run_roles
 from p2pfl.app.host.service.network_access import directions, offer
-from p2pfl.app.host.service.process import NodeProcess, ProcessOptions, SiteOptions
+from p2pfl.app.host.service.process import NodeProcess
+from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.app.runs.tracker_processes import tracked

@@ -15,7 +15,7 @@ import orjson
 from p2pfl.app.course.identity import agreed_hash, check_names
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.resume import StoredRun, begun
-from p2pfl.app.host.service.process import ProcessOptions, SiteOptions
+from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import access_of, appoint_managers
 from p2pfl.app.runs.run_folder import finished_trials
 from p2pfl.app.site.search import AnnouncedTrial

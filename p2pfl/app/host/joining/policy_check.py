@@ -13,7 +13,7 @@ import orjson
 from p2pfl.app.host.joining.offers import CourseText, ask_hub, checked_tables, readable
 from p2pfl.app.host.joining.resume import interrupted
 from p2pfl.app.host.joining.seats import Decline
-from p2pfl.app.host.service.process import SiteOptions
+from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunMark, finished_trials
 from p2pfl.app.site.disclosures import barred
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches, refuse, single_rows

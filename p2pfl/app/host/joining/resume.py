@@ -16,7 +16,7 @@ from p2pfl.app.course.identity import agreed_hash, differences
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.seats import OwnSeat
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import (
     RunFolder,
     RunMark,

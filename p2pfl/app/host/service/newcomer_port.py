@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from p2pfl.app.host.service.network_access import address_for_others, by_ip_address
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.errors import ConfigError, LinkError
 from p2pfl.journal.journal import Journal
 from p2pfl.link.address import is_loopback, parse_address

@@ -11,7 +11,7 @@ import pytest
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.host.joining.resume import begin, begun, concluded, left_behind, resume_run
 from p2pfl.app.host.service.contact import remembered
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.journal.journal import Commit

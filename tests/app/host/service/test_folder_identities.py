@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.host.service.process import NodeProcess, ProcessOptions
+from p2pfl.app.host.service.process import NodeProcess
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 
 HUB, CLIENT = {"listen": (":1",)}, {"peers": ("localhost:1",)}

@@ -25,7 +25,7 @@ from p2pfl.app.host.service.network_access import (
     offer,
     offered,
 )
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, HandshakeFailed, IdentityError, UntrustedPeer
 from p2pfl.link.base import Link

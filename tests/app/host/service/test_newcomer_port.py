@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
-from p2pfl.app.host.service.process import ProcessOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node

@@ -16,7 +16,8 @@ from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_offer,
 from p2pfl.app.host.joining.resume import begin, begun
 from p2pfl.app.host.service.invitation import Invitation
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accept, hub_key
-from p2pfl.app.host.service.process import NodeProcess, ProcessOptions
+from p2pfl.app.host.service.process import NodeProcess
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
 from p2pfl.app.runs.run_folder import RunMark, read_mark
 from p2pfl.crypto.identity import Identity

@@ -12,7 +12,8 @@ import typing
 from pathlib import Path
 from types import CodeType
 
-import p2pfl.app.commands.node  # noqa: F401 - with torch, whose import runs generated code
+import p2pfl.app.commands.node
+import p2pfl.app.host.model_run  # noqa: F401 - with torch, whose import runs generated code
 from p2pfl.app.commands.main import run
 from p2pfl.app.course.catalogue import ALGORITHMS
 

@@ -45,7 +45,9 @@ class _Interval:
 
 def bounded(default: NumberT, *, kw_only: bool = False, repr: bool = True, **limits: float) -> NumberT:  # noqa: A002
     """A field of a dataclass with the lower limit `least` or `above`, and perhaps the upper limit `most` or `below`."""
-    return field(default=default, kw_only=kw_only, repr=repr, metadata={"bounds": _Interval(**limits)})
+    options: dict[str, Any] = {"kw_only": True} if kw_only else {}  # False would override the choice of the class
+    found: NumberT = field(default=default, repr=repr, metadata={"bounds": _Interval(**limits)}, **options)
+    return found
 
 
 def one_of(*choices: str, default: str | None = None, **options: Any) -> str:

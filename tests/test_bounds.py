@@ -52,3 +52,12 @@ def test_defaults_and_the_limits_that_belong_to_an_interval_pass() -> None:
 def test_any_other_value_is_refused(name: str, value: object) -> None:
     with pytest.raises(ConfigError, match=rf"^walk\.{name} is {value!r}; it must "):
         LongWalk(**{name: value})
+
+
+def test_a_bounded_field_is_a_keyword_if_its_class_says_so() -> None:
+    @dataclass(kw_only=True)
+    class Walk:
+        steps: int = bounded(4, least=1)
+
+    with pytest.raises(TypeError, match="positional"):
+        Walk(5)

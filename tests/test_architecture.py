@@ -235,7 +235,7 @@ def _refuse_cycles(graph: dict[str, set[str]]) -> None:
 
 # They choose among the readers and stores in their subfolders, which use the data set and the specs beside them.
 FRONT_DOORS = {
-    "app.course.build", "data.expected_schema", "data.files", "data.in_memory", "data.sources",
+    "app.course.build", "data.expected_schema", "data.in_memory", "data.sources",
 }  # fmt: skip
 
 

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from p2pfl.data.names import is_number
 from p2pfl.data.scaling import LARGE
 
 __all__ = ["ColumnRead", "alike_notes", "reading_notes", "summary"]
@@ -65,18 +66,10 @@ def alike_notes(column: ColumnRead) -> list[str]:
             notes.append(
                 f"column {column.name!r} has both {first!r} and {value!r}; write them alike if they mean the same"
             )
-    odd = [value for value in column.values if not _is_number(value)]
+    odd = [value for value in column.values if not is_number(value)]
     if column.kind == "label" and 2 * len(odd) < len(column.values) and odd:
         notes.append(f"label {column.name!r} has the class {odd[0]!r} among numbers; correct it if it is a mistake")
     return notes[:_NAMED]
-
-
-def _is_number(text: str) -> bool:
-    try:
-        float(text)
-    except ValueError:
-        return False
-    return True
 
 
 def _folded(name: str) -> str:

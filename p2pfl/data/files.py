@@ -10,19 +10,15 @@ import tokenize
 import zipfile
 import zlib
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.arrays.images import Images, as_pixels, find_parts, read_image_folder
 from p2pfl.data.limits import OBJECT_BYTES, SizeLimit, unpacked
 from p2pfl.errors import ConfigError, require
 
-__all__ = [
-    "Idx", "Images", "as_pixels", "find_idx", "find_parts", "idx_classes", "is_idx", "read_idx", "read_image_folder",
-    "read_npz",
-]  # fmt: skip
+__all__ = ["find_idx", "idx_classes", "is_idx", "read_idx", "read_npz"]
 
 Array = npt.NDArray[np.generic]
 Bytes = npt.NDArray[np.uint8]
@@ -95,20 +91,13 @@ def _read_npy(name: str, member: IO[bytes], size: int, limit: SizeLimit) -> Arra
     return data.reshape(shape, order="F" if fortran else "C").astype(dtype.newbyteorder("="), copy=False)
 
 
-class Idx(NamedTuple):
-    """One part of a data set in MNIST's format."""
-
-    images: Bytes  # (n, height, width)
-    labels: Bytes  # (n,)
-
-
-def find_idx(folder: Path, part: str) -> Idx:
-    """The images and labels of `part` (`train` or `t10k`) in a folder. Raises ConfigError if they do not match."""
+def find_idx(folder: Path, part: str) -> tuple[Bytes, Bytes]:
+    """The images (n, height, width) and labels (n,) of `part`, `train` or `t10k`. Raises ConfigError."""
     images, labels = (read_idx(_one(folder, part, kind)) for kind in ("images", "labels"))
     if images.ndim != 3 or labels.shape != images.shape[:1]:
         shapes = f"images {images.shape} and labels {labels.shape}"
         raise ConfigError(f"{folder}: the {part} part has {shapes}; copy both files of one data set")
-    return Idx(images, labels)
+    return images, labels
 
 
 def is_idx(folder: Path) -> bool:

@@ -13,13 +13,12 @@ import torch
 
 from p2pfl.data.arrays.arrays import role_of, with_usual_names
 from p2pfl.data.arrays.from_arrays import graph_or_arrays, grouped, of_arrays
-from p2pfl.data.arrays.graph_objects import graph_parts, read_graph_objects
+from p2pfl.data.arrays.graph_objects import graph_parts, members_of, read_graph_objects, single_graph
 from p2pfl.data.arrays.items import NoLabelError, inputs_of_item, is_several, split_item
 from p2pfl.data.arrays.redraws import frozen_notes
 from p2pfl.data.arrays.saved import arrays_of
 from p2pfl.data.arrays.streams import ExamplesApart, Given, as_array, holds_codes, is_stream, read_streams
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.graphs.geometric import members_of, single_graph
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, require
 

@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 __all__ = [
-    "coded_differently", "columns_of", "in_order", "lacking", "listed", "matches", "name_key", "places_of", "value_key",
+    "coded_differently", "columns_of", "in_order", "is_number", "lacking", "listed", "matches", "name_key", "places_of",
+    "value_key",
 ]  # fmt: skip
 
 _SHOWN = 8  # names in a sentence
@@ -95,6 +96,15 @@ def columns_of(features: Iterable[str], there: Iterable[str] = ()) -> dict[str, 
             cut = next((cut for cut in cuts if name_key(feature[:cut]) in known), cuts[0])
             found.setdefault(feature[:cut], []).append(feature[cut + 1 :])
     return found
+
+
+def is_number(text: str) -> bool:
+    """Whether `float` reads a text."""
+    try:
+        float(text)
+    except ValueError:
+        return False
+    return True
 
 
 def in_order(values: Iterable[str]) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import numpy as np
@@ -79,10 +80,7 @@ class DiskRows:
 
 def changed(x: Tensor, change: Callable[[Tensor], Tensor]) -> Tensor:
     """The result of `change(x)` in a new temporary file. `change` must treat each row by itself."""
-    rows = DiskRows()
-    try:
+    with closing(DiskRows()) as rows:
         for block in torch.split(x, max(1, _BLOCK // max(1, x[:1].nbytes))):
             rows.add(change(block).numpy())
         return rows.tensor()
-    finally:
-        rows.close()

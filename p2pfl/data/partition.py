@@ -12,7 +12,7 @@ import torch
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.dealing import Integers, Parts, RowKeys, deal_rows, largest_remainder
 from p2pfl.data.persons import first_rows, whole_persons
-from p2pfl.data.shift import Examples, Shift, shift_of_seat
+from p2pfl.data.shift import Shift, shift_of_seat
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError, require
 
@@ -71,15 +71,10 @@ def partition(
         dataset.require_plain("partition.shift" if spec.shift != "none" else "partition.concepts")
     moved = spec.shift == "rotation" and dataset.task in ("segmentation", "masks")
     require(not moved, "partition.shift is rotation, which would leave the labels of the pixels behind; choose another")
-    examples = Examples(dataset.input_shape, dataset.row_classes)
-    shift_of_seat(spec, 0, clients, seed, examples)  # raises errors of the settings now
+    shift = partial(shift_of_seat, spec, seed=seed, shape=dataset.input_shape, classes=dataset.row_classes)
+    shift(0, clients)  # raises errors of the settings now
     if spec.scheme == "bootstrap":
-        return Shards(
-            dataset,
-            clients,
-            _bootstrap(rows, spec, seed),
-            lambda client: shift_of_seat(spec, client, clients, seed, examples),
-        )
+        return Shards(dataset, clients, _bootstrap(rows, spec, seed), partial(shift, seats=clients))
     if places is None:
         others = (dataset.groups, dataset.persons, dataset.scaffolds)
         keys = RowKeys(_labels(dataset, spec)[rows], *(None if ids is None else ids.numpy()[rows] for ids in others))
@@ -90,8 +85,8 @@ def partition(
         apart = f"partition.scheme {spec.scheme!r} gives rows of one person to several clients"
         together = whole == Shard(dataset, torch.from_numpy(rows[np.concatenate(places)])).units
         require(together, f"{apart}; set data.group to the column of data.person, and divide by groups")
-    shift = partial(shift_of_seat, spec, seats=clients, seed=seed, examples=examples)
-    return Shards(dataset, clients, _sliced(rows[np.concatenate(places)], [len(place) for place in places]), shift)
+    dealt = _sliced(rows[np.concatenate(places)], [len(place) for place in places])
+    return Shards(dataset, clients, dealt, partial(shift, seats=clients))
 
 
 def partition_test(dataset: Dataset, spec: PartitionSpec, shards: Shards, seed: int) -> Shards:

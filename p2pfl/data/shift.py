@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -14,17 +13,10 @@ from torch.nn import functional
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError
 
-__all__ = ["Examples", "Shift", "shift_of_seat"]
+__all__ = ["Shift", "shift_of_seat"]
 
 _NOISE_STREAM = 0x6E6F697365  # separates the noise from other draws with the same seed
 _CONCEPT_STREAM = 4  # a random stream that no other module uses
-
-
-class Examples(NamedTuple):
-    """The properties of a data set's examples that shifts depend on."""
-
-    shape: tuple[int, ...]  # of one example
-    classes: int  # 0 if there are none
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,19 +60,22 @@ class Shift:
         return " and ".join(parts) + (f" after {self.onset} rounds" if self.onset else "")
 
 
-def shift_of_seat(spec: PartitionSpec, seat: int, seats: int, seed: int, examples: Examples) -> Shift | None:
+def shift_of_seat(
+    spec: PartitionSpec, seat: int, seats: int, seed: int, shape: tuple[int, ...], classes: int
+) -> Shift | None:
     """The shift of one client among `seats`: none at the first seat, growing to full strength at the last.
 
     Noise depends on the seat, as in NIID-Bench (Li et al., ICDE 2022, https://arxiv.org/abs/2102.02079). Groups of
     clients have different names for the classes, as in F. Sattler, K.-R. Müller, W. Samek: "Clustered Federated
-    Learning", TNNLS 2020, https://arxiv.org/abs/1910.01991. Raises ConfigError if the data cannot be shifted in this
-    way.
+    Learning", TNNLS 2020, https://arxiv.org/abs/1910.01991.
+
+    `shape`: of one example. `classes`: 0 if there are none. Raises ConfigError if the data cannot be shifted so.
     """
-    if spec.shift == "rotation" and len(examples.shape) != 3:
+    if spec.shift == "rotation" and len(shape) != 3:
         raise ConfigError(
-            f"partition.shift is rotation, but the examples have shape {examples.shape}; only images can be rotated"
+            f"partition.shift is rotation, but the examples have shape {shape}; only images can be rotated"
         )
-    if spec.concepts > 1 and examples.classes < 2:
+    if spec.concepts > 1 and classes < 2:
         raise ConfigError(
             f"partition.concepts is {spec.concepts}, but the data have no classes to rename; leave it out"
         )
@@ -88,7 +83,7 @@ def shift_of_seat(spec: PartitionSpec, seat: int, seats: int, seed: int, example
         return None
     part = spec.shift_strength * seat / max(seats - 1, 1)
     amount = 1.0 + part if spec.shift == "scale" else part
-    names = _names(seat % spec.concepts, examples.classes, seed)
+    names = _names(seat % spec.concepts, classes, seed)
     return Shift(spec.shift, amount, seed ^ _NOISE_STREAM ^ (seat << 40), names, spec.drift_rounds)
 
 

@@ -17,18 +17,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.data.arrays.arrays import array_notes, with_usual_names
-from p2pfl.data.arrays.from_arrays import (
-    features_of,
-    graph_or_arrays,
-    labelled,
-    of_arrays,
-    passages,
-    targets_of,
-    undivided,
-)
+from p2pfl.data.arrays.arrays import with_usual_names
+from p2pfl.data.arrays.from_arrays import graph_or_arrays, labelled, of_arrays, passages, undivided
 from p2pfl.data.arrays.images import class_notes, even_depth, find_parts, level_notes, read_image_folder
-from p2pfl.data.arrays.saved import is_saved, read_saved
+from p2pfl.data.arrays.saved import arrays_of, is_saved, load_saved
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.changes import DataChange
 from p2pfl.data.dataset import Dataset, Shard
@@ -47,7 +39,7 @@ from p2pfl.data.scaling import Scaling
 from p2pfl.data.specs import TABLES, DataSpec, SiteSpec, is_table
 from p2pfl.data.splitting.equal_rows import equal_rows
 from p2pfl.data.text.plain_text import read_plain_text
-from p2pfl.data.text.speeches import Windows, read_plays
+from p2pfl.data.text.speeches import read_plays, windows_of
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require, unknown
 
 if TYPE_CHECKING:
@@ -219,17 +211,7 @@ def _shakespeare(spec: DataSpec) -> Dataset:
     if spec.tokenizer:
         members = {"x": np.array(list(roles.values()), object), "groups": np.array(list(roles))}
         return passages("shakespeare", members, spec, spec.test_share)
-    text = Windows.of(roles, spec.window, spec.test_share)
-    return Dataset(
-        "shakespeare",
-        text.x,
-        text.y,
-        text.alphabet,
-        text.train,
-        text.test,
-        text.groups,
-        tuple(roles),
-    )
+    return windows_of("shakespeare", roles, spec.window, spec.test_share)
 
 
 def _polblogs(spec: DataSpec) -> Dataset:
@@ -277,7 +259,7 @@ def _load_path(spec: DataSpec, seed: int) -> Dataset:
     if spec.negatives and spec.task != "links":
         raise ConfigError(f"data.negatives is set, but {path} has no columns user and item; leave it out")
     if path.is_dir() and is_saved(path):
-        found = read_saved(path, spec)
+        found = arrays_of(load_saved(path), spec)
         return of_arrays(path, found.members, spec, found.classes)
     kinds = "neither a table, such as a CSV file, nor a folder of `datasets`"
     require(not spec.text or is_table(path), f"data.text is {spec.text!r}, but {path} is {kinds}; leave it out")
@@ -288,8 +270,6 @@ def _read(path: Path, spec: DataSpec) -> Dataset:
     for fits, read in _READERS:
         if fits(path):
             return read(path, spec)
-    if path.is_dir():
-        return _image_folder(path, spec)
     raise ConfigError(
         f"data.source {path} has an unknown format; give a .csv file or another table ({', '.join(TABLES[1:])}), "
         "an .npz file or a folder"
@@ -321,26 +301,9 @@ def _inner(folder: Path) -> Path:
     return folder
 
 
-def _cifar(path: Path, spec: DataSpec) -> Dataset:
-    members, classes = read_cifar(path)
-    return of_arrays(path, members, spec, classes)
-
-
 def _tu(path: Path, spec: DataSpec) -> Dataset:
     graphs, labels = read_tu(path, regression=spec.task == "regression")
     return replace(labelled(path, torch.arange(len(graphs)), labels, len(graphs), spec), store=graphs)
-
-
-def _leaf(path: Path, spec: DataSpec) -> Dataset:
-    found = read_leaf(path)
-    if found.alphabet:
-        x, y, classes = torch.from_numpy(found.x), torch.from_numpy(found.y), tuple(found.alphabet)
-    else:
-        x, (y, classes) = features_of(path, found.x), targets_of(path, found.y, spec.task)
-    names, groups = np.unique(found.users, return_inverse=True)
-    rows, users = torch.arange(len(x)), tuple(str(name) for name in names)
-    parts, notes = (rows[: found.size], rows[found.size :]), tuple(array_notes(found.x, 0))
-    return Dataset(path.stem, x, y, classes, *parts, torch.from_numpy(groups), users, notes=notes)
 
 
 def _ratings(name: str, found: Ratings) -> Dataset:
@@ -351,13 +314,13 @@ def _ratings(name: str, found: Ratings) -> Dataset:
 
 def _idx_folder(folder: Path) -> Dataset:
     """A data set from MNIST's four files, which may be gzipped."""
-    train, test = find_idx(folder, "train"), find_idx(folder, "t10k")
-    fits = train.images.size > 0 and train.images.shape[1:] == test.images.shape[1:]
-    shapes = f"images of shape {train.images.shape} for training and {test.images.shape} for testing"
+    (train, train_labels), (test, test_labels) = find_idx(folder, "train"), find_idx(folder, "t10k")
+    shapes = f"images of shape {train.shape} for training and {test.shape} for testing"
+    fits = train.size > 0 and train.shape[1:] == test.shape[1:]
     require(fits, f"{folder} has {shapes}; copy all four files of one data set")
-    x = np.concatenate([train.images, test.images])
-    y, classes = idx_classes(folder, np.concatenate([train.labels, test.labels]))
-    rows, size = torch.arange(len(x)), len(train.images)
+    x = np.concatenate([train, test])
+    y, classes = idx_classes(folder, np.concatenate([train_labels, test_labels]))
+    rows, size = torch.arange(len(x)), len(train)
     pixels = torch.from_numpy(x).unsqueeze(1).float().div_(255)
     return Dataset(folder.name, pixels, torch.from_numpy(y), classes, rows[:size], rows[size:])
 
@@ -384,9 +347,10 @@ _READERS: Sequence[tuple[Callable[[Path], bool], Callable[[Path, DataSpec], Data
     (is_triples, read_triples),
     (is_tu, _tu),
     (is_idx, lambda path, spec: _idx_folder(path)),
-    (is_cifar, _cifar),
-    (is_leaf, _leaf),
+    (is_cifar, read_cifar),
+    (is_leaf, read_leaf),
     (lambda path: not path.is_dir() and path.suffix.lower() == ".npz", _npz),
+    (Path.is_dir, _image_folder),
 )
 """For each format of a file or a folder, its test and its reader. The first that fits reads."""
 

@@ -19,7 +19,7 @@ from p2pfl.errors import ConfigError, require
 
 __all__ = [
     "BUILT_IN_DATA", "PARTS", "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec",
-    "calendar_columns", "is_import_path", "is_leaf_file", "is_table", "names_function",
+    "calendar_columns", "is_import_path", "is_json", "is_leaf_file", "is_table", "names_function",
 ]  # fmt: skip
 
 TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json", ".dta", ".sav", ".sas7bdat", ".xpt")
@@ -69,6 +69,11 @@ def is_table(path: Path) -> bool:
     (True, True, False)
     """
     return path.name.lower().removesuffix(".gz").endswith((*TABLES, *_ALSO)) and not is_leaf_file(path)
+
+
+def is_json(path: Path) -> bool:
+    """Whether a file has JSON or JSON lines, by its name."""
+    return path.name.lower().removesuffix(".gz").endswith((".json", ".jsonl", ".ndjson"))
 
 
 def is_leaf_file(path: Path) -> bool:
@@ -387,9 +392,9 @@ class PartitionSpec:
     drift_rounds: int = bounded(0, least=0)
     """Temporal drift: a feature shift grows over this many rounds, and a concept shift begins after them. 0: both are
     there from the start."""
-    overlap: float = 0.0
+    overlap: float = bounded(0.0, least=0, most=1)
     """Graphs: the share of the nodes that all clients hold."""
-    drop_edges: float = 0.0
+    drop_edges: float = bounded(0.0, least=0, most=1)
     """Graphs: the share of the edges among these nodes that is removed. Each is removed at one client."""
     by: str = one_of("label", "group")
     """dirichlet: skew the classes (`label`), or the natural ids (`group`). Those of molecules are their scaffolds,
@@ -419,9 +424,6 @@ class PartitionSpec:
         require(not drawn, "partition.consistent does not work with scheme bootstrap, whose clients share examples")
 
     def _check_overlap(self) -> None:
-        for name in ("overlap", "drop_edges"):
-            value = getattr(self, name)
-            require(0 <= value <= 1, f"partition.{name} is {value}; it must lie in [0, 1]")
         idle = self.drop_edges > 0 and not self.overlap
         require(not idle, "partition.drop_edges is set, but partition.overlap is 0; set both or neither")
         apart = self.scheme == "own" or self.edges != "own"

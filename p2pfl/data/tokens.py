@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2pfl.errors import ConfigError, MissingPackage, pip_install
 
-__all__ = ["PADDING", "Passages", "has_tokenizer", "import_transformers", "open_tokenizer", "same_tokens", "token_rows"]
+__all__ = ["PADDING", "Passages", "has_tokenizer", "import_transformers", "open_tokenizer", "token_rows"]
 
 PADDING = -100
 """Fills up short rows, in inputs and in targets. torch's cross_entropy ignores it."""
@@ -79,15 +79,6 @@ def has_tokenizer(name: str) -> bool:
     except ConfigError:
         return False
     return True
-
-
-def same_tokens(one: str, other: str) -> bool:
-    """Whether two tokenizers give the same numbers to the same pieces of text.
-
-    Raises the same errors as `token_rows`.
-    """
-    found: bool = open_tokenizer(one).get_vocab() == open_tokenizer(other).get_vocab()
-    return found
 
 
 def _cut(tokens: Sequence[int], window: int) -> Iterator[Sequence[int]]:

@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from p2pfl.data.files import find_idx, read_idx, read_image_folder, read_npz
+from p2pfl.data.arrays.images import read_image_folder
+from p2pfl.data.files import find_idx, read_idx, read_npz
 from p2pfl.errors import ConfigError
 
 numbers = st.sampled_from(["<f4", ">f4", "<f8", "u1", "<i4", ">i8", "?", "<U3"])
@@ -92,8 +93,8 @@ def test_idx_files_packed_or_not(tmp_path: Path) -> None:
     (tmp_path / "train-images-idx3-ubyte.gz").write_bytes(gzip.compress(idx(images)))
     (tmp_path / "train-labels-idx1-ubyte").write_bytes(idx(np.array([7, 9], np.uint8)))
     found = find_idx(tmp_path, "train")
-    np.testing.assert_array_equal(found.images, images)
-    assert found.labels.tolist() == [7, 9]
+    np.testing.assert_array_equal(found[0], images)
+    assert found[1].tolist() == [7, 9]
     with pytest.raises(ConfigError, match=r"has no file \*t10k-images-idx3-ubyte\*; copy all four"):
         find_idx(tmp_path, "t10k")
     (tmp_path / "train-labels-idx1-ubyte").write_bytes(idx(np.array([7], np.uint8)))

@@ -301,6 +301,6 @@ def _table_of(spec: DataSpec, seat: int) -> Path | None:
 
 
 def _column_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
-    from p2pfl.data.tables.features import column_names  # noqa: PLC0415 - loads polars, for tables only
+    from p2pfl.data.tables.cells import column_names  # noqa: PLC0415 - loads polars, for tables only
 
     return column_names(path, wanted)

@@ -23,12 +23,12 @@ from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, S
 from p2pfl.compute.job import Compute
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.specs import is_import_path
+from p2pfl.data.splitting.equal_rows import repeated_share
 from p2pfl.errors import ComputeError, P2pflError
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.evaluation.intervals import SampleDesign, area_trials, largest_effect, trials_of
 from p2pfl.learn.evaluation.outputs import predictions_of
 from p2pfl.learn.evaluation.predictions import Predictions
-from p2pfl.learn.evaluation.repeats import repeated_share
 from p2pfl.learn.evaluation.totals import Quality, quality_of
 from p2pfl.learn.training.flops import longest_flops
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat

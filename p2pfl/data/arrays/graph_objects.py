@@ -1,8 +1,8 @@
-"""Makes a data set of whole graphs from objects of PyTorch Geometric, without importing it."""
+"""Reads objects of PyTorch Geometric, without importing it: one graph, or many graphs that are each an example."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,31 @@ from p2pfl.data.stores.fields import Uneven, field_kind
 from p2pfl.data.stores.small_graphs import EDGES, SmallGraphs, degree_features
 from p2pfl.errors import require
 
-__all__ = ["graph_parts", "read_graph_objects"]
+__all__ = ["graph_parts", "members_of", "read_graph_objects", "single_graph"]
+
+
+_READ = ("x", "y", "edge_index", "train_mask", "test_mask", "common_ids")
+_WITHOUT_USE = ("val_mask",)  # these nodes are in neither part
+
+
+def single_graph(value: Any) -> Any:
+    """The `Data` that a value is, or that a data set of one graph holds; None for any other value."""
+    classes = {(each.__module__.partition(".")[0], each.__name__) for each in type(value).__mro__}
+    if ("torch_geometric", "Dataset") in classes and len(value) == 1:
+        return single_graph(value[0])
+    return value if ("torch_geometric", "Data") in classes else None
+
+
+def members_of(name: str, graph: Any, spec: DataSpec) -> dict[str, Any]:
+    """The arrays of a graph, as in an .npz file. Raises ConfigError for tensors that no model would get."""
+    tensors = {key: value for key, value in graph.items() if isinstance(value, Tensor) and key not in spec.drop}
+    known = (*_READ, *_WITHOUT_USE, *["edge_type"] * (spec.task == "links"))
+    unused = [key for key in tensors if key not in known]
+    sentence = f"{name} gives a graph with {', '.join(unused)}, but models of one graph get only x and edge_index"
+    require(not unused, f"{sentence}; list the others in data.drop")
+    require("edge_index" in tensors, f"{name} gives a graph without edge_index; add its edges")
+    members = {key: value.detach().to_dense().cpu().numpy() for key, value in tensors.items()}
+    return members | {"edges": members["edge_index"], "num_nodes": graph.num_nodes}
 
 
 def graph_parts(value: Any) -> list[Sequence[Any]]:
@@ -45,7 +69,8 @@ def read_graph_objects(name: str, parts: Sequence[Sequence[Any]], spec: DataSpec
     """The data set in the result of `graph_parts`. All tensors but `y` are fields, unless `spec.drop` lists them."""
     graphs = [_fields(f"{name}: graph {at}", each, spec) for at, each in enumerate(g for part in parts for g in part)]
     forms = [sorted(str(field_kind(key, Uneven(values, values))) for key, values in each.items()) for each in graphs]
-    odd = next((at for at, each in enumerate(graphs) if forms[at] != forms[0] or _width(each) != _width(graphs[0])), 0)
+    widths = [len(each["y"]) for each in graphs]
+    odd = next((at for at in range(len(graphs)) if forms[at] != forms[0] or widths[at] != widths[0]), 0)
     unlike = f"{name}: graph {odd} has {', '.join(forms[odd])}, but graph 0 has {', '.join(forms[0])}"
     require(not odd, f"{unlike}; give all graphs the same tensors, and the same number of labels")
     labels = np.stack([each.pop("y").numpy() for each in graphs])
@@ -56,10 +81,6 @@ def read_graph_objects(name: str, parts: Sequence[Sequence[Any]], spec: DataSpec
         return replace(labelled(Path(name), rows, labels, len(parts[0]), spec), store=store)
     dataset = labelled(Path(name), rows, np.where(gaps, 0, labels), len(parts[0]), replace(spec, task="multilabel"))
     return replace(dataset, y=dataset.y.masked_fill(torch.from_numpy(gaps), torch.nan), store=store)
-
-
-def _width(fields: Mapping[str, Tensor]) -> int:
-    return len(fields["y"])
 
 
 def _fields(which: str, graph: Any, spec: DataSpec) -> dict[str, Tensor]:

@@ -13,7 +13,7 @@ from p2pfl.data.arrays.images import as_pixels, even_depth, highest_value
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, MissingPackage, pip_install
 
-__all__ = ["Arrays", "arrays_of", "is_saved", "load_saved", "read_saved"]
+__all__ = ["Arrays", "arrays_of", "is_saved", "load_saved"]
 
 _TESTS = ("test", "validation", "val")  # splits for testing; the first that exists is used
 
@@ -28,11 +28,6 @@ class Arrays(NamedTuple):
 def is_saved(folder: Path) -> bool:
     """Whether `save_to_disk` wrote this folder."""
     return any((folder / name).is_file() for name in ("dataset_dict.json", "state.json"))
-
-
-def read_saved(folder: Path, spec: DataSpec) -> Arrays:
-    """Read a folder that `save_to_disk` wrote. See `arrays_of`. Raises MissingPackage without `datasets`."""
-    return arrays_of(load_saved(folder), spec)
 
 
 def load_saved(folder: Path) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -79,7 +80,7 @@ def read_streams(given: Given, parts: Sequence[Any], spec: DataSpec) -> Dataset:
     All inputs go into a temporary file. Labels stay in memory. Raises ConfigError for examples that do not fit.
     """
     reader = _Reader(given, FieldRows(given.name))
-    try:
+    with closing(reader.rows), closing(reader.fields):
         sizes: list[int] = []
         for part in parts:
             for x, y in (_batches_apart if spec.is_apart and not sizes else _batches)(given, part, spec):
@@ -89,9 +90,6 @@ def read_streams(given: Given, parts: Sequence[Any], spec: DataSpec) -> Dataset:
         labels, lengths = padded_labels(Path(given.name), reader.labels)
         store = reader.fields.store(lengths) if len(reader.fields) else None
         inputs = reader.rows.tensor() if store is None else torch.arange(len(labels))
-    finally:
-        reader.rows.close()
-        reader.fields.close()
     dataset = labelled(Path(given.name), inputs, labels, sizes[0], spec, class_names(parts[0], labels))
     notes = (*reader.notes, *dataset.notes)
     if reader.rows.bytes >= _NOTED:
@@ -246,11 +244,7 @@ def items_of(given: Given, part: Any) -> Iterator[Any]:
     """What a source gives. An error of the user's code becomes a ConfigError that names its line."""
     try:
         places = _has_places(part) and not isinstance(part, IterableDataset)
-        items: Iterator[Any] = (part[place] for place in range(len(part))) if places else iter(part)
-        while True:
-            yield next(items)
-    except StopIteration:
-        return
+        yield from (part[place] for place in range(len(part))) if places else part
     except Exception as error:
         raise ConfigError(f"{given.name}: {given.describe(error)}") from error
 

@@ -25,7 +25,8 @@ def read_edges(path: Path, edges: Array, nodes: int) -> Integers:
     """(2, links) each link once, without loops. Raises ConfigError if they cannot be edges between `nodes` nodes."""
     ends = np.sort(read_ends(path, edges), axis=0)
     if ends.size and (ends[0].min() < 0 or ends[1].max() >= nodes):
-        raise ConfigError(f"{path}: edges names row {_stray(ends, nodes)}, but x has {nodes} rows; save them together")
+        stray = ends[(ends < 0) | (ends >= nodes)][0]
+        raise ConfigError(f"{path}: edges names row {stray}, but x has {nodes} rows; save them together")
     return np.unique(ends[:, ends[0] != ends[1]], axis=1)
 
 
@@ -45,10 +46,6 @@ def read_border(path: Path, edges: Array, ids: Array, nodes: int) -> tuple[Integ
     rows, own = order[np.searchsorted(ids[order], ends).clip(max=nodes - 1)], np.isin(ends, ids)
     leaving = np.unique(np.stack([rows[0], ends[1]])[:, own[0] & ~own[1]], axis=1)
     return read_edges(path, rows[:, own.all(0)], nodes), Border(*map(torch.from_numpy, (ids, *leaving)))
-
-
-def _stray(ends: Integers, nodes: int) -> int:
-    return int(ends[(ends < 0) | (ends >= nodes)][0])
 
 
 def read_masks(path: Path, masks: Mapping[str, Array], nodes: int) -> tuple[Integers, Integers]:

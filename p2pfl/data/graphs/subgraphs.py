@@ -50,14 +50,12 @@ def of_nodes(
     common[rng.permutation(len(holders))[: round(spec.overlap * len(holders))]] = True
     among = rng.permutation(np.flatnonzero(common[edges].all(0)))
     lost = np.array_split(among[: round(spec.drop_edges * len(among))], clients)
-    whole, parts = linked(dataset), []
+    whole, parts, kept = linked(dataset), [], torch.zeros(edges.shape[1], dtype=torch.bool)
     for client in range(clients):
-        known = torch.ones(edges.shape[1], dtype=torch.bool)
+        held, known = common | (holders == client), torch.ones_like(kept)
         known[lost[client]] = False
-        parts.append(_subgraph(whole, common | (holders == client), both_ways(edges[:, known])))
-    kept = torch.zeros(edges.shape[1], dtype=torch.bool)
-    for client in range(clients):
-        kept |= (common | (holders == client))[edges].all(0)
+        parts.append(_subgraph(whole, held, both_ways(edges[:, known])))
+        kept |= held[edges].all(0)
     share = 1 - float(kept.float().mean()) if len(kept) else 0.0
     outcome = "and lost to both" if spec.edges == "own" else "and count by sums, which each host computes by itself"
     return replace(whole, notes=(*whole.notes, f"{share:.0%} of the edges are between clients, {outcome}")), parts

@@ -10,7 +10,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.arrays.from_arrays import of_arrays
+from p2pfl.data.dataset import Dataset
 from p2pfl.data.published.pickled import as_array, read_pickle
+from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["is_cifar", "read_cifar"]
@@ -30,11 +33,10 @@ def is_cifar(path: Path) -> bool:
     return hundred or any(_BATCH.fullmatch(entry.name) for entry in path.iterdir())
 
 
-def read_cifar(path: Path) -> tuple[dict[str, Array], tuple[str, ...]]:
-    """The arrays x and y, x_test and y_test if there is a test part, and the names of the classes.
+def read_cifar(path: Path, spec: DataSpec) -> Dataset:
+    """The training part, and the test part if there is one. Raises ConfigError if a file is damaged.
 
-    The names are empty if their file is missing. Of the five training batches, those that exist are read. Raises
-    ConfigError if a file is damaged.
+    Without their file of names, classes are numbers. Of the five training batches, those that exist are read.
     """
     folder = path if path.is_dir() else path.parent
     files = [path] if path.is_file() else [entry for entry in folder.iterdir() if _BATCH.fullmatch(entry.name)]
@@ -48,7 +50,7 @@ def read_cifar(path: Path) -> tuple[dict[str, Array], tuple[str, ...]]:
             batches = [_batch(file) for file in sorted(part, key=lambda file: (len(file.name), file.name))]
             members["x" + suffix] = np.concatenate([pixels for pixels, _ in batches])
             members["y" + suffix] = np.concatenate([labels for _, labels in batches])
-    return members, _names(folder)
+    return of_arrays(path, members, spec, _names(folder))
 
 
 def _batch(path: Path) -> tuple[Array, Array]:

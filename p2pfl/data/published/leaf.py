@@ -9,16 +9,20 @@ import json
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+import torch
 
+from p2pfl.data.arrays.arrays import array_notes
+from p2pfl.data.arrays.from_arrays import features_of, grouped, targets_of
+from p2pfl.data.dataset import Dataset
 from p2pfl.data.limits import SizeLimit
-from p2pfl.data.specs import is_leaf_file
+from p2pfl.data.specs import DataSpec, is_leaf_file
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["ALPHABET", "Leaf", "is_leaf", "read_leaf"]
+__all__ = ["ALPHABET", "is_leaf", "read_leaf"]
 
 Array = npt.NDArray[Any]
 
@@ -26,16 +30,6 @@ ALPHABET = "\n !\"&'(),-.0123456789:;>?ABCDEFGHIJKLMNOPQRSTUVWXYZ[]abcdefghijklm
 """The characters of LEAF's Shakespeare, in order. They are the same for all hosts."""
 _MAX_BYTES = 8 << 30  # of one file
 _SIDE = 28  # FEMNIST and MNIST have images of 28 x 28, written as 784 numbers
-
-
-class Leaf(NamedTuple):
-    """Examples of all users."""
-
-    x: Array
-    y: Array
-    users: Array  # (rows,) names
-    size: int  # number of rows for training; they come first
-    alphabet: str  # of texts: x and y are places in it
 
 
 def is_leaf(path: Path) -> bool:
@@ -60,7 +54,7 @@ def _json(folder: Path) -> list[Path]:
     return sorted(entry for entry in folder.iterdir() if entry.suffix.lower() == ".json" and entry.name[0] != ".")
 
 
-def read_leaf(path: Path) -> Leaf:
+def read_leaf(path: Path, spec: DataSpec) -> Dataset:
     """Read the examples of all users: numbers, or texts with the character that follows each.
 
     Raises ConfigError, with the file and the user, for damaged files and for other kinds of examples.
@@ -77,11 +71,14 @@ def read_leaf(path: Path) -> Leaf:
     require(len(forms) == 1, f"{path} has examples of {' and '.join(sorted(forms))}; use files of one data set")
     _require_short(path, len(users), max(*(part.itemsize // 4 for part in ys), *map(len, set(users))))
     x, y = np.concatenate(xs), np.concatenate(ys)
-    if x.dtype == np.uint8:
-        return Leaf(x, y, np.array(users), sizes[0], ALPHABET)
-    if x.shape[1:] == (_SIDE * _SIDE,):
-        x = x.reshape(-1, 1, _SIDE, _SIDE)
-    return Leaf(x, y, np.array(users), sizes[0], "")
+    if x.dtype == np.uint8:  # texts, as places in the alphabet
+        inputs, targets, classes = torch.from_numpy(x), torch.from_numpy(y), tuple(ALPHABET)
+    else:
+        x = x.reshape(-1, 1, _SIDE, _SIDE) if x.shape[1:] == (_SIDE * _SIDE,) else x
+        inputs, (targets, classes) = features_of(path, x), targets_of(path, y, spec.task)
+    rows, notes = torch.arange(len(x)), tuple(array_notes(x, 0))
+    dataset = Dataset(path.stem, inputs, targets, classes, rows[: sizes[0]], rows[sizes[0] :], notes=notes)
+    return grouped(dataset, {"groups": np.array(users)}, rows)
 
 
 def _require_short(path: Path, rows: int, longest: int) -> None:

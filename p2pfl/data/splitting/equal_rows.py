@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 import numpy.typing as npt
 import torch
@@ -9,17 +11,10 @@ import torch
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.held_out import RowUnits, copies
 
-__all__ = ["equal_rows", "row_hashes"]
+__all__ = ["equal_rows", "repeated_share"]
 
 _AT_ONCE = 1 << 20  # numbers
-
-
-def row_hashes(shard: Shard) -> npt.NDArray[np.uint64]:
-    """A hash of each row's features and label: the sum of the bits of its numbers, each times a random factor."""
-    width = shard.dataset.x[:1].numel() + shard.dataset.y[:1].numel()
-    factors = np.random.default_rng(0).integers(1 << 64, size=width, dtype=np.uint64)
-    blocks = (_cells(shard.dataset, rows) for rows in torch.split(shard.indices, max(1, _AT_ONCE // width)))
-    return np.concatenate([block.view(np.uint32).astype(np.uint64) @ factors for block in blocks])
+_MAX_NUMBERS = 50_000_000  # of training rows, which take about a quarter of a second
 
 
 def equal_rows(dataset: Dataset) -> RowUnits | None:
@@ -28,7 +23,31 @@ def equal_rows(dataset: Dataset) -> RowUnits | None:
         return None
     rows = torch.arange(len(dataset.y))
     sample = rows[:: 1 + dataset.x.numel() // _AT_ONCE]
-    return copies(row_hashes(Shard(dataset, rows)), _cells(dataset, sample).T)
+    return copies(_hashes([Shard(dataset, rows)]), _cells(dataset, sample).T)
+
+
+def repeated_share(held_out: Sequence[Shard], trained: Sequence[Shard]) -> float | None:
+    """The share of the held-out rows that equal a training row in all features and in the label.
+
+    None if there are no such rows, or if the data are in a store or too large to check in a moment.
+    """
+    numbers = sum(len(shard) * shard.dataset.x[:1].numel() for shard in trained)
+    stored = any(shard.dataset.store is not None for shard in trained)
+    if stored or not 0 < numbers <= _MAX_NUMBERS or not any(map(len, held_out)):
+        return None
+    wanted, known = _hashes(held_out), np.sort(_hashes(trained))
+    return float((known.take(known.searchsorted(wanted), mode="clip") == wanted).mean())  # np.isin loads numpy.ma
+
+
+def _hashes(shards: Sequence[Shard]) -> npt.NDArray[np.uint64]:
+    """A hash of each row's features and label: the sum of the bits of its numbers, each times a random factor."""
+    hashes = []
+    for shard in filter(len, shards):
+        width = shard.dataset.x[:1].numel() + shard.dataset.y[:1].numel()
+        factors = np.random.default_rng(0).integers(1 << 64, size=width, dtype=np.uint64)
+        blocks = (_cells(shard.dataset, rows) for rows in torch.split(shard.indices, max(1, _AT_ONCE // width)))
+        hashes += [block.view(np.uint32).astype(np.uint64) @ factors for block in blocks]
+    return np.concatenate(hashes)
 
 
 def _cells(dataset: Dataset, rows: torch.Tensor) -> npt.NDArray[np.float32]:

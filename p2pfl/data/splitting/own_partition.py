@@ -27,11 +27,9 @@ def offered(dataset: Dataset, clients: int, seed: int) -> Mapping[str, Callable[
         return dataset.x[rows].numpy()
 
     def groups() -> npt.NDArray[np.str_]:
-        require(
-            dataset.groups is not None,
-            f"partition.scheme asks for groups, but {dataset.name} has none; set data.group if it is a table",
-        )
-        assert dataset.groups is not None
+        if dataset.groups is None:
+            lack = f"partition.scheme asks for groups, but {dataset.name} has none"
+            raise ConfigError(f"{lack}; set data.group if it is a table")
         names: npt.NDArray[np.str_] = np.array(dataset.group_names)[dataset.groups[rows].numpy()]
         return names
 
@@ -54,14 +52,13 @@ def checked_places(name: str, found: Any, examples: int, clients: int, fewest: i
     fewer than `fewest` examples, but at least one.
     """
     try:
-        parts = [_whole_numbers(part) for part in found] if _is_nested(found) else None
-        numbers = _whole_numbers(found) if parts is None else None
+        nested = _is_nested(found)
+        parts = [_whole_numbers(part) for part in (found if nested else [found])]
     except (TypeError, ValueError) as error:
         form = f"return the places of each client's examples, or the number of a client for each of {examples} examples"
-        raise ConfigError(f"{name} returns {_described(found)}; {form}") from error
-    if parts is None:
-        assert numbers is not None
-        parts = _by_client(name, numbers, examples, clients)
+        what = "None" if found is None else f"a {type(found).__name__} that is not made of whole numbers"
+        raise ConfigError(f"{name} returns {what}; {form}") from error
+    parts = parts if nested else _by_client(name, parts[0], examples, clients)
     require(len(parts) == clients, f"{name} returns {len(parts)} parts for {clients} clients; return one for each")
     _check_places(name, parts, examples)
     for client, part in enumerate(parts):
@@ -111,7 +108,3 @@ def _check_places(name: str, parts: Sequence[Integers], examples: int) -> None:
         if (counts > 1).any():
             raise ConfigError(f"{name} gives example {values[counts > 1][0]} to client {client} twice; give it once")
         owners[part] = client
-
-
-def _described(found: Any) -> str:
-    return "None" if found is None else f"a {type(found).__name__} that is not made of whole numbers"

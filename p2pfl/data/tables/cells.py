@@ -16,7 +16,6 @@ import unicodedata
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from pathlib import Path
@@ -28,7 +27,8 @@ import polars as pl
 
 from p2pfl.data.changes import DataChange
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
-from p2pfl.data.names import matches, name_key
+from p2pfl.data.names import is_number, matches, name_key
+from p2pfl.data.specs import is_json
 from p2pfl.data.tables.labelled import parser_of, read_labelled
 from p2pfl.data.tables.sheets import unmerged, with_numbers
 from p2pfl.data.tables.trial_read import Format, read_on_trial, unreadable
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from fastexcel import ExcelSheet
 
-__all__ = ["Grid", "as_polars", "frame_grid", "grid_of", "read_grid", "read_names"]
+__all__ = ["Grid", "as_polars", "column_names", "frame_grid", "grid_of", "read_grid"]
 
 _SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _SPACES = " "  # any number of them is one separator
@@ -104,12 +104,12 @@ def read_grid(path: Path, wanted: Collection[str] = (), names: Sequence[str] = (
         return _of_excel(path, content, wanted, names)
     if content.startswith(_PARQUET):
         return _typed(path, content, "parquet", wanted)
-    if _is_json(path):
+    if is_json(path):
         return _typed(path, content, "jsonl", wanted)
     return _of_text(path, content, wanted, names)
 
 
-def read_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
+def column_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
     """The column names of a table. Of a text, only the beginning is read. Raises ConfigError if it cannot be read."""
     try:
         with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
@@ -118,17 +118,13 @@ def read_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
         raise unreadable(path, error) from error
     if content.startswith((*_EXCEL, _GZIP)) or parser_of(path):
         return tuple(read_grid(path, wanted).columns)
-    if content.startswith(_PARQUET) or _is_json(path):
+    if content.startswith(_PARQUET) or is_json(path):
         names = read_on_trial(path, "parquet" if content.startswith(_PARQUET) else "jsonl")
         return tuple(grid_of(pl.DataFrame(schema=names), wanted).columns)
     if len(content) == _SAMPLE:
         content = content[: content.rfind(b"\n") + 1] or content
     content, _ = _as_utf8(path, content)
     return tuple(_sniff(path, content, wanted, ()).names) if content.strip() else ()
-
-
-def _is_json(path: Path) -> bool:
-    return path.name.lower().removesuffix(".gz").endswith((".json", ".jsonl", ".ndjson"))
 
 
 def _typed(path: Path, content: bytes, kind: Format, wanted: Collection[str]) -> Grid:
@@ -283,7 +279,7 @@ def _with_row_names(rows: list[tuple[int, list[str]]]) -> list[tuple[int, list[s
     """Adds an empty name to a header that is one cell shorter than all rows. R writes none for its row names."""
     (line, header), below = rows[0] if rows else (0, []), [row for _, row in rows[1:]]
     shorter = len(header) > 1 and {len(row) for row in below} == {len(header) + 1} and any(row[-1] for row in below)
-    named = shorter and len({row[0] for row in below}) == len(below) and any(map(_is_number, below[0]))
+    named = shorter and len({row[0] for row in below}) == len(below) and any(map(is_number, below[0]))
     return [(line, ["", *header]), *rows[1:]] if named and not _is_data(header) else rows
 
 
@@ -355,15 +351,9 @@ def _as_wanted(header: Sequence[str], wanted: Collection[str]) -> list[str]:
 
 def _is_data(cells: Sequence[str]) -> bool:
     """Whether a row has numbers like an example. Names may be numbers too, but these count up."""
-    numbers = [float(cell) for cell in cells if _is_number(cell)]
+    numbers = [float(cell) for cell in cells if is_number(cell)]
     counted = len(numbers) > 1 and all(after - before == 1 for before, after in pairwise(numbers))
     return bool(numbers) and not counted
-
-
-def _is_number(cell: str) -> bool:
-    with suppress(ValueError):
-        return float(cell) is not None
-    return False
 
 
 def _quickly(content: bytes, layout: _Layout) -> pl.DataFrame | None:
@@ -459,13 +449,10 @@ def _grid(
     for column in frame[:, 1:].iter_columns():
         if len(blank) and not _is_void(column):
             blank = blank[_is_blank(column.gather(blank)).to_numpy()]
-    if len(blank):
-        kept = np.delete(np.arange(len(frame)), blank)
-        frame, lines = frame[kept], lines[kept]
-    again = _repeated_headers(frame, layout)
-    if len(again):
+    if len(again := _repeated_headers(frame, layout)):
         notes += (f"line {lines[again[0]]} repeats the header, and is left out",)
-        kept = np.delete(np.arange(len(frame)), again)
+    if len(blank) or len(again):
+        kept = np.delete(np.arange(len(frame)), np.concatenate([blank, again]))
         frame, lines = frame[kept], lines[kept]
     columns: dict[str, pl.Series] = {}
     for name, column in zip(layout.names, frame.iter_columns(), strict=True):
@@ -479,7 +466,7 @@ def _grid(
 
 def _repeated_headers(frame: pl.DataFrame, layout: _Layout) -> npt.NDArray[np.int64]:
     """Rows that repeat the header, as in files that were joined into one."""
-    named = [place for place, name in enumerate(layout.names) if name and not _is_number(name)]
+    named = [place for place, name in enumerate(layout.names) if name and not is_number(name)]
     if layout.nameless or len(layout.names) < 2 or not named:
         return np.zeros(0, np.int64)
     name = layout.names[named[0]]

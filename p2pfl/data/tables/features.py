@@ -23,17 +23,17 @@ from p2pfl.data.limits import require_features
 from p2pfl.data.names import coded_differently, in_order, listed, places_of, value_key
 from p2pfl.data.persons import persons_by_code
 from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
-from p2pfl.data.tables.cells import Grid, read_grid, read_names
+from p2pfl.data.tables.cells import Grid, read_grid
 from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
 from p2pfl.data.tables.matching import fitted, without
-from p2pfl.data.tables.numerals import Numerals, numerals_of, plain_numerals, settle_decimals, unsure_point
+from p2pfl.data.tables.numerals import Numerals, numerals_of, plain_numerals, point_notes, settle_decimals
 from p2pfl.data.tables.seasons import calendar_columns
 from p2pfl.data.tables.warnings import category_notes, number_notes
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "MISSING", "Column", "Table", "column_names", "is_of_names", "labels_of", "persons_of", "read_columns", "read_csv",
-    "read_recorded", "read_texts", "repeated", "take_timeline", "texts_of",
+    "MISSING", "Column", "Table", "is_of_names", "labels_of", "persons_of", "read_columns", "read_csv", "read_recorded",
+    "read_texts", "repeated", "take_timeline", "texts_of",
 ]  # fmt: skip
 
 MISSING = ("?", "na", "n/a", "nan", "null", "none")
@@ -197,11 +197,10 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
         told[spec.person] = ColumnRead(columns.pop(spec.person).name, "person")
     timeline = take_timeline(columns, spec)
     label = columns.pop(spec.label) if spec.label else None
-    group = columns.pop(spec.group) if spec.group else None
     groups: npt.NDArray[np.int64] | None = None
     group_names: tuple[str, ...] = ()
-    if group is not None:
-        group.require()
+    if spec.group:
+        (group := columns.pop(spec.group)).require()
         group_names = group.seen()
         groups = group.codes(group_names, "data.group")
         told[group.name] = ColumnRead(group.name, "group", group_names)
@@ -262,19 +261,6 @@ def take_timeline(columns: dict[str, Column], spec: DataSpec) -> RowUnits | None
     return RowUnits("times", np.nan_to_num(times, nan=-np.inf), spec.test_start) if spec.holds_latest else None
 
 
-def _point_note(columns: Mapping[str, Column]) -> tuple[str, ...]:
-    found = unsure_point({name: each.numerals for name, each in columns.items() if each.numerals is not None})
-    if found is None:
-        return ()
-    name, cell = found
-    return (f"column {name!r} has {cell!r}, whose point is read as decimal; set data.decimal to ',' if it is not",)
-
-
-def column_names(path: Path, wanted: Collection[str] = ()) -> tuple[str, ...]:
-    """The columns of a table. Raises ConfigError for a file that cannot be read."""
-    return read_names(path, wanted)
-
-
 def repeated(path: Path, column: str) -> str | None:
     """The first value that occurs twice in a column, if any. Raises ConfigError for a file that cannot be read."""
     cells = read_grid(path, (column,)).columns.get(column)
@@ -331,7 +317,9 @@ def _recorded(path: Path, grid: Grid, spec: DataSpec) -> _Recorded:
     if free and grid.columns[""].is_unique().all():
         grid = without(grid, [""], "it has the row names of R or pandas")
     columns, record = _columns(path, grid, spec)
-    notes = grid.notes + (_point_note(columns) if grid.separator == ";" and not spec.decimal else ())
+    notes = grid.notes
+    if grid.separator == ";" and not spec.decimal:
+        notes += point_notes({name: each.numerals for name, each in columns.items() if each.numerals is not None})
     unnamed = 'one column has no name; if it only numbers the rows, set data.drop to [""]'
     return columns, record, notes + (unnamed,) * ("" in columns)
 

@@ -13,7 +13,9 @@ import numpy as np
 import numpy.typing as npt
 import polars as pl
 
-__all__ = ["GAPS", "Numerals", "numerals_of", "plain_numerals", "settle_decimals", "unsure_point"]
+from p2pfl.data.names import is_number
+
+__all__ = ["GAPS", "Numerals", "numerals_of", "plain_numerals", "point_notes", "settle_decimals"]
 
 GAPS = (
     *("-", "--", "---", "–", "—", ".", "..", "...", "n.a.", "n.a", "k.a.", "missing", "unknown"),
@@ -140,17 +142,18 @@ def settle_decimals(columns: Mapping[str, Numerals], given: str) -> Mapping[str,
     }
 
 
-def unsure_point(columns: Mapping[str, Numerals]) -> tuple[str, str] | None:
-    """The first column with a cell such as 1.250, and that cell, if no column decides whether it is above a thousand.
+def point_notes(columns: Mapping[str, Numerals]) -> tuple[str, ...]:
+    """A note on the first cell such as 1.250, if no column decides whether it is above a thousand.
 
     In files with commas between the cells, a point stands before decimals. In files with semicolons, a comma may do so.
     """
     told = {name: _decimal(column.written) for name, column in columns.items()}
     name = next((name for name, mark in told.items() if mark == "?"), None)
     if name is None or not {"", "?"}.issuperset(told.values()):
-        return None
+        return ()
     cells = columns[name].written
-    return name, str(cells.filter(cells.str.contains(_EITHER).fill_null(value=False))[0])
+    cell = cells.filter(cells.str.contains(_EITHER).fill_null(value=False))[0]
+    return (f"column {name!r} has {cell!r}, whose point is read as decimal; set data.decimal to ',' if it is not",)
 
 
 def _decimal(cells: pl.Series) -> str:
@@ -168,19 +171,12 @@ def _floats(cells: pl.Series) -> pl.Series:
     found = cells.cast(pl.Float64, strict=False)
     others = cells.is_not_null() & found.is_null()
     if others.any() and (strange := (others & cells.str.contains(r"_|[^\x00-\x7f]")).arg_true()).len():
-        found = found.scatter(strange, [_float(cell) for cell in cells.gather(strange)])
+        found = found.scatter(strange, [float(cell) if is_number(cell) else None for cell in cells.gather(strange)])
     return found
 
 
 def _array(numbers: pl.Series) -> npt.NDArray[np.float64]:
     return (numbers.fill_null(np.nan) if numbers.has_nulls() else numbers).to_numpy()
-
-
-def _float(cell: str) -> float | None:
-    try:
-        return float(cell)
-    except ValueError:
-        return None
 
 
 def _measure(cells: pl.Series) -> str:

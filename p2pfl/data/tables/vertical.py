@@ -40,7 +40,7 @@ def deal_columns(dataset: Dataset, wanted: Mapping[str, Sequence[str]], parties:
         applied = dataset.standardised and dataset.standardised.of(places, x.shape[1])
         own = replace(dataset, x=x[:, places], features=tuple(features[at] for at in places), standardised=applied)
         own = replace(own, gaps={new: dataset.gaps[old] for new, old in enumerate(places) if old in dataset.gaps})
-        dealt.append(_unlabelled(own) if seat else own)
+        dealt.append(replace(own, y=torch.zeros(len(x)), classes=()) if seat else own)
     return dealt
 
 
@@ -49,7 +49,8 @@ def read_party(spec: DataSpec, seat: int, seed: int) -> Dataset:
 
     Raises ConfigError if the file has no such column, or two rows with the same value in it.
     """
-    from p2pfl.data.tables.features import column_names, repeated  # noqa: PLC0415 - loads polars, for tables only
+    from p2pfl.data.tables.cells import column_names  # noqa: PLC0415 - loads polars, for tables only
+    from p2pfl.data.tables.features import repeated  # noqa: PLC0415 - loads polars, for tables only
 
     path = Path(spec.source.replace("{seat}", str(seat))).expanduser()
     own = replace(spec, source=str(path))
@@ -119,7 +120,3 @@ def _owners(columns: Sequence[str], wanted: Mapping[str, Sequence[str]], parties
 def _evenly(columns: Sequence[str], parties: int) -> dict[str, int]:
     pieces = np.array_split(np.arange(len(columns)), parties)
     return {columns[place]: seat for seat, piece in enumerate(pieces) for place in piece}
-
-
-def _unlabelled(dataset: Dataset) -> Dataset:
-    return replace(dataset, y=torch.zeros(len(dataset.x)), classes=())

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor
 
+from p2pfl.data.arrays.from_arrays import grouped
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.limits import SizeLimit
@@ -203,14 +203,7 @@ def _packed(name: str, examples: Sequence[_Example], spec: DataSpec, vocabulary:
     for at, (seen, targets) in enumerate(rows):
         x[at, : len(seen)], y[at, : len(seen)] = torch.tensor(seen), torch.tensor(targets)
     for_test = torch.tensor([late for _, late in of_row])
-    numbers = torch.arange(len(rows))
-    groups: Tensor | None = None
-    group_names: tuple[str, ...] = ()
-    if spec.group:
-        names, found = np.unique([group for group, _ in of_row], return_inverse=True)
-        groups, group_names = torch.from_numpy(found), tuple(map(str, names))
+    places = torch.arange(len(rows))
     told = f"{len(examples)} examples fill {len(rows)} rows of {spec.window} tokens"
-    return Dataset(
-        name, x, y, (), numbers[~for_test], numbers[for_test], groups, group_names,
-        vocabulary=vocabulary, notes=(told, *notes),
-    )  # fmt: skip
+    dataset = Dataset(name, x, y, (), places[~for_test], places[for_test], vocabulary=vocabulary, notes=(told, *notes))
+    return grouped(dataset, {"groups": np.array([group for group, _ in of_row])}, places) if spec.group else dataset

@@ -11,7 +11,7 @@ import orjson
 
 from p2pfl.data.arrays.saved import is_saved, load_saved
 from p2pfl.data.limits import OBJECT_BYTES, SizeLimit, is_packed, unpacked
-from p2pfl.data.specs import is_table
+from p2pfl.data.specs import is_json, is_table
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["Record", "Split", "read_records", "records_in_memory"]
@@ -21,7 +21,6 @@ Record = Mapping[str, Any]
 Split = tuple[Sequence[Record], Sequence[Record]]
 """Examples for training and for testing. The second may be empty."""
 
-_JSON = (".json", ".jsonl", ".ndjson")
 _TEST = re.compile(r"(?:^|[^a-z])(test|testing|validation|valid|val|dev|eval)(?![a-z])")
 _TRAIN = re.compile(r"(?:^|[^a-z])train(?:ing)?(?![a-z])")
 
@@ -36,7 +35,7 @@ def read_records(path: Path) -> Split:
         return _of_file(path)
     if is_saved(path):
         return records_in_memory(str(path), load_saved(path))
-    files = [file for file in sorted(path.rglob("*")) if file.is_file() and (_is_json(file) or is_table(file))]
+    files = [file for file in sorted(path.rglob("*")) if file.is_file() and (is_json(file) or is_table(file))]
     files = [file for file in files if not any(part.startswith(".") for part in file.relative_to(path).parts)]
     named = {file: file.relative_to(path).as_posix().lower() for file in files}
     told = [file for file in files if _TRAIN.search(named[file]) or _TEST.search(named[file])]
@@ -80,7 +79,7 @@ def _plain(name: str, value: Any) -> Sequence[Record]:
 
 
 def _of_file(path: Path) -> Split:
-    if not _is_json(path):
+    if not is_json(path):
         require(is_table(path), f"{path} has an unknown format; give a .jsonl, .json, .parquet or .csv file")
         return _of_table(path), ()
     try:
@@ -132,7 +131,3 @@ def _require_few(path: Path, values: int, text_bytes: int) -> None:
     SizeLimit.of(path).require(
         OBJECT_BYTES * values + text_bytes, f"has {values:,} values", "keep fewer examples in it"
     )
-
-
-def _is_json(path: Path) -> bool:
-    return path.name.lower().removesuffix(".gz").endswith(_JSON)

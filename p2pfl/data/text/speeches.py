@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import torch
-from torch import Tensor
 
+from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError
 
-__all__ = ["Windows", "read_plays"]
+__all__ = ["read_plays", "windows_of"]
 
 _SPEAKER = re.compile(r"\*\*(.+?)\*\*")
 _DIRECTION = re.compile(r"_[^_\n]*_")
@@ -43,39 +42,26 @@ def read_plays(folder: Path, min_letters: int = 0) -> dict[str, str]:
     return roles
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Windows:
-    """Every window of a corpus, with the character that follows it. `x` is a view of the text and takes no memory."""
+def windows_of(name: str, roles: Mapping[str, str], window: int, test_share: float) -> Dataset:
+    """Every window of the roles' texts, with the character that follows it. `x` is a view, and takes no memory.
 
-    x: Tensor  # (rows, window) codes
-    y: Tensor  # (rows,) the code of the character that follows
-    alphabet: tuple[str, ...]  # the character of each code
-    groups: Tensor  # (rows,) the role that the following character belongs to
-    train: Tensor  # rows whose window and following character are in the first part of one role
-    test: Tensor  # rows whose following character is in the last part of the same role as the window
-
-    @classmethod
-    def of(cls, roles: Mapping[str, str], window: int, test_share: float) -> Windows:
-        """Windows of all roles. As in LEAF, the last `test_share` of each role's text is for testing."""
-        text = "".join(roles.values())
-        points = np.frombuffer(text.encode("utf-32-le"), np.uint32)
-        alphabet, codes = np.unique(points, return_inverse=True)
-        if len(points) <= window:
-            raise ConfigError(f"data.window is {window}, but the text has only {len(points)} characters; lower it")
-        lengths = np.array([len(said) for said in roles.values()])
-        ends = np.cumsum(lengths)
-        groups = np.repeat(np.arange(len(lengths)), lengths).astype(np.int32)
-        cuts = ends - np.rint(lengths * test_share).astype(np.int64)
-        follower = np.arange(window, len(codes))  # the place of the character that follows each window
-        role = groups[follower]
-        inside = follower - window >= (ends - lengths)[role]
-        late = follower >= cuts[role]
-        packed = torch.from_numpy(codes.astype(np.uint8 if len(alphabet) <= 256 else np.int32))
-        return cls(
-            x=packed.unfold(0, window, 1)[:-1],
-            y=packed[window:],
-            alphabet=tuple(chr(point) for point in alphabet),
-            groups=torch.from_numpy(role),
-            train=torch.from_numpy(np.flatnonzero(inside & ~late)),
-            test=torch.from_numpy(np.flatnonzero(inside & late)),
-        )
+    The roles are the natural ids. As in LEAF, the last `test_share` of each role's text is for testing. Windows that
+    cross from one role to the next are in neither part.
+    """
+    text = "".join(roles.values())
+    points = np.frombuffer(text.encode("utf-32-le"), np.uint32)
+    alphabet, codes = np.unique(points, return_inverse=True)
+    if len(points) <= window:
+        raise ConfigError(f"data.window is {window}, but the text has only {len(points)} characters; lower it")
+    lengths = np.array([len(said) for said in roles.values()])
+    ends = np.cumsum(lengths)
+    groups = np.repeat(np.arange(len(lengths)), lengths).astype(np.int32)
+    cuts = ends - np.rint(lengths * test_share).astype(np.int64)
+    follower = np.arange(window, len(codes))  # the place of the character that follows each window
+    role = groups[follower]
+    inside = follower - window >= (ends - lengths)[role]
+    late = follower >= cuts[role]
+    packed = torch.from_numpy(codes.astype(np.uint8 if len(alphabet) <= 256 else np.int32))
+    x, y, classes = packed.unfold(0, window, 1)[:-1], packed[window:], tuple(map(chr, alphabet))
+    train, test = (torch.from_numpy(np.flatnonzero(inside & part)) for part in (~late, late))
+    return Dataset(name, x, y, classes, train, test, torch.from_numpy(role), tuple(roles))

@@ -22,7 +22,7 @@ from torch.nn import functional
 
 from p2pfl.bounds import choose
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.tokens import PADDING, has_tokenizer, import_transformers, same_tokens
+from p2pfl.data.tokens import PADDING, has_tokenizer, import_transformers, open_tokenizer
 from p2pfl.errors import ConfigError, pip_install, require, unknown
 from p2pfl.learn.models.adapters import Adapters, linear_layers, saved_name
 from p2pfl.learn.models.hub_code import plain_config, without_hub_code
@@ -150,7 +150,8 @@ def check_tokenizer(module: nn.Module, tokenizer: str) -> None:
     own = module.model.name_or_path if isinstance(module, _Pretrained) else tokenizer
     if tokenizer and own != tokenizer and has_tokenizer(own):
         sentence = f"data.tokenizer is {tokenizer!r}, which makes other tokens than {own} was trained on"
-        require(same_tokens(own, tokenizer), f"{sentence}; set it to {own!r}")
+        same = open_tokenizer(own).get_vocab() == open_tokenizer(tokenizer).get_vocab()
+        require(same, f"{sentence}; set it to {own!r}")
 
 
 def check_texts(module: nn.Module, dataset: Dataset) -> None:

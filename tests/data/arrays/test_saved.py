@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.data.arrays.saved import arrays_of, is_saved, read_saved
+from p2pfl.data.arrays.saved import arrays_of, is_saved, load_saved
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, MissingPackage
@@ -150,7 +150,7 @@ def test_without_the_library_the_command_that_installs_it_is_named(
 ) -> None:
     monkeypatch.setitem(sys.modules, "datasets", None)
     with pytest.raises(MissingPackage, match="pip install datasets"):
-        read_saved(tmp_path, TABLE)
+        load_saved(tmp_path)
 
 
 @pytest.mark.skipif(importlib.util.find_spec("datasets") is None, reason="pip install datasets")

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.tables.features import Table, column_names, read_csv, read_texts, repeated
+from p2pfl.data.tables.cells import column_names
+from p2pfl.data.tables.features import Table, read_csv, read_texts, repeated
 from p2pfl.errors import ConfigError
 
 PATIENTS = """age,sex,hospital,pressure,label

@@ -11,7 +11,7 @@ from pathlib import Path
 import polars as pl
 import pytest
 
-from p2pfl.data.tables.cells import read_grid, read_names
+from p2pfl.data.tables.cells import column_names, read_grid
 from p2pfl.errors import ConfigError
 from tests.data.test_limits import MIB, refusal, small_limit, written  # noqa: F401 - small_limit is a fixture
 
@@ -96,7 +96,7 @@ def test_all_types_of_parquet_pass(tmp_path: Path) -> None:
         enum=pl.lit("a", pl.Enum(["a"])), array=pl.lit([1, 2], pl.Array(pl.Int8, 2)), __index_level_0__=1
     )
     frame.write_parquet(tmp_path / "a.parquet")
-    assert read_names(tmp_path / "a.parquet") == tuple(frame.columns[:-1])
+    assert column_names(tmp_path / "a.parquet") == tuple(frame.columns[:-1])
     assert pl.DataFrame(dict(read_grid(tmp_path / "a.parquet").columns)).equals(frame[:, :-1])
 
 
@@ -108,7 +108,7 @@ def test_json_lines_that_are_nested_too_deeply(tmp_path: Path, opening: str, clo
 
 def test_brackets_in_texts_and_side_by_side_are_no_depth(tmp_path: Path) -> None:
     line = json.dumps({"text": '\\"[{' * 100, "lists": [[1]] * 100})
-    assert read_names(written(tmp_path / "a.jsonl", line.encode())) == ("text", "lists")
+    assert column_names(written(tmp_path / "a.jsonl", line.encode())) == ("text", "lists")
 
 
 @pytest.mark.usefixtures("small_limit")
@@ -123,6 +123,6 @@ def test_too_many_columns(tmp_path: Path) -> None:
 
 
 def test_a_file_that_has_changed_is_tried_again(tmp_path: Path) -> None:
-    assert read_names(written(tmp_path / "a.jsonl", b'{"a":1}')) == ("a",)
+    assert column_names(written(tmp_path / "a.jsonl", b'{"a":1}')) == ("a",)
     with pytest.raises(ConfigError, match=r"a\.jsonl cannot be read"):
         read_grid(written(tmp_path / "a.jsonl", b'{"a":1]'))

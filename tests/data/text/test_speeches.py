@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.data.text.speeches import Windows, read_plays
+from p2pfl.data.text.speeches import read_plays, windows_of
 from p2pfl.errors import ConfigError
 
 PLAY = """# Hamlet
@@ -61,25 +61,25 @@ def test_all_of_shakespeare() -> None:
 )
 def test_windows_stay_within_one_role(texts: list[str], window: int, share: float) -> None:
     roles = {f"role {number}": text for number, text in enumerate(texts)}
-    found = Windows.of(roles, window, share)
-    assert not set(found.train.tolist()) & set(found.test.tolist())
+    found = windows_of("plays", roles, window, share)
+    assert not set(found.train_indices.tolist()) & set(found.test_indices.tolist())
     names = list(roles)
     pairs: dict[str, list[tuple[str, str]]] = {name: [] for name in names}
-    for row in sorted([*found.train.tolist(), *found.test.tolist()]):
-        seen = "".join(found.alphabet[code] for code in found.x[row].tolist())
-        pairs[names[int(found.groups[row])]].append((seen, found.alphabet[int(found.y[row])]))
+    for row in sorted([*found.train_indices.tolist(), *found.test_indices.tolist()]):
+        seen = "".join(found.classes[code] for code in found.x[row].tolist())
+        pairs[names[int(found.groups[row])]].append((seen, found.classes[int(found.y[row])]))
     for name, text in roles.items():
         expected = [(text[at : at + window], text[at + window]) for at in range(len(text) - window)]
         assert pairs[name] == expected
     for name, text in roles.items():
-        late = [row for row in found.test.tolist() if names[int(found.groups[row])] == name]
+        late = [row for row in found.test_indices.tolist() if names[int(found.groups[row])] == name]
         assert len(late) == min(round(len(text) * share), max(len(text) - window, 0))
 
 
 def test_windows_are_a_view_of_the_text() -> None:
-    found = Windows.of({"one": "abc" * 1000}, 80, 0.2)
+    found = windows_of("plays", {"one": "abc" * 1000}, 80, 0.2)
     assert found.x.shape == (2920, 80)
     assert found.x.untyped_storage().nbytes() == 3000
     assert found.x.dtype == torch.uint8
     with pytest.raises(ConfigError, match=r"data.window is 80, but the text has only 3 characters"):
-        Windows.of({"one": "abc"}, 80, 0.2)
+        windows_of("plays", {"one": "abc"}, 80, 0.2)

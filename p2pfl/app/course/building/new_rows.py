@@ -16,8 +16,8 @@ from torch import Tensor
 from p2pfl.app.course.model_inputs import ModelInputs
 from p2pfl.data.names import columns_of, listed
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
-from p2pfl.data.tables.cells import Grid, as_polars, grid_of, read_grid
-from p2pfl.data.tables.features import Column, column_names, read_columns
+from p2pfl.data.tables.cells import Grid, as_polars, column_names, grid_of, read_grid
+from p2pfl.data.tables.features import Column, read_columns
 from p2pfl.data.tables.matching import renamed
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require

@@ -279,9 +279,6 @@ class MemoryListener:
         """Accept no new links; see Listener."""
         self.transport.network.doors.pop(self._name, None)
 
-    def __repr__(self) -> str:
-        return f"<MemoryListener {self.addresses[0]}>"
-
 
 class MemoryLink:
     """One end of a link. Sent packets wait in `_wire`. Each call of `arrive` delivers the oldest one."""

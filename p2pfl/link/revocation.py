@@ -44,6 +44,3 @@ class Revocation:
         self._doubted = doubted
         if links:
             self.watch()
-
-    def __repr__(self) -> str:
-        return f"<Revocation by {self._trust!r}>"

@@ -105,6 +105,3 @@ class Successors:
 
     def _undo(self, old: str) -> str:
         return "" if self._folder is None else f"; remove {self._folder / old} to trust the old key again"
-
-    def __repr__(self) -> str:
-        return f"<Successors of {len(self._known)} keys>"

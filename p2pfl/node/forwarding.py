@@ -127,9 +127,6 @@ class Route:
     def _left(self, peer: Peer) -> None:
         self.end(peer, CloseCode.GONE)
 
-    def __repr__(self) -> str:
-        return f"<Route {self.number} {'open' if self.open else 'ended'}: {' - '.join(end.label for end in self.ends)}>"
-
 
 class _Outlet:
     """The messages to one end of a tunnel.

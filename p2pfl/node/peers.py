@@ -72,6 +72,3 @@ class Peers:
     def count(self, traffic: LinkStatistics) -> None:
         """Add the counts of links that no known peer has."""
         self._past = summed((self._past, traffic))
-
-    def __repr__(self) -> str:
-        return f"<Peers: {len(self._known)} known, {len(self.linked)} linked>"

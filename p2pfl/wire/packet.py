@@ -32,9 +32,6 @@ class Incoming:
         self.decoded: object = None
         """The decoded message. Set only if it is immutable."""
 
-    def __repr__(self) -> str:
-        return f"<Incoming {self.tag} {', '.join(self.fields)}>"
-
 
 class Body:
     """An encoded message. It can be sent to any number of peers."""

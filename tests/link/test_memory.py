@@ -219,7 +219,6 @@ async def test_addresses() -> None:
         await alice.dial("bob")
     assert repr(network) == "<MemoryNetwork 1 listening, 4 links>"
     assert repr(link) == "<MemoryLink alice -> bob open>"
-    assert repr(hall) == "<MemoryListener memory:hall>"
     assert repr(alice) == "<MemoryTransport of alice>"
 
 

@@ -28,7 +28,6 @@ def test_a_key_has_one_successor(successors: Successors) -> None:
         successors.check(ALICE.peer_id)
     successors.check(BOB.peer_id)
     assert successors.all() == {ALICE.peer_id: BOB.peer_id}
-    assert repr(successors) == "<Successors of 1 keys>"
 
 
 def test_only_the_old_key_can_name_it(successors: Successors) -> None:

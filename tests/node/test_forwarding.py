@@ -85,7 +85,6 @@ async def test_messages_pass_on_as_they_are_in_both_directions() -> None:
     assert a.told == [Cargo(7, True, 9, wrapped(bytes([9]) * 100))]
     assert carried.other(a) is b
     assert carried.other(b) is a
-    assert "a - b" in repr(carried)
 
 
 async def test_what_an_end_does_not_take_waits_in_order_and_counts() -> None:

@@ -59,8 +59,3 @@ async def test_who_has_misbehaved_is_not_forgotten_before_that_is() -> None:
         await asyncio.sleep(1 + 86_400)
         await node.dismiss([peer])
         assert node.peer("s") is not peer
-
-
-async def test_repr() -> None:
-    async with linked() as (a, _):
-        assert repr(a._peers) == "<Peers: 1 known, 1 linked>"

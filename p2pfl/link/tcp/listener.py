@@ -189,9 +189,6 @@ class Door:
                 with suppress(OSError):  # it is closed already
                     connection.shutdown(socket.SHUT_RDWR)  # the transport notices the end and closes the socket
 
-    def __repr__(self) -> str:
-        return f"<Door of {len(self.sockets)} sockets>"
-
 
 def _descriptors() -> float:
     """File descriptors below this number may be used for connections."""

@@ -87,9 +87,6 @@ class PagePort:
         for connection in self._server.connections:
             connection.force_close()
 
-    def __repr__(self) -> str:
-        return f"<PagePort {self.address}>"
-
 
 async def open_port(
     server: web.Server, where: Address, url: str, tls: ssl.SSLContext | None = None, keeper: Doorkeeper | None = None

@@ -396,9 +396,6 @@ class WebSocketListener:
             if connection.transport not in carrying:
                 connection.force_close()
 
-    def __repr__(self) -> str:
-        return f"<WebSocketListener {' '.join(self.addresses)}>"
-
 
 class _Request:
     """A link request that came through an aiohttp server."""

@@ -58,6 +58,3 @@ class LoopLag:
         while self._delays[0][0] < now - self.window_seconds:
             self._delays.popleft()
         self._set()
-
-    def __repr__(self) -> str:
-        return f"<LoopLag: every {self._period:g} s, over {self.window_seconds:g} s>"

@@ -380,9 +380,6 @@ class Overlay:
         await self._released(peer)
         return Unlinked()
 
-    def __repr__(self) -> str:
-        return f"<Overlay: {len(self._neighbors)} of {self.degree} neighbours, {len(self._reserve.sample)} in reserve>"
-
 
 def _takes_part(node: Node, peer_id: str) -> bool:
     """Whether another node claims a seat in this node's run."""

@@ -126,7 +126,6 @@ async def getting(**options: object) -> AsyncIterator[Callable[[str], object]]:
 async def test_a_port_of_their_own() -> None:
     port = await PagePort.open(parse_address(":0"), given())
     try:
-        assert repr(port) == f"<PagePort {port.address}>"
         async with getting() as get:
             assert await get(f"{port.address}/well") == (200, b"well\n")
             assert await get(f"{port.address}/ill") == (503, b"ill\n")

@@ -367,7 +367,6 @@ async def test_whoever_is_taken_off_the_allow_list_loses_its_link(tmp_path: Path
 async def test_closing_the_door_keeps_the_links() -> None:
     accepted: asyncio.Queue[Link] = asyncio.Queue()
     listener = await transport(BOB).listen("0", accepted.put_nowait)
-    assert listener.addresses[0] in repr(listener)
     near = await transport(ALICE).dial(listener.addresses[0])
     inbox = Inbox()
     (await accepted.get()).start(inbox)

@@ -50,7 +50,6 @@ async def test_afterwards_nothing_is_left_running() -> None:
     await asyncio.sleep(1)
     assert lag.longest() == pytest.approx(0, abs=1e-9)
     assert lag._timer is None
-    assert repr(lag) == "<LoopLag: every 0.25 s, over 60 s>"
 
 
 @given(st.lists(st.floats(0, 20).map(lambda seconds: round(seconds, 2)), max_size=30), st.floats(1, 40))

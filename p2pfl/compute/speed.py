@@ -34,9 +34,6 @@ class Speed:
         result, self.examples_per_second = await _timed(compute, job.within(seconds * self.examples_per_second))
         return result
 
-    def __repr__(self) -> str:
-        return f"<Speed {self.examples_per_second} examples/s>"
-
 
 async def estimate_seconds(compute: Compute, job: FitJob) -> float:
     """The time that a job would take. If the speed is unknown, one batch warms up, and a second one measures it."""

@@ -166,9 +166,6 @@ class SymmetricState:
         out = hkdf(self.ck, b"", b"", 2 * HASH_BYTES)
         return CipherState(self.cipher.aead, out[:32]), CipherState(self.cipher.aead, out[32:])
 
-    def __repr__(self) -> str:
-        return "<SymmetricState>"
-
 
 class HandshakeState:
     """One end of one handshake. After an error, every later call raises HandshakeFailed."""

@@ -64,9 +64,6 @@ class Lines:
         """Close the file."""
         self._file.close()
 
-    def __repr__(self) -> str:
-        return f"<Lines of {self.path}>"
-
 
 class RecentLines(Lines):
     """A file of lines that drops its older half whenever it has grown to about `most` bytes."""

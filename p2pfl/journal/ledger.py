@@ -145,6 +145,3 @@ class Ledger:
             self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
         if self.path.exists():
             self.path.replace(aside)
-
-    def __repr__(self) -> str:
-        return f"<Ledger {self.path}>"

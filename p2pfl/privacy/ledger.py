@@ -263,9 +263,6 @@ class PrivacyLedger:
     ) -> None:
         self.close()
 
-    def __repr__(self) -> str:
-        return f"<PrivacyLedger {self.path or 'in memory'}, {len(self.charges)} charges>"
-
 
 def _lines_of(path: Path) -> list[tuple[Charge, bytes]]:
     """The lines of an older ledger, whose name is its file's name. The file is not changed. Raises JournalError."""

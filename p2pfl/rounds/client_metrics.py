@@ -91,9 +91,6 @@ class ClientScores:
         further = sorted(filter(_PLAIN.fullmatch, counts), key=lambda name: (-counts[name], name))
         return (*named, *sorted(further[:_MAX_FURTHER]))
 
-    def __repr__(self) -> str:
-        return f"<Scores of {len(self._answers)}>"
-
 
 def _finite(rating: Rating, names: Iterable[str]) -> dict[str, float]:
     found = {name: number(rating.metrics.get(name)) for name in names}

@@ -120,6 +120,3 @@ class Payload:
         if len(self.sizes) == 1:
             return parts[MODEL]
         return torch.cat([parts[name].reshape(-1) for name in self.sizes])
-
-    def __repr__(self) -> str:
-        return f"<Payload {', '.join(f'{name} {size}' for name, size in self.sizes.items())}>"

@@ -61,9 +61,6 @@ class Diagnosis:
         found["update_distance"] = math.sqrt(max(0.0, of_each - of_mean))
         return found
 
-    def __repr__(self) -> str:
-        return f"<Diagnosis of {len(self._seen)}>"
-
 
 def diagnosed(before: Tensor, models: Iterable[Tensor]) -> dict[str, float]:
     """The same measures for a node in a graph.

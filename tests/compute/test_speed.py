@@ -59,7 +59,6 @@ async def test_where_the_speed_is_not_known_a_first_batch_tells() -> None:
     assert first == 1
     assert rest == sorted(rest) and rest[-1] == 13  # (6 - 0.5) / 0.4 batches are what the time is enough for
     assert speed.examples_per_second == pytest.approx(13 * BATCH / (0.5 + 13 * BATCH / 10))
-    assert repr(speed) == f"<Speed {speed.examples_per_second} examples/s>"
 
 
 async def test_where_training_takes_no_time_all_of_it_is_done() -> None:

@@ -40,6 +40,3 @@ class CourseProgress:
 
     def finish(self) -> None:
         """Called by the node after its last event."""
-
-    def __repr__(self) -> str:
-        return f"<CourseProgress: round {self.round}, {self.rounds_ended} ended>"

@@ -171,9 +171,6 @@ class NodeMetrics:
             longest[words] = max(longest.get(words, 0.0), now - since)
         return longest
 
-    def __repr__(self) -> str:
-        return f"<NodeMetrics of {self._node.name}>"
-
 
 def _of_status(board: StatusBoard) -> Iterator[Metric]:
     """The metrics from the node's status. One whose value is not known has no sample."""

@@ -107,6 +107,3 @@ class Bracket:
             rung = self._later.popleft()
             best = sorted(self._merits, key=lambda trial: (-self._merits[trial], trial))[: rung.trials]
             self._next, self._open, self._rounds, self._merits = deque(best), len(best), rung.rounds, {}
-
-    def __repr__(self) -> str:
-        return f"<Bracket of trials {self.trials.start} to {self.trials.stop - 1}, at round {self._rounds}>"

@@ -114,6 +114,3 @@ class Record:
 
     def __exit__(self, *_: object) -> None:
         self._lines.close()
-
-    def __repr__(self) -> str:
-        return f"<Record {self.path}: {len(self.findings)} steps>"

@@ -223,9 +223,6 @@ class Aggregator(ListKeeper):
         if len(peers) < threshold:
             raise AggregationAborted(f"only {len(peers)} clients {what}; {threshold} are needed")
 
-    def __repr__(self) -> str:
-        return f"<Aggregator of session {self.session.nonce[:8]} {self._stage.name.lower()}>"
-
 
 def _number(share: bytes) -> int:
     return int.from_bytes(share, "little")

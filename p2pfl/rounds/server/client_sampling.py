@@ -136,9 +136,6 @@ class _Learning(Sampler):
         self.seen = msgspec.json.decode(str(state[_KEPT]), type=dict[int, ClientRecord])
         self.told = msgspec.json.decode(str(state.get(_TOLD, "{}")), type=dict[int, ClientRecord])
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__}, {len(self.seen)} clients seen>"
-
 
 class Responsiveness(_Learning):
     """Prefers fast clients, or slow ones: the probability depends on the square root of the time that a client takes.

@@ -75,9 +75,6 @@ class Best:
             return f"{self._since} evaluations brought no improvement"
         return None
 
-    def __repr__(self) -> str:
-        return f"<Best by {self._goal.by or 'accuracy or loss'}: {self._value}>"
-
 
 def _all_done(rounds: int) -> str:
     return f"all {rounds} rounds are done"

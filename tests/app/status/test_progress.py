@@ -17,7 +17,6 @@ async def test_rounds_are_counted_and_timed() -> None:
         progress.push(RoundEnded(number, 4, {"accuracy": number / 10}))
     assert (progress.round, progress.participants, progress.rounds_ended, progress.seconds) == (2, 4, 2, 20.0)
     assert progress.figures == {"accuracy": 0.2}
-    assert repr(progress) == "<CourseProgress: round 2, 2 ended>"
     progress.finish()
 
 

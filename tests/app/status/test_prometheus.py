@@ -203,5 +203,4 @@ async def test_nodes_have_registries_of_their_own() -> None:
         one_is, other_is = (next(key for key in scraped(each) if key[0] == "p2pfl_node_info") for each in (one, other))
         assert "a" in one_is
         assert "b" in other_is
-        assert repr(one) == "<NodeMetrics of a>"
     assert set(prometheus_client.REGISTRY._collector_to_names) == before

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import deque
+from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -19,18 +20,16 @@ __all__ = ["Backlog", "DeviceJob"]
 _AHEAD_BYTES = 96 * 2**20  # memory for results that are computed before they are due
 
 
+@dataclass(slots=True, eq=False)
 class DeviceJob:
     """A job that a device has begun. `answer` gets its outcome when the simulated device has finished it."""
 
-    __slots__ = ("answer", "due_at", "job", "number", "outcome", "result_bytes")
-
-    def __init__(self, job: Job[Any], due_at: float, number: int, answer: asyncio.Future[Any]) -> None:
-        self.job = job
-        self.result_bytes = job.result_bytes
-        self.due_at = due_at  # seconds of virtual time
-        self.number = number  # counts all jobs in the order of their start
-        self.answer = answer
-        self.outcome: tuple[Any] | None = None  # None: not computed yet
+    job: Job[Any]
+    due_at: float  # seconds of virtual time
+    number: int  # counts all jobs in the order of their start
+    answer: asyncio.Future[Any]
+    result_bytes: int
+    outcome: tuple[Any] | None = None  # None: not computed yet
 
 
 class Backlog:
@@ -60,7 +59,7 @@ class Backlog:
         """Begin a job that the device finishes after so many virtual seconds. Use `drop` to cancel it."""
         loop = _loop()
         self._count += 1
-        begun = DeviceJob(job, loop.time() + seconds, self._count, loop.create_future())
+        begun = DeviceJob(job, loop.time() + seconds, self._count, loop.create_future(), job.result_bytes)
         self._begun[begun] = None
         heapq.heappush(self._agenda, (begun.due_at, begun.number, begun))
         if self._agenda[0][2] is begun:

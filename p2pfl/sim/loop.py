@@ -34,32 +34,12 @@ class Stalled(CourseError):
     """The simulation can never continue: every task waits, no timer is set, and nothing is being computed."""
 
 
-class _Jump(selectors.BaseSelector):
+class _Jump(selectors.DefaultSelector):
     """A selector that moves the virtual clock instead of waiting for a timer. It really waits only for threads."""
 
     def __init__(self, loop: VirtualLoop) -> None:
-        self._real = selectors.DefaultSelector()
+        super().__init__()
         self._loop = loop
-        self._files = 0
-
-    def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        key = self._real.register(fileobj, events, data)
-        self._files += 1
-        return key
-
-    def unregister(self, fileobj: Any) -> selectors.SelectorKey:
-        key = self._real.unregister(fileobj)
-        self._files -= 1
-        return key
-
-    def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        return self._real.modify(fileobj, events, data)
-
-    def get_map(self) -> Any:
-        return self._real.get_map()
-
-    def close(self) -> None:
-        self._real.close()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is not None and timeout <= 0:
@@ -68,10 +48,10 @@ class _Jump(selectors.BaseSelector):
         if self._loop.take_turn():
             return []
         if self._loop.computing:
-            return self._real.select(None)  # the clock stands still until the thread ends, which wakes the selector
+            return super().select(None)  # the clock stands still until the thread ends, which wakes the selector
         # The loop's own pipe brings only signals, since other threads queue their calls themselves.
-        quiet = self._files == 1 and timeout is not None and not self._loop.handles_signals
-        ready = [] if quiet else self._real.select(0)
+        quiet = timeout is not None and len(self.get_map()) == 1 and not self._loop.handles_signals
+        ready = [] if quiet else super().select(0)
         if ready or self._loop.idle():
             return ready
         if timeout is None:
@@ -119,9 +99,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def advance(self, seconds: float) -> None:
         """Move the clock forward. The selector calls this. In a coroutine, it simulates a blocked event loop."""
         self._now += seconds
-        if (
-            self._now + _RESOLUTION == self._now
-        ):  # after some virtual months, floats are too coarse for asyncio's early timers
+        # After some virtual months, floats are too coarse for asyncio's early timers.
+        if self._now + _RESOLUTION == self._now:
             self._now = math.nextafter(self._now, math.inf)
 
     def when_idle(self, callback: Callable[[], object]) -> None:
@@ -169,9 +148,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def in_turn(self, future: asyncio.Future[ResultT]) -> asyncio.Future[ResultT]:
         """Return a future with the result of `future`. Such futures finish in the order of these calls, when idle."""
         turn: asyncio.Future[ResultT] = self.create_future()
-        turn.add_done_callback(
-            lambda _: future.cancel()
-        )  # cancels `future` if `turn` is cancelled; otherwise it is done already
+        # This cancels `future` if `turn` is cancelled; otherwise it is done already.
+        turn.add_done_callback(lambda _: future.cancel())
         self._turns.append((future, turn))
         return turn
 

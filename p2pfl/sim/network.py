@@ -147,9 +147,7 @@ class _Pipe:
         start = max(start, self.free_at)
         if not seconds:
             return start
-        if (
-            len(self.busy) == 1 and self.busy[0][0] <= start <= self.busy[0][1]
-        ):  # it joins the only queue, the usual case
+        if len(self.busy) == 1 and self.busy[0][0] <= start <= self.busy[0][1]:  # it joins the only queue, as is usual
             done = self.busy[0][1] + seconds
             self.busy = ((self.busy[0][0], done),)
             return done

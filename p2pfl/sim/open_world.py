@@ -12,7 +12,7 @@ from p2pfl.node.events import Event, RoundStarted
 from p2pfl.node.membership import Member, Membership
 from p2pfl.node.node import Node
 from p2pfl.sim.loop import Stalled
-from p2pfl.sim.register import id_of
+from p2pfl.sim.register import id_of, name_of
 from p2pfl.sim.report import Departed
 from p2pfl.sim.world import World
 
@@ -46,9 +46,6 @@ class OpenWorld(World):
         World.__post_init__(self)
         self._rng = Random(f"{self.seed}/open")
 
-    def peer_id(self, number: int) -> str:
-        return id_of(number)
-
     async def join(self, number: int) -> None:
         """Start a node in a new seat."""
         if not self._ending:
@@ -67,18 +64,16 @@ class OpenWorld(World):
         if number in self.present:
             self.present.remove(number)
             self._training.discard(number)
-            self._observe(asyncio.get_running_loop().time(), number, Departed())
+            self._report(number, Departed())
 
     def _node(
         self, number: int, life: int, transport: MemoryTransport, roles: tuple[object, ...]
     ) -> tuple[Node, float]:
-        own = Member(transport.peer_id, f"seat {number}", seat=number, version=life)
+        own = Member(transport.peer_id, name_of(number), seat=number, version=life)
         drawn = self._rng.sample(self.present, min(len(self.present), self.contacts if life < self.n else _CONTACTS))
         self.present.append(number)
-        members, peers = (
-            Membership(own, restarted=False),
-            [self.peer_id(other) for other in sorted({*drawn, *self.coordinators} - {number})],
-        )
+        members = Membership(own, restarted=False)
+        peers = [id_of(other) for other in sorted({*drawn, *self.coordinators} - {number})]
         return Node(*roles, transport=transport, listen=own.id, peers=peers, members=members, settings=self.settings), 0
 
     def _seen(self, seconds: float, number: int, event: Event) -> None:

@@ -43,9 +43,8 @@ class Register:
         member = self._made.get(seat)
         if member is None and 0 <= seat < self.n:
             peer_id = id_of(seat)
-            member = self._made[seat] = self._ids[peer_id] = Member(
-                peer_id, name_of(seat), (f"memory:{peer_id}",), seat
-            )
+            member = Member(peer_id, name_of(seat), (f"memory:{peer_id}",), seat)
+            self._made[seat] = self._ids[peer_id] = member
         return member
 
     def get(self, peer_id: str) -> Member | None:

@@ -29,7 +29,7 @@ from p2pfl.sim.losses import Losses
 from p2pfl.sim.network import Network, NetworkSpec
 from p2pfl.sim.presence import Presence
 from p2pfl.sim.process import Process, note_tasks
-from p2pfl.sim.register import Register, name_of
+from p2pfl.sim.register import Register, id_of, name_of
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.wire.session import SessionLimits
 
@@ -123,16 +123,14 @@ class World:
     _group: asyncio.TaskGroup = field(init=False)
     _observe: Observer = field(init=False)
     _ending: bool = field(default=False, init=False)
-    _down: dict[int, asyncio.Future[None]] = field(
-        default_factory=dict, init=False
-    )  # killed nodes; done after the restart
+    # killed nodes; done after the restart
+    _down: dict[int, asyncio.Future[None]] = field(default_factory=dict, init=False)
     _killed: set[int] = field(default_factory=set, init=False)  # seats whose nodes were ever killed
     _lives: count[int] = field(default_factory=count, init=False)  # numbers all starts and restarts of nodes
 
     def __post_init__(self) -> None:
         self._register = Register(self.n, self.sleepers, lambda seat: self._presence.online(seat))
-        leading = {member.id for seat in self.coordinators if (member := self._register.member(seat)) is not None}
-        self.wire = Network(self.network, self.seed, leading)
+        self.wire = Network(self.network, self.seed, set(map(id_of, self.coordinators)))
         losses = Losses(self.network.loss_every_seconds, self.seed) if self.network.loss_every_seconds else None
         self.memory = MemoryNetwork(lines=self.wire.line, wake=self._wake, opened=losses)
         self._availability = Availability(self.availability, self.seed, self.n, self.coordinators)
@@ -215,9 +213,7 @@ class World:
 
     def peer_id(self, number: int) -> str:
         """The peer id of a seat."""
-        member = self._register.member(number)
-        assert member is not None, f"there is no seat {number}"
-        return member.id
+        return id_of(number)
 
     def waits(self) -> list[str]:
         """List what each node currently waits for. Call this on the running loop."""
@@ -326,7 +322,7 @@ class World:
         if seat.process is None:
             await seat.node.__aenter__()
         else:
-            await asyncio.get_running_loop().create_task(_enter(seat.node), context=seat.process.context)
+            await asyncio.get_running_loop().create_task(seat.node.__aenter__(), context=seat.process.context)
 
     def _begin(self, seat: Seat) -> None:
         context = None if seat.process is None else seat.process.context
@@ -380,10 +376,6 @@ class World:
 
 async def _raise(error: Exception) -> None:
     raise error
-
-
-async def _enter(node: Node) -> None:
-    await node.__aenter__()
 
 
 def _first(errors: BaseExceptionGroup[BaseException]) -> BaseException:

@@ -37,7 +37,8 @@ P2pflError
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from p2pfl.text import plain, printable
 
@@ -222,6 +223,15 @@ def pip_install(*requirements: str) -> str:
     "pip install 'ray>=2.40'"
     """
     return shlex.join(("pip", "install", *requirements))
+
+
+@contextmanager
+def needs_package(need: str, *requirements: str) -> Iterator[None]:
+    """Raise MissingPackage if the block cannot import an optional package. `requirements`: see `pip_install`."""
+    try:
+        yield
+    except ImportError as error:
+        raise MissingPackage(need, pip_install(*requirements)) from error
 
 
 def require(holds: bool, sentence: str) -> None:

@@ -25,7 +25,7 @@ from p2pfl.compute.remote import (
 )
 from p2pfl.compute.worker_pool import Outcome, Portable, WorkerLost, WorkerPool, shared_vectors
 from p2pfl.data.dataset import Dataset
-from p2pfl.errors import ComputeError, ConfigError, MissingPackage, pip_install, require
+from p2pfl.errors import ComputeError, ConfigError, needs_package, require
 from p2pfl.learn.model import Model
 from p2pfl.learn.training.accelerator import DeviceUsage, parse_device
 
@@ -56,10 +56,8 @@ class Ray(ListCompute):
             device == "auto" or parse_device(device).index is None,
             f"--compute.device is {device}, but Ray chooses the GPU of each worker; leave the number out",
         )
-        try:
+        with needs_package("--compute ray", "ray>=2.40"):
             import ray  # noqa: PLC0415 - optional, and slow to import
-        except ImportError:
-            raise MissingPackage("--compute ray", pip_install("ray>=2.40")) from None
         self._ray: Any = ray  # its annotations are incomplete
         self._connected_here = not ray.is_initialized()
         if self._connected_here:

@@ -11,7 +11,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 
-from p2pfl.errors import ConfigError, MissingPackage, pip_install
+from p2pfl.errors import ConfigError, MissingPackage, needs_package, pip_install
 
 __all__ = ["PADDING", "Passages", "has_tokenizer", "import_transformers", "open_tokenizer", "token_rows"]
 
@@ -21,18 +21,17 @@ PADDING = -100
 _OLDEST = (5, 3)  # older versions run code that the config.json of a model names: CVE-2026-4372
 
 
-def import_transformers(need: str, install: str) -> Any:
+def import_transformers(need: str, *others: str) -> Any:
     """The package `transformers`. Raises MissingPackage if it is missing or too old.
 
-    `need`: what needs it; `install`: the command that installs it, with all else that is needed.
+    `need`: what needs it; `others`: further packages that the error asks to install.
     """
-    try:
+    requirements = ("transformers>=5.3", *others)
+    with needs_package(need, *requirements):
         import transformers  # noqa: PLC0415 - optional, and takes seconds
-    except ImportError as error:
-        raise MissingPackage(need, install) from error
     version = transformers.__version__
     if tuple(map(int, re.findall(r"\d+", version)[:2])) < _OLDEST:
-        raise MissingPackage(f"{need}, which is not safe with transformers {version},", install)
+        raise MissingPackage(f"{need}, which is not safe with transformers {version},", pip_install(*requirements))
     return transformers
 
 
@@ -95,11 +94,9 @@ def _padded(rows: Sequence[Sequence[int]], width: int) -> Tensor:
 
 def open_tokenizer(name: str) -> Any:
     """The tokenizer of a model, as an object of the package `tokenizers`. Raises the same errors as `token_rows`."""
-    try:
+    with needs_package("data.tokenizer", "transformers>=5.3"):
         from huggingface_hub import hf_hub_download  # noqa: PLC0415 - optional, as the next
         from tokenizers import Tokenizer  # noqa: PLC0415
-    except ImportError as error:
-        raise MissingPackage("data.tokenizer", pip_install("transformers>=5.3")) from error
     folder = Path(name).expanduser()
     try:
         file = folder / "tokenizer.json" if folder.is_dir() else hf_hub_download(name, "tokenizer.json")

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field
-from itertools import accumulate
 from typing import ClassVar, NoReturn
 
 import torch
@@ -13,7 +11,7 @@ from torch import Tensor, nn
 from p2pfl.errors import ConfigError
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.model import Model
-from p2pfl.learn.params import Entry, Layout, flatten, frozen_hash
+from p2pfl.learn.params import Layout, flatten, frozen_hash
 from p2pfl.learn.state_entries import StateEntry, entries_of
 from p2pfl.learn.tasks.task import Task
 
@@ -35,21 +33,9 @@ class BareModel(Model):
     @classmethod
     def like(cls, first: FirstModel, wire: str) -> BareModel:
         """The model with this layout and these first weights. `wire`: the number format in which it is sent."""
-        *offsets, numel = accumulate((math.prod(shape) for _, shape, _ in first.layout), initial=0)
-        entries = tuple(Entry(*entry, offset) for entry, offset in zip(first.layout, offsets, strict=True))
-        layout, initial = Layout(entries, numel, first.trainable), torch.tensor(first.params)
-        return cls(
-            nn.Module(),
-            layout,
-            Task(_cannot_run),
-            initial,
-            False,
-            [],
-            [],
-            wire=wire,
-            frozen=first.frozen,
-            state=first.state,
-        )
+        layout, initial = Layout.packed(first.layout, first.trainable), torch.tensor(first.params)
+        task = Task(_cannot_run)
+        return cls(nn.Module(), layout, task, initial, False, [], [], wire=wire, frozen=first.frozen, state=first.state)
 
     def frozen_digest(self) -> str:
         return self.frozen

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 
 import torch
@@ -11,9 +11,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pfl.errors import ConfigError
+from p2pfl.learn.arrays import Laid
 from p2pfl.learn.model import Model
 from p2pfl.learn.models.saved_names import SavedNames
-from p2pfl.learn.params import Entry, Layout
+from p2pfl.learn.params import Layout
 
 __all__ = ["WEIGHTS", "Mixture", "mixture"]
 
@@ -65,20 +66,14 @@ def mixture(model: Model, count: int) -> Mixture:
         raise ConfigError("only models that take one tensor and predict one class can be mixed; choose another course")
     module = _Mixed((model.copy().module for _ in range(count)), count)
     layout, trainable = model.layout, model.layout.trainable_numel
-    behind = count * (trainable + 1) - trainable  # by which the first component's buffers move
-    entries: list[Entry] = []
-    for which in range(count):
-        entries += [_moved(entry, which, which * trainable) for entry in layout.entries[: layout.trainable]]
-    entries.append(Entry(WEIGHTS, (count,), (1,), count * trainable))
-    for which in range(count):
-        by = behind + which * (layout.numel - trainable)
-        entries += [_moved(entry, which, by) for entry in layout.entries[layout.trainable :]]
-    whole = Layout(tuple(entries), count * (layout.numel + 1), count * layout.trainable + 1)
+    trained, rest = _copies(layout.schema[: layout.trainable], count), _copies(layout.schema[layout.trainable :], count)
+    whole = Layout.packed((*trained, (WEIGHTS, (count,), (1,)), *rest), len(trained) + 1)
     initial = torch.cat((
         model.initial[:trainable].repeat(count), module.weights.detach(), model.initial[trainable:].repeat(count)
     ))  # fmt: skip
     return Mixture(model.around(module, whole, initial), count, trainable)
 
 
-def _moved(entry: Entry, which: int, by: int) -> Entry:
-    return replace(entry, name=f"components.{which}.{entry.name}", offset=entry.offset + by)
+def _copies(schema: Laid, count: int) -> Laid:
+    """These entries of each component, one component after the other."""
+    return tuple((f"components.{at}.{name}", shape, stride) for at in range(count) for name, shape, stride in schema)

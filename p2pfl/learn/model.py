@@ -116,16 +116,17 @@ class Model:
             draws, samples = (drawn or held.draws or task.draws for drawn in drew)
         if start:
             load_start(module, start)
-        layout = Layout.of(module)
         unshared = [(buffer, buffer.clone()) for buffer in own_buffers(module)]
-        initial = flatten(module, layout)
-        model = cls._bound(module, layout, task, initial, draws, unshared)
+
+        def tried(layout: Layout) -> tuple[Model, Graph, bool, int]:
+            model = cls(module, layout, task, flatten(module, layout), draws, layout.tensors(module), unshared)
+            model._bind(model.initial)
+            return model, model._graph(batch), *model._evaluated(batch)
+
         try:
-            graph, (writes, width) = model._graph(batch), model._evaluated(batch)
+            model, graph, writes, width = tried(Layout.of(module))
         except RuntimeError:  # the module calls `view` on a convolution's output, which channels-last reorders
-            layout = Layout.of(module, channels_last=False)
-            model = cls._bound(module, layout, task, flatten(module, layout), draws, unshared)
-            graph, (writes, width) = model._graph(batch), model._evaluated(batch)
+            model, graph, writes, width = tried(Layout.of(module, channels_last=False))
         least = 1 if model._learns_from(single) else 2
         example = tuple(batch.inputs.shape[1:]) if isinstance(batch.inputs, Tensor) else ()
         return replace(model, graph=graph, samples=samples, least=least, writes=writes, width=width, example=example)
@@ -178,20 +179,6 @@ class Model:
         with self.using(self.initial.clone(), training=True) as weights, torch.enable_grad():
             names = (entry.name for entry in self.layout.entries)
             return Graph.of(self.loss_of(batch), dict(zip(names, weights, strict=False)))
-
-    @classmethod
-    def _bound(
-        cls,
-        module: nn.Module,
-        layout: Layout,
-        task: Task,
-        initial: Tensor,
-        draws: bool,
-        unshared: list[tuple[Tensor, Tensor]],
-    ) -> Model:
-        model = cls(module, layout, task, initial, draws, layout.tensors(module), unshared)
-        model._bind(initial)
-        return model
 
     def is_sound(self, flat: Tensor) -> bool:
         """Whether all numbers of a vector are finite. A vector that several clients share is checked once."""

@@ -21,6 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from p2pfl.learn.seeded import seed_words
+
 __all__ = ["ModuleState", "UncompiledMode", "Writes", "computed", "memory_of"]
 
 
@@ -32,7 +34,8 @@ class ModuleState:
         self._restore: list[Callable[[], None]] = []
         self._generators: list[_Generator] = []
         self._seen: dict[int, object] = {}  # by identity; keeps the objects alive, so that their ids stay unique
-        self._files = {type(layer).__module__ for layer in module.modules() if not _is_of_torch(layer)}
+        files = {type(layer).__module__ for layer in module.modules()}
+        self._files = {file for file in files if file.partition(".")[0] != "torch"}
         for tensor in (*module.parameters(), *module.buffers()):
             self._seen[id(tensor)] = tensor  # the model restores these itself
         self._note(module)
@@ -175,10 +178,6 @@ def computed(module: nn.Module) -> dict[int, Any]:
     return {id(tensor): tensor.detach().clone() for tensor in found if not tensor.is_leaf}
 
 
-def _is_of_torch(layer: nn.Module) -> bool:
-    return type(layer).__module__.partition(".")[0] == "torch"
-
-
 def _put_names(names: dict[Any, Any], kept: dict[Any, Any], but: Collection[str]) -> None:
     if len(names) == len(kept) + len(but) and all(name in names and names[name] is kept[name] for name in kept):
         return
@@ -221,16 +220,11 @@ def _numpys(generator: np.random.Generator) -> _Generator:
     return _Generator(lambda: bits.state, resume, lambda seed: resume(type(bits)(seed % 2**64).state))
 
 
-def _legacy(generator: np.random.RandomState) -> _Generator:
-    words = (0, 32)
-    return _Generator(
-        generator.get_state, generator.set_state, lambda seed: generator.seed([seed >> by & 0xFFFFFFFF for by in words])
-    )
-
-
 _GENERATORS: Mapping[type, Callable[[Any], _Generator]] = {
     torch.Generator: lambda value: _Generator(value.get_state, value.set_state, value.manual_seed),
     random.Random: lambda value: _Generator(value.getstate, value.setstate, value.seed),
     np.random.Generator: _numpys,
-    np.random.RandomState: _legacy,
+    np.random.RandomState: lambda value: _Generator(
+        value.get_state, value.set_state, lambda seed: value.seed(seed_words(seed))
+    ),
 }

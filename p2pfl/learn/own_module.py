@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Mapping
+from itertools import takewhile
 
 import torch
 from torch import Tensor, nn
@@ -113,10 +114,5 @@ def _renamed(module: nn.Module, mine: list[str], theirs: list[str]) -> nn.Module
 
 def _prefix(names: Iterable[str]) -> list[str]:
     """The modules that contain all these parameters, from the outside."""
-    first, *others = [name.split(".")[:-1] for name in names]
-    common = []
-    for part in zip(first, *others, strict=False):
-        if len(set(part)) > 1:
-            break
-        common.append(part[0])
-    return common
+    levels = zip(*(name.split(".")[:-1] for name in names), strict=False)
+    return [level[0] for level in takewhile(lambda level: len(set(level)) == 1, levels)]

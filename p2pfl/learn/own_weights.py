@@ -80,9 +80,5 @@ def check_shapes(course: Shapes, own: Shapes) -> None:
 
 
 def _shown(shapes: Shapes) -> str:
-    return _listed([f"{name} {shape}" for name, shape in shapes.items()])
-
-
-def _listed(names: list[str]) -> str:
-    more = len(names) - _MAX_NAMED
+    names, more = [f"{name} {shape}" for name, shape in shapes.items()], len(shapes) - _MAX_NAMED
     return ", ".join(names[:_MAX_NAMED]) + (f" and {more} more" if more > 0 else "")

@@ -18,6 +18,7 @@ import json
 import math
 from collections.abc import Collection
 from dataclasses import dataclass
+from itertools import accumulate
 
 import numpy as np
 import torch
@@ -69,8 +70,6 @@ class Layout:
         Raises ConfigError for a tensor that is not float32, or that a lazy layer has not made yet.
         """
         tensors = exchanged(tensors_of(module))
-        entries: list[Entry] = []
-        offset = 0
         for name, tensor, *_ in tensors:
             if is_lazy(tensor):
                 raise ConfigError(f"model tensor {name!r} has no shape yet; call the module once in its constructor")
@@ -81,12 +80,17 @@ class Layout:
                 )
             if tensor.is_floating_point() and tensor.dtype != torch.float32:
                 raise ConfigError(f"model tensor {name!r} is {tensor.dtype}; convert the module with .float()")
-            entries.append(Entry(name, tuple(tensor.shape), _dense_stride(tensor, channels_last), offset))
-            offset += tensor.numel()
         trainable = sum(each.kind == "trained" for each in tensors)
         if not trainable:
             raise ConfigError(f"model {type(module).__name__} has no trainable parameter; give it one")
-        return cls(tuple(entries), offset, trainable)
+        schema = [(each.name, tuple(each.tensor.shape), _dense_stride(each.tensor, channels_last)) for each in tensors]
+        return cls.packed(tuple(schema), trainable)
+
+    @classmethod
+    def packed(cls, schema: Laid, trainable: int) -> Layout:
+        """The layout in which these entries follow each other without gaps."""
+        *offsets, numel = accumulate((math.prod(shape) for _, shape, _ in schema), initial=0)
+        return cls(tuple(Entry(*entry, at) for entry, at in zip(schema, offsets, strict=True)), numel, trainable)
 
     @property
     def trainable_numel(self) -> int:

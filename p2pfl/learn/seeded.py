@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 __all__ = [
-    "SecretSeed", "device_generators", "drawn_from", "reseed", "restart_loaders", "secret_seed", "seeded",
+    "SecretSeed", "device_generators", "drawn_from", "reseed", "restart_loaders", "secret_seed", "seed_words", "seeded",
     "seeded_in_case", "set_device_generators",
 ]  # fmt: skip
 
@@ -52,7 +52,7 @@ def seeded(seed: int) -> Iterator[None]:
     with _generators:
         python, legacy, default, devices = random.getstate(), np.random.get_state(), _state(), device_generators()
         random.seed(seed)
-        np.random.seed(_words(seed))
+        np.random.seed(seed_words(seed))
         if default is not None:
             _torch().default_generator.manual_seed(seed)
             _widen(seed)
@@ -97,7 +97,7 @@ def reseed(seed: int) -> None:
     """Seed the default generators of Python and numpy and, if it is loaded, of torch on all devices."""
     restart_loaders()
     random.seed(seed)
-    np.random.seed(_words(seed))
+    np.random.seed(seed_words(seed))
     if _torch() is not None:
         _torch().manual_seed(seed)
         _widen(seed)
@@ -141,7 +141,7 @@ def drawn_from() -> Iterator[list[bool]]:
     found.append(before != _drawn())
 
 
-def _words(seed: int) -> list[int]:
+def seed_words(seed: int) -> list[int]:
     """A seed of 64 bits in the form that numpy takes."""
     return [seed >> shift & 0xFFFFFFFF for shift in (0, 32)]
 

@@ -81,11 +81,7 @@ def frozen(model: Model, names: frozenset[str]) -> Frozen:
         if entry.name in names:
             _freeze(module, paths[id(parameter)])
     pieces = [Pieces(layout, {entry.name for entry in entries}) for entries in (trained, rest)]
-    entries, offset = [], 0
-    for entry in (*trained, *rest):
-        entries.append(type(entry)(entry.name, entry.shape, entry.stride, offset))
-        offset += entry.numel
-    own = Layout(tuple(entries), offset, len(trained))
+    own = Layout.packed(tuple((entry.name, entry.shape, entry.stride) for entry in (*trained, *rest)), len(trained))
     initial = torch.cat([part.take(model.initial) for part in pieces])
     return Frozen(model.around(module, own, initial, model.example), *pieces)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from xml.sax.saxutils import escape
 
-from p2pfl.errors import ConfigError, MissingPackage, pip_install
+from p2pfl.errors import ConfigError, needs_package
 from p2pfl.topology.scene import INK, LINK, PAPER, Dot, Line, Part, Shape, Text, scene, subtitle
 from p2pfl.topology.schedule import Schedule
 
@@ -60,11 +60,9 @@ def png(
     schedule: Schedule, *, title: str = "", dial_only: Collection[int] = (), panels: int = 4, scale: float = 2.0
 ) -> bytes:
     """Draw a picture as a PNG file, with `scale` dots per pixel. Raises MissingPackage without matplotlib."""
-    try:
+    with needs_package("a topology as PNG", "matplotlib>=3.8"):
         from matplotlib.backends.backend_agg import FigureCanvasAgg  # noqa: PLC0415 - optional
         from matplotlib.figure import Figure  # noqa: PLC0415 - optional
-    except ImportError as error:
-        raise MissingPackage("a topology as PNG", pip_install("matplotlib>=3.8")) from error
     drawing = scene(schedule, title=title, dial_only=dial_only, panels=panels)
     figure = Figure(figsize=(drawing.width / 100, drawing.height / 100), facecolor=PAPER)
     FigureCanvasAgg(figure)  # pyplot would keep the figure in a global table

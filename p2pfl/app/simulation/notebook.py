@@ -8,7 +8,7 @@ from html import escape
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.errors import ConfigError, MissingPackage, pip_install
+from p2pfl.errors import ConfigError, needs_package
 from p2pfl.learn.evaluation.fairness import spread_names
 from p2pfl.sim.report import Round
 
@@ -53,10 +53,8 @@ def rounds_table(rounds: Sequence[Round]) -> str:
 
 def plot_rounds(rounds: Sequence[Round], metric: str, axes: Axes | None, **style: Any) -> Axes:
     """Draw a metric by round with matplotlib. Raises ConfigError if no round has it."""
-    try:
+    with needs_package("a plot", "matplotlib>=3.8"):
         from matplotlib import pyplot  # noqa: PLC0415 - an optional package
-    except ImportError as error:
-        raise MissingPackage("a plot", pip_install("matplotlib>=3.8")) from error
     known = sorted({name for done in rounds for name in done.metrics})
     metric = metric or next((name for name in ("accuracy", "client_accuracy", "loss") if name in known), "train_loss")
     points = [(done.round, done.metrics[metric]) for done in rounds if metric in done.metrics]

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.app.tuning.space import Point, Space, coordinates, draws
-from p2pfl.errors import MissingPackage, pip_install
+from p2pfl.errors import needs_package
 
 __all__ = ["ForestGuide", "expected_improvement"]
 
@@ -32,10 +32,8 @@ class ForestGuide:
 
     def __init__(self, space: Space, seed: int) -> None:
         """Raises MissingPackage without scikit-learn."""
-        try:
+        with needs_package("--scheduler forest", "scikit-learn"):
             from sklearn.ensemble import ExtraTreesRegressor  # noqa: PLC0415 - optional, and slow
-        except ImportError:
-            raise MissingPackage("--scheduler forest", pip_install("scikit-learn")) from None
         self._forest: Any = ExtraTreesRegressor
         self._space = space
         self._seed = seed

@@ -16,7 +16,7 @@ from random import Random
 from typing import Any
 
 from p2pfl.app.tuning.space import Choices, Point, Space
-from p2pfl.errors import MissingPackage, pip_install
+from p2pfl.errors import MissingPackage, needs_package, pip_install
 
 __all__ = ["GaussianProcessGuide", "Tpe"]
 
@@ -26,10 +26,8 @@ class Tpe:
 
     def __init__(self, space: Space, seed: int, scheduler: str = "tpe") -> None:
         """Raises MissingPackage without Optuna, in the name of `scheduler`."""
-        try:
+        with needs_package(f"--scheduler {scheduler}", "optuna>=4"):
             import optuna  # noqa: PLC0415 - optional, and slow
-        except ImportError:
-            raise MissingPackage(f"--scheduler {scheduler}", pip_install("optuna>=4")) from None
         optuna.logging.set_verbosity(optuna.logging.WARNING)
         self._optuna: Any = optuna  # Any: Optuna may be missing when types are checked
         self._space = space

@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.limits import SizeLimit, within_memory
-from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
+from p2pfl.errors import ConfigError, needs_package, require
 
 __all__ = [
     "Images", "as_pixels", "class_notes", "even_depth", "find_parts", "highest_value", "is_image", "level_notes",
@@ -128,10 +128,8 @@ def read_image_folder(
     `classes`: the allowed classes; by default the sub-folders, in order. Raises ConfigError if there are no images, if
     one cannot be read, or if one has another class, and MissingPackage without Pillow.
     """
-    try:
+    with needs_package(f"the image folder {folder}", "pillow"):
         import PIL.Image  # noqa: F401, PLC0415 - optional: only image folders need it
-    except ImportError as error:
-        raise MissingPackage(f"the image folder {folder}", pip_install("pillow")) from error
     found = {_class_name(entry): entry for entry in _folders(folder)}
     classes = tuple(sorted(found)) if classes is None else classes
     if strange := next((name for name in found if name not in classes), None):

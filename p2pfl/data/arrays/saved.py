@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from p2pfl.data.arrays.images import as_pixels, even_depth, highest_value
 from p2pfl.data.specs import DataSpec
-from p2pfl.errors import ConfigError, MissingPackage, pip_install
+from p2pfl.errors import ConfigError, needs_package
 
 __all__ = ["Arrays", "arrays_of", "is_saved", "load_saved"]
 
@@ -32,10 +32,8 @@ def is_saved(folder: Path) -> bool:
 
 def load_saved(folder: Path) -> Any:
     """The `Dataset` or `DatasetDict` in a folder that `save_to_disk` wrote. Raises MissingPackage, ConfigError."""
-    try:
+    with needs_package(f"the data set {folder}", "datasets"):
         from datasets import load_from_disk  # noqa: PLC0415 - optional: only such folders need it
-    except ImportError as error:
-        raise MissingPackage(f"the data set {folder}", pip_install("datasets")) from error
     try:
         return load_from_disk(str(folder))
     except (OSError, ValueError) as error:

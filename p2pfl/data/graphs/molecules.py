@@ -14,7 +14,7 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.data.stores.small_graphs import SmallGraphs
-from p2pfl.errors import MissingPackage, pip_install
+from p2pfl.errors import needs_package
 
 __all__ = ["Molecules", "parse_smiles"]
 
@@ -51,11 +51,9 @@ def parse_smiles(texts: Sequence[str | None]) -> Molecules:
 
     Raises MissingPackage without RDKit.
     """
-    try:
+    with needs_package("data.smiles", "rdkit>=2023.9"):
         from rdkit import Chem, rdBase  # noqa: PLC0415 - an extra
         from rdkit.Chem.Scaffolds.MurckoScaffold import MurckoScaffoldSmiles  # noqa: PLC0415 - the same
-    except ImportError as error:
-        raise MissingPackage("data.smiles", pip_install("rdkit>=2023.9")) from error
     atoms, bonds, edges, counts, scaffolds = [], [], [], [], []
     readable = np.zeros(len(texts), np.bool_)
     with rdBase.BlockLogs():  # RDKit would print each text that it cannot read

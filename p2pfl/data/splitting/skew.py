@@ -32,14 +32,10 @@ class PartitionReport:
     def of(cls, shards: Sequence[Shard]) -> PartitionReport:
         """Count the classes of each client's shard. All shards are of one data set; there is at least one."""
         dataset = shards[0].dataset
-        classes = dataset.classes if dataset.row_classes else ("examples",)
-        histogram = np.zeros((len(shards), len(classes)), np.int64)
-        for seat, shard in enumerate(shards):
-            if dataset.row_classes:
-                histogram[seat] = np.bincount(shard.labels.numpy(), minlength=len(classes))
-            else:
-                histogram[seat] = len(shard)
-        return cls(histogram, classes)
+        if not dataset.row_classes:
+            return cls(np.array([[len(shard)] for shard in shards], np.int64), ("examples",))
+        counts = [np.bincount(shard.labels.numpy(), minlength=len(dataset.classes)) for shard in shards]
+        return cls(np.stack(counts), dataset.classes)
 
     @property
     def counts(self) -> npt.NDArray[np.int64]:

@@ -11,7 +11,7 @@ import polars as pl
 
 from p2pfl.data.changes import DataChange
 from p2pfl.data.names import listed
-from p2pfl.errors import MissingPackage, pip_install
+from p2pfl.errors import needs_package
 
 __all__ = ["parser_of", "read_labelled"]
 
@@ -26,10 +26,8 @@ def parser_of(path: Path) -> str:
 
 
 def _pyreadstat(path: Path) -> Any:
-    try:
+    with needs_package(f"reading {path}", "pyreadstat>=1.3.8"):
         import pyreadstat  # noqa: PLC0415 - optional
-    except ImportError as error:
-        raise MissingPackage(f"reading {path}", pip_install("pyreadstat>=1.3.8")) from error
     return pyreadstat
 
 

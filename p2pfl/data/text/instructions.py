@@ -21,7 +21,7 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.data.text.conversations import Columns, Conversation
 from p2pfl.data.text.records import Record, Split, read_records, records_in_memory
 from p2pfl.data.tokens import PADDING, import_transformers, open_tokenizer
-from p2pfl.errors import ConfigError, pip_install, require
+from p2pfl.errors import ConfigError, require
 
 __all__ = ["read_instructions"]
 
@@ -127,7 +127,7 @@ class _ChatTemplate:
     """The chat template of a pretrained model."""
 
     def __init__(self, tokenizer: str) -> None:
-        transformers = import_transformers("a chat template", pip_install("transformers>=5.3", "jinja2"))
+        transformers = import_transformers("a chat template", "jinja2")
         self._name = tokenizer
         try:
             self._tokenizer: Any = transformers.AutoTokenizer.from_pretrained(

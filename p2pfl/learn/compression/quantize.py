@@ -49,32 +49,17 @@ class _Half(NoState):
 
 
 @dataclass(frozen=True, slots=True)
-class _Buckets:
-    """A vector as rows of `size` numbers. The last row is padded with zeros."""
+class _Coded(NoState):
+    """Base of the stages with buckets of `size` numbers: they send codes of a few bits, and scales."""
 
     numel: int
     size: int
+    bits: int
+    rest: int = 0
 
     @property
     def count(self) -> int:
         return math.ceil(self.numel / self.size)
-
-    def rows(self, vector: Tensor) -> Tensor:
-        """(count, size); a copy if padding is needed."""
-        return torch.nn.functional.pad(vector, (0, self.count * self.size - self.numel)).view(self.count, self.size)
-
-    def flat(self, rows: Tensor) -> Tensor:
-        """The vector (numel,) from rows (count, size), without the padding."""
-        return rows.reshape(-1)[: self.numel]
-
-
-@dataclass(frozen=True, slots=True)
-class _Coded(NoState):
-    """Base of the stages with buckets: they send codes of a few bits, and scales."""
-
-    buckets: _Buckets
-    bits: int
-    rest: int = 0
 
     @property
     def scales(self) -> int:
@@ -84,20 +69,28 @@ class _Coded(NoState):
     @property
     def schema(self) -> Schema:
         return (
-            TensorSpec("codes", "u8", (packed_bytes(self.buckets.numel, self.bits),)),
-            TensorSpec("scales", "f32", (self.scales * self.buckets.count,)),
+            TensorSpec("codes", "u8", (packed_bytes(self.numel, self.bits),)),
+            TensorSpec("scales", "f32", (self.scales * self.count,)),
         )
+
+    def rows(self, vector: Tensor) -> Tensor:
+        """The buckets (count, size). The last is padded with zeros, in a copy."""
+        return torch.nn.functional.pad(vector, (0, self.count * self.size - self.numel)).view(self.count, self.size)
+
+    def flat(self, rows: Tensor) -> Tensor:
+        """The vector (numel,) from rows (count, size), without the padding."""
+        return rows.reshape(-1)[: self.numel]
 
     def written(self, codes: Tensor, scales: Tensor) -> tuple[Payload, Tensor]:
         """The tensors to send for codes (count, size) and scales (count, scales)."""
-        return (pack(self.buckets.flat(codes.to(torch.uint8)), self.bits), scales.reshape(-1)), torch.empty(0)
+        return (pack(self.flat(codes.to(torch.uint8)), self.bits), scales.reshape(-1)), torch.empty(0)
 
     def read(self, aside: Payload) -> tuple[Tensor, Tensor]:
         """The codes as float32 (count, size), and the scales (count, scales)."""
         packed, scales = aside
         finite([scales])
-        codes = unpack(packed, self.bits, self.buckets.numel).to(torch.float32)
-        return self.buckets.rows(codes), scales.view(self.buckets.count, self.scales)
+        codes = unpack(packed, self.bits, self.numel).to(torch.float32)
+        return self.rows(codes), scales.view(self.count, self.scales)
 
 
 class _Uniform(_Coded):
@@ -110,7 +103,7 @@ class _Uniform(_Coded):
         return 2
 
     def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
-        rows = self.buckets.rows(vector)
+        rows = self.rows(vector)
         low, high = rows.aminmax(dim=1, keepdim=True)
         steps = (high - low) / ((1 << self.bits) - 1)
         codes = ((rows - low) / torch.where(steps > 0, steps, 1)).round_().clamp_(0, (1 << self.bits) - 1)
@@ -118,7 +111,7 @@ class _Uniform(_Coded):
 
     def decode(self, aside: Payload, rest: Tensor) -> Tensor:
         codes, scales = self.read(aside)
-        return self.buckets.flat(codes.mul_(scales[:, 1:]).add_(scales[:, :1]))
+        return self.flat(codes.mul_(scales[:, 1:]).add_(scales[:, :1]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,11 +131,11 @@ class _Qsgd(_Coded):
     @property
     def variance(self) -> float:
         """If unbiased, the mean of |decode(encode(v)) - v|^2 is at most this times |v|^2: lemma 3.1."""
-        size, levels = min(self.buckets.size, self.buckets.numel), self.levels
+        size, levels = min(self.size, self.numel), self.levels
         return min(size / levels**2, math.sqrt(size) / levels)
 
     def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
-        rows = self.buckets.rows(vector)
+        rows = self.rows(vector)
         norms = torch.linalg.vector_norm(rows, dim=1, keepdim=True)
         wanted = rows.abs() * (self.levels / torch.where(norms > 0, norms, 1))
         levels = (wanted + torch.rand(rows.shape, generator=rng)).floor_().clamp_(0, self.levels)
@@ -151,7 +144,7 @@ class _Qsgd(_Coded):
     def decode(self, aside: Payload, rest: Tensor) -> Tensor:
         codes, norms = self.read(aside)
         scale = self.levels if self.unbiased else self.levels * (1 + self.variance)
-        return self.buckets.flat(codes.sub_(self.levels).mul_(norms / scale))
+        return self.flat(codes.sub_(self.levels).mul_(norms / scale))
 
 
 class _Codebook(_Coded):
@@ -169,7 +162,7 @@ class _Codebook(_Coded):
         return 1 << (self.bits - 1)
 
     def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
-        rows, real = self.buckets.rows(vector), self.buckets.rows(torch.ones_like(vector))
+        rows, real = self.rows(vector), self.rows(torch.ones_like(vector))
         sizes = rows.abs()
         low, high = torch.where(real > 0, sizes, math.inf).amin(1, keepdim=True), sizes.amax(1, keepdim=True)
         levels = low + (high - low) * (torch.arange(self.scales) / self.scales) ** 2  # most numbers are small
@@ -181,7 +174,7 @@ class _Codebook(_Coded):
 
     def decode(self, aside: Payload, rest: Tensor) -> Tensor:
         codes, levels = self.read(aside)
-        return self.buckets.flat(torch.cat((levels, -levels), dim=1).gather(1, codes.long()))
+        return self.flat(torch.cat((levels, -levels), dim=1).gather(1, codes.long()))
 
 
 class _Sign(_Coded):
@@ -195,14 +188,14 @@ class _Sign(_Coded):
     __slots__ = ()
 
     def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
-        rows = self.buckets.rows(vector)
-        filled = torch.full((self.buckets.count, 1), float(self.buckets.size))
-        filled[-1] -= self.buckets.count * self.buckets.size - self.buckets.numel
+        rows = self.rows(vector)
+        filled = torch.full((self.count, 1), float(self.size))
+        filled[-1] -= self.count * self.size - self.numel
         return self.written(rows >= 0, rows.abs().sum(dim=1, keepdim=True) / filled)
 
     def decode(self, aside: Payload, rest: Tensor) -> Tensor:
         codes, scales = self.read(aside)
-        return self.buckets.flat(codes.mul_(2).sub_(1).mul_(scales))
+        return self.flat(codes.mul_(2).sub_(1).mul_(scales))
 
 
 def float16(numel: int) -> Stage:
@@ -217,19 +210,19 @@ def bfloat16(numel: int) -> Stage:
 
 def uniform(bits: int, bucket: int = 512) -> Callable[[int], Stage]:
     """Rounding to a uniform grid. `bits`: 1, 2, 4 or 8. See _Uniform."""
-    return in_blocks(lambda numel: _Uniform(_Buckets(numel, bucket), bits), bucket)
+    return in_blocks(lambda numel: _Uniform(numel, bucket, bits), bucket)
 
 
 def codebook(bits: int, bucket: int = 512) -> Callable[[int], Stage]:
     """Rounding to levels that fit the numbers. `bits`: 2 to 8. See _Codebook."""
-    return in_blocks(lambda numel: _Codebook(_Buckets(numel, bucket), bits), bucket)
+    return in_blocks(lambda numel: _Codebook(numel, bucket, bits), bucket)
 
 
 def qsgd(bits: int, bucket: int = 512, *, unbiased: bool = True) -> Callable[[int], Stage]:
     """QSGD. `bits`: 2, 4 or 8. `unbiased=False` scales the result down until it is a contraction. See _Qsgd."""
-    return in_blocks(lambda numel: _Qsgd(_Buckets(numel, bucket), bits, unbiased=unbiased), bucket)
+    return in_blocks(lambda numel: _Qsgd(numel, bucket, bits, unbiased=unbiased), bucket)
 
 
 def sign(bucket: int = 512) -> Callable[[int], Stage]:
     """Signs with one magnitude for each bucket. See _Sign."""
-    return in_blocks(lambda numel: _Sign(_Buckets(numel, bucket), 1), bucket)
+    return in_blocks(lambda numel: _Sign(numel, bucket, 1), bucket)

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from p2pfl.bounds import choose
-from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
+from p2pfl.errors import ConfigError, needs_package, require
 from p2pfl.learn.models.emulator import train_ends
 from p2pfl.learn.models.text_parts import text_body, text_settings
 
@@ -71,10 +71,8 @@ class Adapters:
         if self.method == "ends":
             train_ends(model, self.ends)
             return model, {}
-        try:
+        with needs_package("a model with adapters", "peft>=0.18"):
             import peft  # noqa: PLC0415 - optional, and takes seconds
-        except ImportError as error:
-            raise MissingPackage("a model with adapters", pip_install("peft>=0.18")) from error
         model.requires_grad_(False)
         add = self._tokens if self.virtual else self._lora if self.method == "lora" else self._ia3
         adapted = add(peft, model)

@@ -29,7 +29,6 @@ class GraphNetwork(nn.Module):
     """
 
     inner: ClassVar[type[nn.Module]]
-    last: ClassVar[type[nn.Module]]
 
     def __init__(  # noqa: PLR0913 - each is an option of the course file
         self,
@@ -69,7 +68,7 @@ class GraphNetwork(nn.Module):
             )
 
     def _last_layer(self, before: int, after: int, dropout: float) -> nn.Module:
-        return self.last(before, after)
+        return self.inner(before, after)
 
     def _features(self, x: Tensor) -> Tensor | SparseMatrix:
         """The rows that the first layer gets."""
@@ -119,25 +118,25 @@ def _pooled(rows: Tensor, batch: Tensor, pooling: str) -> Tensor:
 class Gcn(GraphNetwork):
     """A graph convolutional network."""
 
-    inner = last = GcnLayer
+    inner = GcnLayer
 
 
 class Sage(GraphNetwork):
     """GraphSAGE with means."""
 
-    inner = last = SageLayer
+    inner = SageLayer
 
 
 class Gat(GraphNetwork):
     """A graph attention network."""
 
-    inner = last = GatLayer
+    inner = GatLayer
 
 
 class Gin(GraphNetwork):
     """A graph isomorphism network."""
 
-    inner = last = GinLayer
+    inner = GinLayer
 
 
 class Gpr(GraphNetwork):

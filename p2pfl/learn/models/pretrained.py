@@ -23,14 +23,14 @@ from torch.nn import functional
 from p2pfl.bounds import choose
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.tokens import PADDING, has_tokenizer, import_transformers, open_tokenizer
-from p2pfl.errors import ConfigError, pip_install, require, unknown
+from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.learn.models.adapters import Adapters, linear_layers, saved_name
 from p2pfl.learn.models.hub_code import plain_config, without_hub_code
 from p2pfl.learn.models.packing import PackingProbe, in_own_rows, is_packed, places_of
 from p2pfl.learn.models.quantized import QUANTIZED, quantize
 from p2pfl.learn.models.saved_names import SavedNames
 from p2pfl.learn.models.text_parts import has_position_table, longest_input, text_body, text_settings
-from p2pfl.learn.models.usual_weights import USUAL_WEIGHTS
+from p2pfl.learn.specs import USUAL_WEIGHTS
 
 __all__ = [
     "ImageClassifier",
@@ -372,7 +372,7 @@ def _by_channel(images: Tensor, values: float | Sequence[float]) -> Tensor:
 
 def _pixel_scale(name: str) -> tuple[Any, Any]:
     """The mean and the deviation of each channel, from the settings of a model's preprocessing. No code is loaded."""
-    transformers = import_transformers("a pretrained model", pip_install("transformers>=5.3", "peft>=0.18"))
+    transformers = import_transformers("a pretrained model", "peft>=0.18")
     try:
         settings, _ = transformers.ImageProcessingMixin.get_image_processor_dict(name)
     except OSError as error:
@@ -392,7 +392,7 @@ def load_language_model(name: str, field: str) -> Any:
 
 def write_pretrained(model: Any, folder: Path) -> None:
     """Save a model of `transformers`, with copies of the files of its tokenizer."""
-    transformers = import_transformers("a pretrained model", pip_install("transformers>=5.3"))
+    transformers = import_transformers("a pretrained model")
     with _quiet(transformers.utils.logging):
         model.save_pretrained(folder)
     for name in _OF_TOKENIZERS:
@@ -409,7 +409,7 @@ def _load(kind: str, name: str, base: str, field: str = "model.parameters.pretra
 
     Raises ConfigError if the name cannot be loaded, MissingPackage without a safe version of `transformers`.
     """
-    transformers = import_transformers("a pretrained model", pip_install("transformers>=5.3", "peft>=0.18"))
+    transformers = import_transformers("a pretrained model", "peft>=0.18")
     try:
         with without_hub_code(), _quiet(transformers.utils.logging):
             module: nn.Module = getattr(transformers, kind).from_pretrained(

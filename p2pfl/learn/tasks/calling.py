@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from p2pfl.data.dataset import Batch
 from p2pfl.data.stores.fields import MASK
-from p2pfl.errors import ConfigError, MissingPackage, pip_install
+from p2pfl.errors import ConfigError, needs_package
 
 __all__ = ["WatchedFields", "call", "parameters_of", "refuse_unused"]
 
@@ -123,7 +123,5 @@ def refuse_unused(module: nn.Module, fields: Iterable[str]) -> None:
 
 
 def _as_data(inputs: Mapping[str, Any]) -> Any:
-    try:
+    with needs_package("a model that takes a graph as one object", "torch_geometric>=2.5"):
         return import_module("torch_geometric.data").Data(**inputs)
-    except ImportError as error:
-        raise MissingPackage("a model that takes a graph as one object", pip_install("torch_geometric>=2.5")) from error

@@ -18,7 +18,7 @@ from p2pfl.data.schema import DataSchema, level_of
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.data.tokens import PADDING
-from p2pfl.errors import ConfigError
+from p2pfl.errors import require
 from p2pfl.learn.tasks.calling import call
 from p2pfl.learn.tasks.flat_losses import flat_losses
 from p2pfl.learn.tasks.heads import Head, as_logits
@@ -59,6 +59,8 @@ class Task:
     fusable = False
     """Whether a task that an algorithm gives to a training keeps the usual batches, and calls the module once for each.
     Large linear layers are then updated during the backward pass."""
+    can_smooth = False
+    """Whether the targets may be classes, so that `train.label_smoothing` applies."""
     usual_loss = "mse"
     """The meaning of `model.loss = "auto"`."""
     head: Head | None = None
@@ -138,7 +140,9 @@ class Task:
 
     def smoothed(self, amount: float) -> Task:
         """The task with smoothed labels. Raises ConfigError if its loss has none."""
-        raise ConfigError("train.label_smoothing is set, but model.loss is not cross_entropy; leave it out")
+        fits = self.can_smooth and self.criterion is functional.cross_entropy
+        require(fits, "train.label_smoothing is set, but model.loss is not cross_entropy; leave it out")
+        return self.with_criterion(partial(functional.cross_entropy, label_smoothing=amount))
 
     def counted(self, batch: Batch) -> Tensor | float:
         """The weight of a batch's loss in a mean over batches. Targets that are padding have none."""
@@ -170,12 +174,6 @@ class Task:
         other = copy(self)
         other.criterion = criterion
         return other
-
-    def _with_smoothing(self, amount: float) -> Task:
-        """Implements `smoothed` for tasks whose targets are classes."""
-        if self.criterion is not functional.cross_entropy:
-            return Task.smoothed(self, amount)
-        return self.with_criterion(partial(functional.cross_entropy, label_smoothing=amount))
 
 
 class WrappedTask(Task):

@@ -25,6 +25,7 @@ class ClassificationTask(Task):
 
     usual_loss = "cross_entropy"
     head = ""
+    can_smooth = True
 
     def __init__(self, criterion: Loss | None = None, classes: int = 0) -> None:
         super().__init__(criterion)
@@ -40,9 +41,6 @@ class ClassificationTask(Task):
     def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         single = self.criterion in (LOSSES["bce"], LOSSES["mse"])
         return {**super().arguments(kind), "outputs": 1 if single else self.classes}
-
-    def smoothed(self, amount: float) -> Task:
-        return self._with_smoothing(amount)
 
     def measure(self, outputs: Any, batch: Batch) -> Mapping[str, Tensor]:
         said = self.said(outputs, batch.targets)
@@ -77,8 +75,7 @@ class LanguageTask(ClassificationTask):
 class RegressionTask(Task):
     """Predicts numbers."""
 
-    def smoothed(self, amount: float) -> Task:
-        return self._with_smoothing(amount)  # the numbers may be probabilities of classes
+    can_smooth = True  # the numbers may be probabilities of classes
 
     def derived(self, loss: float, dataset: Dataset, wanted: Collection[str]) -> Mapping[str, float]:
         _, divisor = dataset.label_scale or (0.0, 1.0)

@@ -15,7 +15,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Literal
 
-from p2pfl.errors import ConfigError, MissingPackage, pip_install, require, unknown
+from p2pfl.errors import ConfigError, needs_package, require, unknown
 from p2pfl.learn.import_path import failure
 from p2pfl.text import decode_text
 
@@ -92,11 +92,9 @@ class FlowerProject:
 def import_flower(needed_by: str) -> None:
     """Import flwr, with its telemetry and its check for updates off. Raises MissingPackage."""
     os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")  # also for the app's own processes
-    try:
+    with needs_package(needed_by, "flwr>=1.40"):
         import flwr.app  # noqa: F401, PLC0415 - an optional package
         from flwr.supercore import telemetry  # noqa: PLC0415
-    except ImportError as error:
-        raise MissingPackage(needed_by, pip_install("flwr>=1.40")) from error
     telemetry.FLWR_TELEMETRY_ENABLED = "0"  # it reads the variable once, and may have been imported before
 
 

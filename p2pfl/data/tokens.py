@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -62,10 +62,10 @@ class Passages:
         for number, found in enumerate(encoder.encode_batch(list(texts), add_special_tokens=False)):
             cut = len(found.ids) - round(late_share * len(found.ids))
             for is_late, part in enumerate((found.ids[:cut], found.ids[cut:])):
-                for row in _cut(part, window):
-                    rows.append(row)
-                    of_text.append(number)
-                    late.append(bool(is_late))
+                starts = range(0, len(part) - 1, window)  # every token except the first is a target once
+                rows += [part[start : start + window + 1] for start in starts]
+                of_text += [number] * len(starts)
+                late += [bool(is_late)] * len(starts)
         if not rows:
             raise ConfigError("data.source has no text with at least two tokens; name another column in data.text")
         return cls(_padded(rows, window + 1), torch.tensor(of_text), torch.tensor(late), encoder.get_vocab_size())
@@ -78,11 +78,6 @@ def has_tokenizer(name: str) -> bool:
     except ConfigError:
         return False
     return True
-
-
-def _cut(tokens: Sequence[int], window: int) -> Iterator[Sequence[int]]:
-    """Overlapping rows, in which every token except the first is a target once."""
-    return (tokens[begin : begin + window + 1] for begin in range(0, len(tokens) - 1, window))
 
 
 def _padded(rows: Sequence[Sequence[int]], width: int) -> Tensor:

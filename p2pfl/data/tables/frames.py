@@ -37,12 +37,10 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
         by_row = spec.person and dataset.persons is None  # a text for a language model may have become several rows
         return replace(dataset, persons=torch.from_numpy(texts.members["persons"])) if by_row else dataset
     table = read_csv(path, spec, grid)
-    groups = None if table.groups is None else torch.from_numpy(table.groups)
+    groups, persons = (None if ids is None else torch.from_numpy(ids) for ids in (table.groups, table.persons))
     dataset = undivided(path.stem, torch.from_numpy(table.x), torch.from_numpy(table.y), table.classes)
-    dataset = replace(dataset, groups=groups, group_names=table.group_names, features=table.features)
-    dataset = replace(dataset, row_units=table.timeline)
-    if table.persons is not None:
-        dataset = replace(dataset, persons=torch.from_numpy(table.persons))
+    dataset = replace(dataset, groups=groups, group_names=table.group_names, persons=persons)
+    dataset = replace(dataset, features=table.features, row_units=table.timeline)
     if train and table.lines is not None:  # rows with missing values may have been dropped
         size = int((table.lines <= train).sum())
         dataset = replace(dataset, train_indices=torch.arange(size), test_indices=torch.arange(size, len(dataset.x)))

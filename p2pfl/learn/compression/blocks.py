@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pfl.learn.compression.pipeline import NoState, Payload, Stage
+from p2pfl.learn.compression.pipeline import Payload, Stage, StageResult, TransformState
 from p2pfl.learn.memory import empty
 from p2pfl.wire.tensor import Schema
 
@@ -25,7 +25,7 @@ def in_blocks(stage: Callable[[int], Stage], bucket: int = 1) -> Callable[[int],
 
 
 @dataclass(frozen=True, slots=True)
-class _Blockwise(NoState):
+class _Blockwise:
     stage: Callable[[int], Stage]
     numel: int
     block: int
@@ -35,14 +35,14 @@ class _Blockwise(NoState):
     def schema(self) -> Schema:
         return self.stage(self.numel).schema
 
-    def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
+    def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
         whole: Payload = ()
         for stage, numbers, places in self._blocks():
             parts = stage.encode(vector[numbers], {}, rng).aside
             whole = whole or tuple(part.new_empty(spec.shape) for part, spec in zip(parts, self.schema, strict=True))
             for tensor, place, part in zip(whole, places, parts, strict=True):
                 tensor[place] = part
-        return whole, torch.empty(0)
+        return StageResult(whole, torch.empty(0), {})
 
     def decode(self, aside: Payload, rest: Tensor) -> Tensor:
         vector = empty(self.numel)

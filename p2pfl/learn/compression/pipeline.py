@@ -12,7 +12,6 @@ peers can agree on them.
 from __future__ import annotations
 
 import math
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -23,8 +22,8 @@ from torch import Tensor
 from p2pfl.wire.tensor import Schema, TensorSpec
 
 __all__ = [
-    "Chain", "Ef21", "Encoded", "ErrorFeedback", "NoState", "Payload", "Stage", "StageResult", "Transform",
-    "TransformState", "chain", "finite", "pack", "packed_bytes", "unpack",
+    "Chain", "Ef21", "Encoded", "ErrorFeedback", "Payload", "Stage", "StageResult", "Transform", "TransformState",
+    "chain", "finite", "pack", "packed_bytes", "unpack",
 ]  # fmt: skip
 
 TransformState = Mapping[str, Tensor]
@@ -63,18 +62,6 @@ class Stage(Protocol):
 
     def decode(self, aside: Payload, rest: Tensor) -> Tensor:
         """Decode into new memory. Raises ValueError for data that `encode` cannot have made."""
-
-
-class NoState(ABC):
-    """Base of stages without a state."""
-
-    def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
-        aside, rest = self.split(vector, rng)
-        return StageResult(aside, rest, {})
-
-    @abstractmethod
-    def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
-        """The tensors sent aside, and the vector for the next stage."""
 
 
 class Encoded(NamedTuple):
@@ -153,19 +140,26 @@ def chain(numel: int, *stages: Callable[[int], Stage]) -> Chain:
 
 
 @dataclass(frozen=True, slots=True)
-class ErrorFeedback:
-    """Error feedback: adds to each vector the error that compression made in the earlier ones.
-
-    S. P. Karimireddy, Q. Rebjock, S. U. Stich, M. Jaggi: "Error Feedback Fixes SignSGD and other Gradient Compression
-    Schemes", ICML 2019, https://arxiv.org/abs/1901.09847. The inner pipeline must be a contraction, as top-k is: the
-    mean of |decode(encode(v)) - v|^2 is less than |v|^2.
-    """
+class _Feedback:
+    """Base of the pipelines that change a vector before an inner one encodes it."""
 
     inner: Transform
 
     @property
     def schema(self) -> Schema:
         return self.inner.schema
+
+    def decode(self, payload: Payload) -> Tensor:
+        return self.inner.decode(payload)
+
+
+class ErrorFeedback(_Feedback):
+    """Error feedback: adds to each vector the error that compression made in the earlier ones.
+
+    S. P. Karimireddy, Q. Rebjock, S. U. Stich, M. Jaggi: "Error Feedback Fixes SignSGD and other Gradient Compression
+    Schemes", ICML 2019, https://arxiv.org/abs/1901.09847. The inner pipeline must be a contraction, as top-k is: the
+    mean of |decode(encode(v)) - v|^2 is less than |v|^2.
+    """
 
     def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> Encoded:
         wanted = vector + state[_ERROR] if _ERROR in state else vector
@@ -174,12 +168,8 @@ class ErrorFeedback:
         error = wanted - self.inner.decode(payload)
         return Encoded(payload, {_ERROR: error, **{_INNER + name: value for name, value in after.items()}})
 
-    def decode(self, payload: Payload) -> Tensor:
-        return self.inner.decode(payload)
 
-
-@dataclass(frozen=True, slots=True)
-class Ef21:
+class Ef21(_Feedback):
     """EF21: sends the difference between each vector and an estimate that the receiver has too.
 
     P. Richtárik, I. Sokolov, I. Fatkhullin: "EF21: A New, Simpler, Theoretically Better, and Practically Faster Error
@@ -191,21 +181,12 @@ class Ef21:
     pipeline must be a contraction, and every vector has to arrive.
     """
 
-    inner: Transform
-
-    @property
-    def schema(self) -> Schema:
-        return self.inner.schema
-
     def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> Encoded:
         known = state.get(_KNOWN, torch.zeros_like(vector))
         own = {name.removeprefix(_INNER): value for name, value in state.items() if name != _KNOWN}
         payload, after = self.inner.encode(vector - known, own, rng)
         known = known + self.inner.decode(payload)
         return Encoded(payload, {_KNOWN: known, **{_INNER + name: value for name, value in after.items()}})
-
-    def decode(self, payload: Payload) -> Tensor:
-        return self.inner.decode(payload)
 
 
 def pack(codes: Tensor, bits: int) -> Tensor:

@@ -18,7 +18,16 @@ import torch
 from torch import Tensor
 
 from p2pfl.learn.compression.blocks import in_blocks
-from p2pfl.learn.compression.pipeline import NoState, Payload, Stage, finite, pack, packed_bytes, unpack
+from p2pfl.learn.compression.pipeline import (
+    Payload,
+    Stage,
+    StageResult,
+    TransformState,
+    finite,
+    pack,
+    packed_bytes,
+    unpack,
+)
 from p2pfl.wire.tensor import DType, Schema, TensorSpec
 
 __all__ = ["bfloat16", "codebook", "float16", "qsgd", "sign", "uniform"]
@@ -27,7 +36,7 @@ _LLOYD_STEPS = 3
 
 
 @dataclass(frozen=True, slots=True)
-class _Half(NoState):
+class _Half:
     """Two bytes for each number, rounded to the nearest. Numbers out of range become the largest representable one."""
 
     numel: int
@@ -39,9 +48,9 @@ class _Half(NoState):
     def schema(self) -> Schema:
         return (TensorSpec("halves", self.wire, (self.numel,)),)
 
-    def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
+    def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
         most = torch.finfo(self.dtype).max
-        return (vector.clamp(-most, most).to(self.dtype),), torch.empty(0)
+        return StageResult((vector.clamp(-most, most).to(self.dtype),), torch.empty(0), {})
 
     def decode(self, aside: Payload, rest: Tensor) -> Tensor:
         finite(aside)
@@ -49,7 +58,7 @@ class _Half(NoState):
 
 
 @dataclass(frozen=True, slots=True)
-class _Coded(NoState):
+class _Coded:
     """Base of the stages with buckets of `size` numbers: they send codes of a few bits, and scales."""
 
     numel: int
@@ -81,9 +90,9 @@ class _Coded(NoState):
         """The vector (numel,) from rows (count, size), without the padding."""
         return rows.reshape(-1)[: self.numel]
 
-    def written(self, codes: Tensor, scales: Tensor) -> tuple[Payload, Tensor]:
+    def written(self, codes: Tensor, scales: Tensor) -> StageResult:
         """The tensors to send for codes (count, size) and scales (count, scales)."""
-        return (pack(self.flat(codes.to(torch.uint8)), self.bits), scales.reshape(-1)), torch.empty(0)
+        return StageResult((pack(self.flat(codes.to(torch.uint8)), self.bits), scales.reshape(-1)), torch.empty(0), {})
 
     def read(self, aside: Payload) -> tuple[Tensor, Tensor]:
         """The codes as float32 (count, size), and the scales (count, scales)."""
@@ -102,7 +111,7 @@ class _Uniform(_Coded):
     def scales(self) -> int:
         return 2
 
-    def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
+    def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
         rows = self.rows(vector)
         low, high = rows.aminmax(dim=1, keepdim=True)
         steps = (high - low) / ((1 << self.bits) - 1)
@@ -134,7 +143,7 @@ class _Qsgd(_Coded):
         size, levels = min(self.size, self.numel), self.levels
         return min(size / levels**2, math.sqrt(size) / levels)
 
-    def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
+    def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
         rows = self.rows(vector)
         norms = torch.linalg.vector_norm(rows, dim=1, keepdim=True)
         wanted = rows.abs() * (self.levels / torch.where(norms > 0, norms, 1))
@@ -161,7 +170,7 @@ class _Codebook(_Coded):
     def scales(self) -> int:
         return 1 << (self.bits - 1)
 
-    def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
+    def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
         rows, real = self.rows(vector), self.rows(torch.ones_like(vector))
         sizes = rows.abs()
         low, high = torch.where(real > 0, sizes, math.inf).amin(1, keepdim=True), sizes.amax(1, keepdim=True)
@@ -187,7 +196,7 @@ class _Sign(_Coded):
 
     __slots__ = ()
 
-    def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
+    def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
         rows = self.rows(vector)
         filled = torch.full((self.count, 1), float(self.size))
         filled[-1] -= self.count * self.size - self.numel

@@ -10,16 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.learn.compression.pipeline import (
-    NoState,
-    Payload,
-    Stage,
-    StageResult,
-    TransformState,
-    pack,
-    packed_bytes,
-)
-from p2pfl.learn.params import Layout
+from p2pfl.learn.compression.pipeline import Payload, Stage, StageResult, TransformState, pack, packed_bytes
+from p2pfl.learn.params import Entry, Layout
 from p2pfl.wire.tensor import Schema, TensorSpec
 
 __all__ = ["Matrix", "Places", "low_rank", "matrices", "outside", "random_k", "top_k"]
@@ -91,7 +83,7 @@ def _where(packed: Tensor, length: int) -> Tensor:
 
 
 @dataclass(frozen=True, slots=True)
-class _TopK(NoState):
+class _TopK:
     """The numbers with the largest magnitudes, and their places. All others become zero."""
 
     places: Places
@@ -104,16 +96,16 @@ class _TopK(NoState):
     def rest(self) -> int:
         return self.places.count
 
-    def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
+    def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
         places = torch.from_numpy(np.sort(torch.topk(vector.abs(), self.rest, sorted=False).indices.numpy()))
-        return (self.places.encode(places),), vector[places]
+        return StageResult((self.places.encode(places),), vector[places], {})
 
     def decode(self, aside: Payload, rest: Tensor) -> Tensor:
         return torch.zeros(self.places.numel).index_put_((self.places.decode(aside[0]),), rest)
 
 
 @dataclass(frozen=True, slots=True)
-class _RandomK(NoState):
+class _RandomK:
     """Numbers drawn at random. Only the seed is sent, and the places follow from it."""
 
     numel: int
@@ -124,9 +116,9 @@ class _RandomK(NoState):
     def schema(self) -> Schema:
         return (TensorSpec("seed", "i64", (1,)),)
 
-    def split(self, vector: Tensor, rng: torch.Generator) -> tuple[Payload, Tensor]:
+    def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
         seed = torch.randint(1 << 62, (1,), generator=rng)
-        return (seed,), vector[self._places(seed)]
+        return StageResult((seed,), vector[self._places(seed)], {})
 
     def decode(self, aside: Payload, rest: Tensor) -> Tensor:
         if aside[0] < 0:
@@ -140,13 +132,8 @@ class _RandomK(NoState):
         return torch.from_numpy(np.sort(np.argpartition(drawn, self.rest - 1)[: self.rest]))
 
 
-@dataclass(frozen=True, slots=True)
-class Matrix:
+class Matrix(Entry):
     """A parameter as a matrix within the flat vector: the first dimension by all others together."""
-
-    offset: int
-    shape: tuple[int, ...]
-    stride: tuple[int, ...]
 
     @property
     def sides(self) -> tuple[int, int]:
@@ -183,7 +170,7 @@ class _LowRank:
 
     @property
     def rest(self) -> int:
-        return self.numel + sum(self.rank * sum(m.sides) - math.prod(m.sides) for m in self.matrices)
+        return self.numel + sum(self.rank * sum(m.sides) - m.numel for m in self.matrices)
 
     def encode(self, vector: Tensor, state: TransformState, rng: torch.Generator) -> StageResult:
         factors, after = [], {}
@@ -227,18 +214,15 @@ def low_rank(rank: int, layout: Layout) -> Callable[[int], Stage]:
 def matrices(layout: Layout, rank: int) -> tuple[Matrix, ...]:
     """The parameters that are larger than their two factors of this rank."""
 
-    def pays(sides: tuple[int, int]) -> bool:
-        return rank <= min(sides) and rank * sum(sides) < math.prod(sides)
-
-    found = [Matrix(e.offset, e.shape, e.stride) for e in layout.entries[: layout.trainable] if len(e.shape) > 1]
-    return tuple(matrix for matrix in found if pays(matrix.sides))
+    found = (Matrix(e.name, e.shape, e.stride, e.offset) for e in layout.entries[: layout.trainable] if e.shape[1:])
+    return tuple(each for each in found if rank <= min(each.sides) and rank * sum(each.sides) < each.numel)
 
 
 def outside(matrices: Sequence[Matrix], numel: int) -> Tensor:
     """A mask of the numbers of a vector that belong to no matrix."""
     others = torch.ones(numel, dtype=torch.bool)
     for place in matrices:
-        others[place.offset : place.offset + math.prod(place.shape)] = False
+        others[place.offset : place.offset + place.numel] = False
     return others
 
 

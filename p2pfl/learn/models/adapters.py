@@ -36,7 +36,7 @@ _PREFIX_SCALE = 0.02  # peft draws keys and values of size 1, which drown those 
 
 @dataclass(frozen=True, slots=True)
 class Adapters:
-    """The values of `model.parameters` that say which weights train."""
+    """The values of `model.parameters` that say which weights train, and how the others are kept."""
 
     method: str = "lora"
     rank: int = 8  # with 0 there are no adapters, and all weights train
@@ -44,6 +44,8 @@ class Adapters:
     modules: str | Sequence[str] = ()  # ends of the names of layers: a list, or a text with commas
     virtual_tokens: int = 16
     ends: int = 0  # the layers at each end that train; 0: as many as the emulator has
+    base: str = "float32"  # the form of the frozen weights
+    checkpointing: bool = False  # whether activations are computed again in the backward pass
 
     def __post_init__(self) -> None:
         choose("model.parameters.method", self.method, tuple(_SETTINGS))
@@ -58,7 +60,7 @@ class Adapters:
         whole = self.method == "lora" and self.rank == 0
         used, by = (("rank",), "rank 0") if whole else (_SETTINGS[self.method], f"method {self.method}")
         for name, field in self.__dataclass_fields__.items():
-            idle = name not in ("method", *used) and getattr(self, name) != field.default
+            idle = name not in ("method", "base", "checkpointing", *used) and getattr(self, name) != field.default
             require(not idle, f"model.parameters.{name} has no effect with {by}; leave it out")
 
     @property

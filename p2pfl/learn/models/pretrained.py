@@ -54,9 +54,7 @@ class _Pretrained(SavedNames):
     task: str | None = None
     """The type of task, as the package `peft` calls it. It has none for images."""
 
-    def __init__(
-        self, model: Any, adapters: Adapters, base: str, checkpointing: bool, head: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, model: Any, adapters: Adapters, head: Sequence[str] = ()) -> None:
         """`head`: the names of layers that train as a whole, beside the adapters."""
         super().__init__()
         self.virtual = adapters.virtual
@@ -64,7 +62,7 @@ class _Pretrained(SavedNames):
         self.longest = self.positions  # of an example that can be computed at all
         self.vocabulary = getattr(text_settings(model), "vocab_size", math.inf)
         self._settings: dict[str, Any] = {}
-        if checkpointing:
+        if adapters.checkpointing:
             able = model.supports_gradient_checkpointing
             require(able, f"{model.name_or_path} does not support model.parameters.checkpointing; leave it out")
             enable = getattr(model, "activation_checkpointing_enable", None)  # its name in later versions
@@ -82,10 +80,10 @@ class _Pretrained(SavedNames):
             self._settings |= {"modules_to_save": saved} if saved else {}
         for layer in map(model.get_submodule, head):
             layer.requires_grad_()
-            if base != "float32":
+            if adapters.base != "float32":
                 layer.register_forward_pre_hook(_in_float32)
-        if base in QUANTIZED:
-            quantize(body, base)
+        if adapters.base in QUANTIZED:
+            quantize(body, adapters.base)
         for tensor in (*(each for each in model.parameters() if each.requires_grad), *model.buffers()):
             if tensor.is_floating_point():
                 tensor.data = tensor.data.float()
@@ -124,13 +122,14 @@ def _in_float32(layer: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, .
     return inputs[0].float(), *inputs[1:]
 
 
-def _adapters(base: str, checkpointing: bool, **settings: Any) -> Adapters:
+def _adapters(**settings: Any) -> Adapters:
     """Check `model.parameters`, before anything is downloaded."""
-    known = ("pretrained", "base", "checkpointing", *Adapters.__dataclass_fields__)
+    known = ("pretrained", *Adapters.__dataclass_fields__)
     for name in settings:
         if name not in known:
             raise unknown("model.parameters", name, known)
     adapters = Adapters(**settings)
+    base, checkpointing = adapters.base, adapters.checkpointing
     choose("model.parameters.base", base, ("float32", "bfloat16", *QUANTIZED))
     frozen = adapters.rank > 0 or base == "float32"
     require(frozen, f"model.parameters.base is {base}, but with rank 0 no weight is frozen; leave one of them out")
@@ -183,28 +182,20 @@ class LanguageModel(_Pretrained):
     task = "CAUSAL_LM"
 
     def __init__(
-        self,
-        outputs: int,
-        pretrained: str = USUAL_WEIGHTS["language-model"],
-        rank: int = 8,
-        *,
-        base: str = "float32",
-        checkpointing: bool = False,
-        **settings: Any,
+        self, outputs: int, pretrained: str = USUAL_WEIGHTS["language-model"], rank: int = 8, **settings: Any
     ) -> None:
-        """`pretrained`: a causal language model of the Hugging Face hub, or its folder. `base`: the form of the frozen
-        weights. `checkpointing`: compute activations again in the backward pass. For the others, see `Adapters`.
+        """`pretrained`: a causal language model of the Hugging Face hub, or its folder. For the others, see `Adapters`.
 
         `outputs`, the size of the tokenizer, may exceed the model's vocabulary; see `check_texts`.
         """
-        adapters = _adapters(base, checkpointing, rank=rank, **settings)
-        model = _load("AutoModelForCausalLM", pretrained, base)
-        super().__init__(model, adapters, base, checkpointing)
+        adapters = _adapters(rank=rank, **settings)
+        model = _load("AutoModelForCausalLM", pretrained, adapters.base)
+        super().__init__(model, adapters)
         nested = text_settings(model) is not model.config
         self._marks_text = nested and "token_type_ids" in inspect.signature(model.forward).parameters
         if not has_position_table(model):
             self.longest = math.inf
-        self.packs = self._probed(torch.float32 if base == "float32" else torch.bfloat16)
+        self.packs = self._probed(torch.float32 if adapters.base == "float32" else torch.bfloat16)
         """Whether the model itself keeps apart the examples of a row."""
 
     def _probed(self, dtype: torch.dtype) -> bool:
@@ -285,17 +276,14 @@ class TextClassifier(_Pretrained):
         pretrained: str = USUAL_WEIGHTS["text-classifier"],
         rank: int = 8,
         input_shape: Sequence[int] = (),
-        *,
-        base: str = "float32",
-        checkpointing: bool = False,
         **settings: Any,
     ) -> None:
         """`pretrained`: an encoder of the Hugging Face hub, or its folder. The others are as in LanguageModel."""
-        adapters = _adapters(base, checkpointing, rank=rank, **settings)
+        adapters = _adapters(rank=rank, **settings)
         choose("model.parameters.method of a text-classifier", adapters.method, ("lora", "ia3"))
-        model = _load("AutoModelForSequenceClassification", pretrained, base, num_labels=outputs)
+        model = _load("AutoModelForSequenceClassification", pretrained, adapters.base, num_labels=outputs)
         head = [name for name, _ in model.named_children() if name != model.base_model_prefix]
-        super().__init__(model, adapters, base, checkpointing, head)
+        super().__init__(model, adapters, head)
         self.padding = text_settings(self.model).pad_token_id
         most, window = self.positions, math.prod(input_shape)
         require(window <= most, f"data.window is {window}, but {pretrained} takes at most {most} tokens; lower it")
@@ -333,21 +321,18 @@ class ImageClassifier(_Pretrained):
         input_shape: Sequence[int],
         pretrained: str = USUAL_WEIGHTS["image-classifier"],
         rank: int = 8,
-        *,
-        base: str = "float32",
-        checkpointing: bool = False,
         **settings: Any,
     ) -> None:
         """`pretrained`: an image model of the Hugging Face hub, or its folder. The others are as in LanguageModel."""
-        adapters = _adapters(base, checkpointing, rank=rank, **settings)
+        adapters = _adapters(rank=rank, **settings)
         choose("model.parameters.method of an image-classifier", adapters.method, ("lora",))
         needs = f"model image-classifier needs images (channels, height, width), not {tuple(input_shape)}"
         require(len(input_shape) == 3, f"{needs}; set model.name to mlp")
-        model = _load("AutoModelForImageClassification", pretrained, base, num_labels=outputs)
+        model = _load("AutoModelForImageClassification", pretrained, adapters.base, num_labels=outputs)
         lacks = f"{pretrained} has no linear layer for adapters; set model.parameters.rank to 0, to train all of it"
         require(not rank or bool(linear_layers(model.base_model)), lacks)
         head = [name for name, _ in model.named_children() if name != model.base_model_prefix]
-        super().__init__(model, adapters, base, checkpointing, head)
+        super().__init__(model, adapters, head)
         vision = getattr(model.config, "vision_config", model.config)
         self.channels, size = getattr(vision, "num_channels", 3), getattr(vision, "image_size", None)
         channels = f"the images have {input_shape[0]} channels, but {pretrained} takes {self.channels}"

@@ -15,8 +15,8 @@ from p2pfl.data.specs import Option
 from p2pfl.errors import ConfigError, require, unknown
 
 __all__ = [
-    "BY_CLIENTS", "CLIENT", "OF_ANSWERS", "OF_TOKENS", "PROBE", "RANKING", "UNSEEN", "USUAL_WEIGHTS", "MetricsSpec",
-    "ModelSpec", "Tier", "TrainSpec", "metric_name",
+    "BY_CLIENTS", "CLIENT", "OF_ANSWERS", "OF_TOKENS", "PROBE", "RANKING", "UNSEEN", "MetricsSpec", "ModelSpec", "Tier",
+    "TrainSpec", "metric_name",
 ]  # fmt: skip
 
 CLIENT = "client_"
@@ -33,12 +33,6 @@ RANKING = re.compile(r"(hit_rate|ndcg)_[1-9]\d*", re.ASCII)
 """The metrics of learn/evaluation/ranking.py."""
 PROBE = re.compile(r"probe(_[1-9]\d{0,8})?", re.ASCII)
 """Those of the contrastive task; see learn/evaluation/probe.py."""
-USUAL_WEIGHTS = {
-    "language-model": "HuggingFaceTB/SmolLM2-135M-Instruct",
-    "text-classifier": "sentence-transformers/all-MiniLM-L6-v2",
-    "image-classifier": "google/vit-base-patch16-224",
-}
-"""The pretrained weights that built-in models load by default."""
 
 
 @dataclass(frozen=True, slots=True)

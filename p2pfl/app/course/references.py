@@ -22,7 +22,7 @@ from p2pfl.app.course.seal import is_sealed, seal
 from p2pfl.app.course.user_code import is_in_working_folder, may_be_in
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ConfigError, PolicyError
-from p2pfl.learn.specs import USUAL_WEIGHTS
+from p2pfl.learn.models.usual_weights import USUAL_WEIGHTS
 from p2pfl.learn.training.per_seat import model_table
 
 __all__ = [

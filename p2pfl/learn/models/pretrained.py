@@ -30,7 +30,7 @@ from p2pfl.learn.models.packing import PackingProbe, in_own_rows, is_packed, pla
 from p2pfl.learn.models.quantized import QUANTIZED, quantize
 from p2pfl.learn.models.saved_names import SavedNames
 from p2pfl.learn.models.text_parts import has_position_table, longest_input, text_body, text_settings
-from p2pfl.learn.specs import USUAL_WEIGHTS
+from p2pfl.learn.models.usual_weights import USUAL_WEIGHTS
 
 __all__ = [
     "ImageClassifier",

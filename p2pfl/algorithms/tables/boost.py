@@ -12,7 +12,7 @@ from typing import Literal
 
 from p2pfl.algorithms.tables.noisy.trees import NoisyBoost
 from p2pfl.algorithms.tables.preparing import learning_algorithm
-from p2pfl.algorithms.tables.tree_levels import TreeLearner, TreeRules
+from p2pfl.algorithms.tables.tree_levels import TreeLearner
 from p2pfl.algorithms.tables.tree_sites import USUAL_BINS, USUAL_DEPTH, TreeSettings
 from p2pfl.bounds import bounded
 from p2pfl.errors import require
@@ -54,7 +54,8 @@ class RowBoostSettings(TreeSettings):
 
 
 def _learner(settings: RowBoostSettings) -> TreeLearner:
-    rules = TreeRules(
+    return TreeLearner(
+        settings,
         averaged=False,
         rate=settings.lr,
         l2=settings.l2,
@@ -62,7 +63,6 @@ def _learner(settings: RowBoostSettings) -> TreeLearner:
         absolute=settings.loss == "absolute",
         patience=settings.patience,
     )
-    return TreeLearner(settings, rules)
 
 
 BOOST = learning_algorithm("boost", RowBoostSettings, _learner, NoisyBoost)

@@ -21,15 +21,7 @@ import numpy as np
 from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, check_step, check_survival
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
 from p2pfl.algorithms.tables.records import rounded_times
-from p2pfl.algorithms.tables.regressing import (
-    FitQuestion,
-    FitRows,
-    FitState,
-    RegressionLearner,
-    RegressionSettings,
-    next_question,
-    published_fit,
-)
+from p2pfl.algorithms.tables.regressing import FitQuestion, FitRows, FitState, RegressionLearner, RegressionSettings
 from p2pfl.data.changes import DataChange
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.measuring import concordance_quality, concordance_totals, event_units
@@ -78,15 +70,13 @@ def _counts_rounded(asked: FitQuestion) -> bool:
 class CoxLearner(RegressionLearner):
     """The method `cox`."""
 
-    def __init__(self, settings: CoxSettings) -> None:
-        super().__init__(settings)
-        self._settings, self._common = settings, settings.baseline == "common"
-        self.adds_zeros = self._common  # only then do the censored rows have sums of their own
+    settings: CoxSettings
+    result = CoxResult
+    wanted = Wanted(label="classes", time=True, products=True)
 
-    @property
-    def wanted(self) -> Wanted:
-        """The time, and whether it ended with the event."""
-        return Wanted(label="classes", time=True, products=True)
+    def __init__(self, settings: CoxSettings) -> None:
+        self.settings, self._common = settings, settings.baseline == "common"
+        self.adds_zeros = self._common  # only then do the censored rows have sums of their own
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
         """Raise ConfigError if a site's times or labels do not suit."""
@@ -95,7 +85,7 @@ class CoxLearner(RegressionLearner):
     def share(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
         """The share of a site. Sums by time leave it only if its course has a common baseline."""
         times, grid, intervals, hazards = rows.roles["time"], asked.grid, asked.intervals, asked.hazards
-        if self._common and self._settings.privacy == "plain" and least > 1:
+        if self._common and self.settings.privacy == "plain" and least > 1:
             raise CourseError(f"{_UNMASKED}; choose the baseline 'site', or let this site allow it with --min-rows 1")
         if asked.stage == "census":
             return Summand({"octaves": octave_counts(times)} if self._common else {})
@@ -116,7 +106,7 @@ class CoxLearner(RegressionLearner):
                 return Summand(reals={"risks": own.sums(size).ravel()})
             if hazards and len(hazards.cumulative) == len(hazards.spared) == size:
                 return Summand({"overshot": [own.overshot]}, own.curvature(hazards).reals())
-        raise CourseError(f"this question is none of cox with the baseline {self._settings.baseline!r}")
+        raise CourseError(f"this question is none of cox with the baseline {self.settings.baseline!r}")
 
     def take(self, state: FitState, total: Total) -> Question | bytes:
         """Settle the intervals, make a step, or publish."""
@@ -128,12 +118,12 @@ class CoxLearner(RegressionLearner):
             sums = np.array(total.reals["risks"], np.float64).reshape(len(asked.intervals.starts), 2, -1)
             state.sets = RiskSets.of(sums, np.array(asked.intervals.events))
             asked.stage, asked.hazards = "step", state.sets.hazards
-            return next_question(state)
+            return state.question()
         if asked.stage == "census":
             self.start_steps(state)
             if self._common:
                 asked.stage, octaves = "grid", total.counts["octaves"]
-                asked.grid = TimeGrid.over(octaves, self._settings.step, asked.design, whole=state.whole_times)
+                asked.grid = TimeGrid.over(octaves, self.settings.step, asked.design, whole=state.whole_times)
         elif asked.stage == "grid":
             intervals = TimeIntervals.of(total.counts["times"], asked.design.min_rows, total.counts.get("shares"))
             asked.stage, asked.intervals = "step", intervals
@@ -143,7 +133,7 @@ class CoxLearner(RegressionLearner):
             self.take_step(state, replace(found, deviance=math.inf) if total.counts["overshot"][0] else found)
         if self._common and asked.stage == "step":
             asked.stage, asked.hazards, state.sets = "risk", None, None
-        return next_question(state)
+        return state.question()
 
     def _result(self, state: FitState, total: Total) -> CoxResult:
         asked, least = state.asked, state.asked.design.min_rows
@@ -160,18 +150,14 @@ class CoxLearner(RegressionLearner):
         quality = concordance_quality(np.array(total.reals["quality"], np.float64), total.reals)
         quality = None if state.few_censored else quality  # its interval tells the number of events
         return CoxResult(
-            **published_fit(state),
-            baseline=self._settings.baseline,
+            **state.published(),
+            baseline=self.settings.baseline,
             coefficients=coefficients_of(asked.terms, asked.fitted, np.array(state.newton.inverse)),
             events=state.rows if state.few_censored else state.events,
             few_censored=state.few_censored,
             deviance=state.deviance,
             quality=quality.of_merged_rows() if quality and quality.rows < state.rows else quality,
         )
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this is a whole `CoxResult`."""
-        msgspec.json.decode(result, type=CoxResult)
 
 
 COX = learning_algorithm("cox", CoxSettings, CoxLearner)

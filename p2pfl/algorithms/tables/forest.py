@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass
 
 from p2pfl.algorithms.tables.preparing import learning_algorithm
-from p2pfl.algorithms.tables.tree_levels import TreeLearner, TreeRules
+from p2pfl.algorithms.tables.tree_levels import TreeLearner
 from p2pfl.algorithms.tables.tree_sites import TreeSettings
 from p2pfl.learn.columns.tree_growing import forest_share
 
@@ -36,7 +36,7 @@ class RowForestSettings(TreeSettings):
 
 
 def _learner(settings: RowForestSettings) -> TreeLearner:
-    return TreeLearner(settings, TreeRules(averaged=True, rate=1 / settings.rounds))
+    return TreeLearner(settings, averaged=True, rate=1 / settings.rounds)
 
 
 FOREST = learning_algorithm("forest", RowForestSettings, _learner)

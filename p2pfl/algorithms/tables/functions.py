@@ -39,6 +39,7 @@ class FunctionMethod:
     settings: TableSettings
     answering: _Answer
     advancing: _Advance
+    result = _Plain
 
     def check(self, table: SiteTable) -> None:
         """Accept any table: only the first answer shows what the method reads."""
@@ -47,7 +48,7 @@ class FunctionMethod:
         """The settings are the first question."""
         return _question(asdict(self.settings))
 
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """Whole numbers are added in 64 bits, and others in 192. A name carries the shape of its array."""
         counts, reals = {}, {}
         for name, value in self.answering(msgspec.msgpack.decode(question, type=_Plain), table).items():
@@ -76,10 +77,6 @@ class FunctionMethod:
         if isinstance(following, FinalResult):
             return msgspec.json.encode(dict(following.values), enc_hook=_listed)
         return _question(following)
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this is a JSON object."""
-        msgspec.json.decode(result, type=_Plain)
 
 
 def _listed(value: object) -> object:

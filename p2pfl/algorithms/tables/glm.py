@@ -16,15 +16,7 @@ import numpy as np
 from p2pfl.algorithms.tables.noisy.regression import NoisyGlm
 from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, check_two_values
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
-from p2pfl.algorithms.tables.regressing import (
-    FitQuestion,
-    FitRows,
-    FitState,
-    RegressionLearner,
-    RegressionSettings,
-    next_question,
-    published_fit,
-)
+from p2pfl.algorithms.tables.regressing import FitQuestion, FitRows, FitState, RegressionLearner, RegressionSettings
 from p2pfl.data.names import listed
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design
@@ -67,24 +59,21 @@ class GlmSettings(RegressionSettings):
 class GlmLearner(RegressionLearner):
     """The method `glm`."""
 
-    def __init__(self, settings: GlmSettings) -> None:
-        super().__init__(settings)
-        self._settings = settings
+    settings: GlmSettings
+    result = GlmResult
 
-    @property
-    def wanted(self) -> Wanted:
-        """The label, read as the family needs it."""
-        family, roles = self._settings.family, {"weight": self._settings.weight, "offset": self._settings.offset}
-        return Wanted(
+    def __init__(self, settings: GlmSettings) -> None:
+        self.settings, family = settings, settings.family
+        self.wanted = Wanted(
             label="auto" if family == "auto" else "classes" if family == "binomial" else "number",
-            roles=roles,
+            roles={"weight": settings.weight, "offset": settings.offset},
             products=True,
-            by_site=self._settings.site_intercepts,
+            by_site=settings.site_intercepts,
         )
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
         """Raise ConfigError if a site's labels do not suit the family, or a weight is negative."""
-        family, name = self._settings.family, columns["label"]
+        family, name = self.settings.family, columns["label"]
         label = table.columns[name]
         if family == "binomial" or label.values is not None:
             fix = ", or set course.family to 'gaussian'" * (label.values is None)
@@ -100,8 +89,8 @@ class GlmLearner(RegressionLearner):
             require(bool((weights > 0).any()), f"{given}, which has no positive number here; name another column")
 
     def _family(self, design: Design) -> Family:
-        if self._settings.family != "auto":
-            return self._settings.family
+        if self.settings.family != "auto":
+            return self.settings.family
         return "binomial" if design.label and design.label.values else "gaussian"
 
     def _scaling(self, design: Design) -> tuple[float, float]:
@@ -115,12 +104,12 @@ class GlmLearner(RegressionLearner):
         weights = rows.roles.get("weight", np.ones(len(rows.labels)))
         offsets = rows.roles.get("offset", np.zeros(len(rows.labels)))
         if family != "gaussian" and (np.abs(offsets) > MAX_LOG).any():
-            raise CourseError(f"course.offset is {self._settings.offset!r}, which is too large; give its logarithm")
-        if not self._settings.site_intercepts and any(term.kind == "site" for term in asked.terms):
+            raise CourseError(f"course.offset is {self.settings.offset!r}, which is too large; give its logarithm")
+        if not self.settings.site_intercepts and any(term.kind == "site" for term in asked.terms):
             raise CourseError("this site shows its own sums only in a course with course.site_intercepts")
         if asked.stage == "census":
             exposure = portable_exp(offsets) if family == "poisson" else offsets
-            sites = np.arange(min(asked.design.site_count, 1 << 16) * self._settings.site_intercepts) == rows.site
+            sites = np.arange(min(asked.design.site_count, 1 << 16) * self.settings.site_intercepts) == rows.site
             sums = [math.fsum(weights * each) for each in (1.0, rows.labels, exposure)]
             return Summand({"sites": sites * len(weights)}, {"weights": sums})
         linear = rows.linear + offsets / scale
@@ -132,11 +121,11 @@ class GlmLearner(RegressionLearner):
         scores = np.stack([0 * scores, scores], 1) if family == "binomial" else scores
         reals = {"quality": quality_totals(scores, rows.labels, asked.design.merged_rows, rows.persons)}
         reals |= quality_units(scores, rows.labels, rows.units, asked.design.merged_rows)
-        if self._settings.errors == "robust" and rows.persons is not None:
+        if self.settings.errors == "robust" and rows.persons is not None:
             owners = np.unique(rows.persons, return_inverse=True)[1]
             summed = np.array([np.bincount(owners, each * weights * residuals) for each in rows.terms.T], float).T
             reals["scores"] = upper_half(gram(summed, np.ones(len(summed))))
-        elif self._settings.errors == "robust":
+        elif self.settings.errors == "robust":
             reals["scores"] = upper_half(gram(rows.terms, np.square(weights * residuals)))
         elif family == "poisson":
             squares = weights * np.square(residuals) / np.maximum(variances, _LEAST_MEAN)
@@ -149,11 +138,11 @@ class GlmLearner(RegressionLearner):
             return msgspec.json.encode(self._result(state, total))
         if state.asked.stage == "step":
             self.take_step(state, Curvature.of(total))
-            return next_question(state)
+            return state.question()
         asked, family = state.asked, self._family(state.asked.design)
         weight, labels, offsets = map(float, total.reals["weights"])
         if weight < _LEAST_WEIGHT * state.rows:
-            raise CourseError(f"course.weight is {self._settings.weight!r}, which is too small to add; scale it up")
+            raise CourseError(f"course.weight is {self.settings.weight!r}, which is too small to add; scale it up")
         if asked.design.label and family != "binomial" and not asked.design.label.deviation:
             raise CourseError(f"data.label is {event_of(asked.design)!r}, which is constant; name another column")
         if family == "poisson" and not labels:
@@ -169,7 +158,7 @@ class GlmLearner(RegressionLearner):
         if family == "binomial":
             start = float(portable_log(labels / (weight - labels))) - offsets / weight
         self.start_steps(state, start, weight / state.rows)
-        return next_question(state)
+        return state.question()
 
     def _result(self, state: FitState, total: Total) -> GlmResult:
         asked, newton, design = state.asked, state.newton, state.asked.design
@@ -180,29 +169,25 @@ class GlmLearner(RegressionLearner):
             sizes = zip(asked.terms[1:], asked.fitted[1:], strict=True)
             names = listed([term.name for term, size in sizes if abs(size) > 1e-6]) or "course.offset"
             raise CourseError(f"data.label {event_of(design)!r} follows exactly from {names}; list one in data.drop")
-        if self._settings.errors == "robust":
+        if self.settings.errors == "robust":
             scores = symmetric(np.array(total.reals["scores"], np.float64))
             covariance = np.array([combined(covariance, combined(scores, line)) for line in covariance])
         elif freedom:
             covariance *= state.deviance / freedom
         elif family == "poisson":
             state.notes += _dispersion_notes(float(total.reals["pearson"][0]), state.rows - len(asked.terms))
-        if state.repeats and self._settings.errors != "robust":
+        if state.repeats and self.settings.errors != "robust":
             state.notes.append(f'{REPEATS_NOTE}; set course.errors = "robust"')
         totals = np.array(total.reals["quality"], np.float64)
         quality = pooled_quality(totals, 2 * (family == "binomial"), design, total.reals)
         return GlmResult(
-            **published_fit(state),
+            **state.published(),
             family=family,
-            errors=self._settings.errors,
+            errors=self.settings.errors,
             coefficients=coefficients_of(asked.terms, asked.fitted, covariance, scaling, freedom),
             deviance=state.deviance * scaling[1] * scaling[1],
             quality=quality.of_merged_rows() if quality and design.merged_rows and family == "binomial" else quality,
         )
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this is a whole `GlmResult`."""
-        msgspec.json.decode(result, type=GlmResult)
 
 
 def _dispersion_notes(pearson: float, freedom: int) -> list[str]:

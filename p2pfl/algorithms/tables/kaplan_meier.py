@@ -7,7 +7,7 @@ the events and censorings in each cell of the grid, for each group
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -16,15 +16,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2pfl.algorithms.tables.noisy.survival import NoisyCurves
-from p2pfl.algorithms.tables.outcomes import (
-    REPEATS_NOTE,
-    OutcomeSettings,
-    check_step,
-    check_survival,
-    own_limit,
-    with_event,
-)
-from p2pfl.algorithms.tables.preparing import TableLearner, Wanted, learning_algorithm
+from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, OutcomeLearner, OutcomeSettings, check_step, check_survival
+from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
 from p2pfl.algorithms.tables.questions import MAX_GROUPS
 from p2pfl.algorithms.tables.records import counted, rounded_times, sentences
 from p2pfl.data.changes import DataChange
@@ -80,16 +73,15 @@ def _groups(design: Design) -> list[str]:
     return by.terms()
 
 
-@dataclass(frozen=True, slots=True)
-class KaplanMeierLearner(TableLearner):
+class KaplanMeierLearner(OutcomeLearner):
     """The method `kaplan-meier`."""
 
     settings: KaplanMeierSettings
+    result = SurvivalResult
 
-    @property
-    def wanted(self) -> Wanted:
-        """The time, whether it ended with the event, and the groups."""
-        return Wanted(label="classes", time=True, roles={"by": self.settings.by}, features=False)
+    def __init__(self, settings: KaplanMeierSettings) -> None:
+        self.settings = settings
+        self.wanted = Wanted(label="classes", time=True, roles={"by": settings.by}, features=False)
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
         """Raise ConfigError if a site's times or labels do not suit."""
@@ -98,13 +90,13 @@ class KaplanMeierLearner(TableLearner):
     def begin(self, design: Design, counts: Mapping[str, list[int]]) -> Question:
         """Ask for the powers of two."""
         _groups(design)
-        return _CurveQuestion(with_event(design, self.settings), not counts[design.roles["time"].name][2]).encoded()
+        return _CurveQuestion(self.with_event(design), not counts[design.roles["time"].name][2]).encoded()
 
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The counts of a site. It counts on no finer grid than that of its course."""
         asked = msgspec.msgpack.decode(question, type=_CurveQuestion)
         design, grid = asked.design, asked.grid
-        own_limit(design, table, self.settings, self.wanted)
+        self.own_limit(design, table)
         times, events, size = design.column("time", table), design.labels(table), len(_groups(design))
         groups = design.column("by", table) if self.settings.by else np.zeros(len(table))
         used = (groups < size) & ~np.isnan(times + events)
@@ -128,10 +120,6 @@ class KaplanMeierLearner(TableLearner):
             return msgspec.json.encode(_result(asked.design, asked.grid, total.counts, whole=asked.whole_times))
         asked.grid = TimeGrid.over(total.counts["octaves"], self.settings.step, asked.design, whole=asked.whole_times)
         return asked.encoded()
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this is a whole `SurvivalResult`."""
-        msgspec.json.decode(result, type=SurvivalResult)
 
 
 def _result(design: Design, grid: TimeGrid, totals: Mapping[str, Counts], *, whole: bool) -> SurvivalResult:

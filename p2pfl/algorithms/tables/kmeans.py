@@ -7,7 +7,7 @@ centres are drawn around the mean, as no row may serve as one. A centre with few
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -26,7 +26,7 @@ from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question, TableSettings
 
-__all__ = ["KMEANS", "KmeansSettings", "Lloyd", "first_centres"]
+__all__ = ["KMEANS", "KmeansSettings", "Lloyd"]
 
 _UNIT = 2.0**-32  # sums count in these steps, so that their order does not matter
 _MAX_CLUSTERS, _MAX_STARTS = 1000, 100
@@ -67,17 +67,14 @@ class Lloyd(TableLearner):
     """The method `kmeans`."""
 
     settings: KmeansSettings
-
-    @property
-    def wanted(self) -> Wanted:
-        """No label."""
-        return Wanted(label="none", fills=True)
+    result = Clusters
+    wanted = Wanted(label="none", fills=True)
 
     def begin(self, design: Design, counts: Mapping[str, list[int]]) -> Question:
         """Draw the first centres."""
         return _Centres(design, first_centres(design, self.settings.starts, self.settings.clusters)).question()
 
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """For each centre, the number and the sum of its rows."""
         asked = msgspec.msgpack.decode(question, type=_Centres)
         lengths = {len(centre) for start in asked.centres for centre in start}
@@ -124,10 +121,6 @@ class Lloyd(TableLearner):
             notes=notes,
         )
         return msgspec.json.encode(result if sum(result.sizes) == design.rows else _without_trace(result))
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless these are whole `Clusters`."""
-        msgspec.json.decode(result, type=Clusters)
 
 
 def _rough(deviation: float) -> float:

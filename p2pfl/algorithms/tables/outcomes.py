@@ -8,16 +8,14 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from p2pfl.algorithms.tables.preparing import Wanted
+from p2pfl.algorithms.tables.preparing import TableLearner
 from p2pfl.data.names import listed, places_of, value_key
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.rounds.sums.method import TableSettings
 
-__all__ = [
-    "REPEATS_NOTE", "OutcomeSettings", "check_step", "check_survival", "check_two_values", "own_limit", "with_event",
-]  # fmt: skip
+__all__ = ["REPEATS_NOTE", "OutcomeLearner", "OutcomeSettings", "check_step", "check_survival", "check_two_values"]
 
 REPEATS_NOTE = "intervals and p-values treat the rows of one person as independent, so they may be too small"
 
@@ -56,33 +54,38 @@ def check_survival(table: SiteTable, columns: Mapping[str, str], name: str) -> N
     require(not negative, f"{given}, which is negative in {rows}; correct these cells, or empty them")
 
 
-def with_event(design: Design, settings: OutcomeSettings) -> Design:
-    """The design in which the event is the second of two classes, unless the label has numbers. Raises CourseError."""
-    label = design.label
-    assert label is not None, "these methods have a label"
-    if label.values is None:
-        if settings.event:
-            raise CourseError(f"course.event is set, but {label.name!r} counts as a quantity; leave course.event out")
-        return design
-    if len(label.values) != 2:
-        raise CourseError(
-            f"data.label is {label.name!r}, which has the values {listed(label.values)} at the sites, but "
-            f"{settings.name} needs two; write the same two values at all sites"
-        )
-    (place,) = places_of([settings.event], label.values) if settings.event else [1]
-    if place < 0:
-        raise CourseError(
-            f"course.event is {settings.event!r}; choose a value of {label.name!r}: {listed(label.values)}"
-        )
-    return replace(design, label=replace(label, values=[label.values[1 - place], label.values[place]]))
+class OutcomeLearner(TableLearner):
+    """A method with `OutcomeSettings`."""
 
+    settings: OutcomeSettings
 
-def own_limit(design: Design, table: SiteTable, settings: TableSettings, wanted: Wanted) -> int:
-    """The `min_rows` of a site and its course. Raises CourseError if a question ignores it, or has other roles."""
-    least = max(settings.min_rows, table.min_rows)
-    if design.min_rows < least > 1:
-        raise CourseError(f"the question has min_rows = {design.min_rows}, but this site demands {least}")
-    roles = {role for role, name in wanted.roles.items() if name} | ({"time"} if wanted.time else set())
-    if design.label is None or set(design.roles) != roles:
-        raise CourseError("the question is about other columns than the course")
-    return least
+    def with_event(self, design: Design) -> Design:
+        """The design with the event as the second of two classes, unless the label has numbers. Raises CourseError."""
+        label, settings = design.label, self.settings
+        assert label is not None, "these methods have a label"
+        if label.values is None:
+            if settings.event:
+                quantity = f"course.event is set, but {label.name!r} counts as a quantity"
+                raise CourseError(f"{quantity}; leave course.event out")
+            return design
+        if len(label.values) != 2:
+            raise CourseError(
+                f"data.label is {label.name!r}, which has the values {listed(label.values)} at the sites, but "
+                f"{settings.name} needs two; write the same two values at all sites"
+            )
+        (place,) = places_of([settings.event], label.values) if settings.event else [1]
+        if place < 0:
+            raise CourseError(
+                f"course.event is {settings.event!r}; choose a value of {label.name!r}: {listed(label.values)}"
+            )
+        return replace(design, label=replace(label, values=[label.values[1 - place], label.values[place]]))
+
+    def own_limit(self, design: Design, table: SiteTable) -> int:
+        """The `min_rows` of a site and its course. Raises CourseError if a question ignores it, or has other roles."""
+        least, wanted = max(self.settings.min_rows, table.min_rows), self.wanted
+        if design.min_rows < least > 1:
+            raise CourseError(f"the question has min_rows = {design.min_rows}, but this site demands {least}")
+        roles = {role for role, name in wanted.roles.items() if name} | ({"time"} if wanted.time else set())
+        if design.label is None or set(design.roles) != roles:
+            raise CourseError("the question is about other columns than the course")
+        return least

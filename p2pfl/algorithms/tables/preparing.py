@@ -16,7 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import msgspec
 import numpy as np
@@ -94,10 +94,9 @@ class Wanted:
 class TableLearner(ABC):
     """A method that begins when the sites have agreed on their columns. It is pure, like a `TableMethod`."""
 
-    @property
-    def wanted(self) -> Wanted:
-        """The columns that it needs."""
-        return Wanted()
+    result: ClassVar[type]
+    """The type as which its result can be decoded."""
+    wanted = Wanted()
 
     def most_bins(self, rows: int, least: int) -> int:
         """The bins of a feature once the rows or persons of all sites and the highest `min_rows` are known."""
@@ -115,20 +114,12 @@ class TableLearner(ABC):
         """
 
     @abstractmethod
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The share of one site in a sum."""
-
-    def answer_from(self, history: Sequence[bytes], question: bytes, table: SiteTable) -> Summand:
-        """The same for a learner whose questions have a history; see RecallingMethod."""
-        return self.answer(question, table)
 
     @abstractmethod
     def advance(self, state: bytes, total: Total) -> Question | bytes:
         """The next question, or the result as a JSON object."""
-
-    @abstractmethod
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this can be a result of the method."""
 
 
 class _SiteColumns(Struct):
@@ -169,6 +160,11 @@ class PreparedMethod:
     seed: int = 0
     is_dealt: bool = False
     """Whether all rows come from one table. Sites that have different values then still have one coding."""
+
+    @property
+    def result(self) -> type:
+        """That of the learner."""
+        return self.learner.result
 
     @property
     def _roles(self) -> dict[str, str]:
@@ -224,10 +220,10 @@ class PreparedMethod:
             classes = label.values is not None or len(label.as_categories().values or ()) <= 2
         return msgspec.msgpack.encode(_SiteColumns(names, classes, table.strict))
 
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The share of a site in a sum of the first round, or in one of the learner."""
         if question[:1] == _LEARNING:
-            return self.learner.answer(question[1:], table)
+            return self.learner.answer(question[1:], table, history)
         asked = msgspec.msgpack.decode(question[1:], type=_Preparation)
         if (enquiry := asked.enquiry) is None or enquiry.groups or enquiry.paired:
             raise CourseError("this sum is none of those that prepare the columns")
@@ -247,12 +243,6 @@ class PreparedMethod:
         if not wanted.products:  # a regression counts them later, with its incomplete rows
             counts[OF_DROPPED] = [len(table) - len(view), persons_in(table.persons, ~kept)]
         return Summand({**own.counts, **counts}, own.reals)
-
-    def answer_from(self, history: Sequence[bytes], question: bytes, table: SiteTable) -> Summand:
-        """The same, with the history of the question."""
-        if question[:1] == _LEARNING:
-            return self.learner.answer_from(history, question[1:], table)
-        return self.answer(question, table)
 
     def _view(self, asked: _Preparation, table: SiteTable) -> tuple[SiteTable, NDArray[np.bool_]]:
         """The used columns under the course's names, with the rows that count; and which of all rows these are."""
@@ -448,10 +438,6 @@ class PreparedMethod:
         }
         kept = [found[name] for name in _varying(varies, known)] if found else []
         return [each.unbounded() for each in kept] if wanted.bins else kept
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this can be a result of the learner."""
-        self.learner.check_result(result)
 
 
 def _question(state: _Prepared) -> Question:

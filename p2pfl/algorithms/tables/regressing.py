@@ -21,8 +21,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2pfl.algorithms.tables.outcomes import OutcomeSettings, own_limit, with_event
-from p2pfl.algorithms.tables.preparing import TableLearner
+from p2pfl.algorithms.tables.outcomes import OutcomeLearner, OutcomeSettings
 from p2pfl.algorithms.tables.questions import OF_PERSONS
 from p2pfl.algorithms.tables.records import other_values, sentences
 from p2pfl.bounds import bounded
@@ -43,9 +42,7 @@ from p2pfl.learn.columns.small_cells import coarse, is_small
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question
 
-__all__ = [
-    "FitQuestion", "FitRows", "FitState", "RegressionLearner", "RegressionSettings", "next_question", "published_fit",
-]  # fmt: skip
+__all__ = ["FitQuestion", "FitRows", "FitState", "RegressionLearner", "RegressionSettings"]
 
 _ROWS_PER_TERM, _MAX_TERMS = 3, 500
 _LOWER = "lower course.min_rows, which each site's min_rows must allow"
@@ -100,6 +97,20 @@ class FitState(Struct, kw_only=True):
     changes: list[DataChange] = []
     notes: list[str] = []
 
+    def question(self) -> Question:
+        """The next question. Each step of Newton's method begins a round."""
+        asked, encode = self.asked, msgspec.msgpack.encode
+        begins = asked.stage == ("step" if asked.intervals is None else "risk")
+        return Question(encode(self), encode(asked), same_round=not begins)
+
+    def published(self) -> dict[str, Any]:
+        """The fields that the results of `glm` and `cox` share."""
+        design = self.asked.design
+        dropped = design.min_rows - 1 if self.few_dropped else self.dropped
+        design = replace(design.changed(Feature.bare), rows=self.rows, changes=[*design.changes, *self.changes])
+        notes, few = [*sentences(self.changes), *self.notes], self.few_dropped
+        return {"design": design, "rows": self.rows, "dropped": dropped, "few_dropped": few, "notes": notes}
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FitRows:
@@ -115,21 +126,12 @@ class FitRows:
     units: RowUnits | None = None
 
 
-def next_question(state: FitState) -> Question:
-    """Encode a state. Each step of Newton's method begins a round."""
-    asked, encode = state.asked, msgspec.msgpack.encode
-    begins = asked.stage == ("step" if asked.intervals is None else "risk")
-    return Question(encode(state), encode(asked), same_round=not begins)
-
-
-class RegressionLearner(TableLearner):
+class RegressionLearner(OutcomeLearner):
     """A model that is fitted by Newton's method. A subclass has its likelihood."""
 
+    settings: RegressionSettings
     adds_zeros = True
     """Whether its sums tell those over the rows with the label 0, so that these must not be few."""
-
-    def __init__(self, settings: RegressionSettings) -> None:
-        self._shared = settings
 
     @abstractmethod
     def share(self, asked: FitQuestion, rows: FitRows, least: int) -> Summand:
@@ -144,23 +146,23 @@ class RegressionLearner(TableLearner):
         if flags := [each.name for each in design.features if each.bounds and not each.deviation]:
             raise _singling_out(flags[0], design.min_rows, "at all sites together")
         moments = [(each.mean, each.deviation) for each in design.features]
-        asked = FitQuestion(stage="census", design=replace(with_event(design, self._shared).changed(_coarse), rows=0))
+        asked = FitQuestion(stage="census", design=replace(self.with_event(design).changed(_coarse), rows=0))
         whole = "time" in design.roles and not counts[design.roles["time"].name][2]
-        return next_question(FitState(asked=asked, moments=moments, whole_times=whole))
+        return FitState(asked=asked, moments=moments, whole_times=whole).question()
 
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The share of a site. Without masks, its own rows must meet the limits of the whole model."""
         asked = msgspec.msgpack.decode(question, type=FitQuestion)
-        design, least = asked.design, own_limit(asked.design, table, self._shared, self.wanted)
+        design, least = asked.design, self.own_limit(asked.design, table)
         cells, labels = design.cells(table), design.labels(table)
         roles = {role: design.column(role, table) for role in design.roles}
         missing = np.isnan([*cells, *roles.values(), labels])
         used = ~missing.any(0) & (roles.get("weight", 1.0) > 0)
         cells, labels = [each[used] for each in cells], labels[used]
         persons = None if table.persons is None else table.persons[used]
-        checks = asked.stage == "census" or self._shared.privacy == "plain"
+        checks = asked.stage == "census" or self.settings.privacy == "plain"
         census = _census(design, cells, labels, persons) if checks else {}
-        if self._shared.privacy == "plain":
+        if self.settings.privacy == "plain":
             size = len(asked.terms) or len(design.terms(reference=True))
             _refuse_few(design, census, size, least, where := "at this site, whose sums are not masked", asked.terms)
             _refuse_rare_label(design, census, least, where, zeros=True)
@@ -193,7 +195,7 @@ class RegressionLearner(TableLearner):
             state.moments[term.feature][1] / term.scale if term.kind == "number" else term.kind != "intercept"
             for term in asked.terms
         ]
-        state.newton = Newton(trial=asked.fitted, penalties=[self._shared.l2 * each**2 for each in widths], unit=unit)
+        state.newton = Newton(trial=asked.fitted, penalties=[self.settings.l2 * each**2 for each in widths], unit=unit)
 
     def take_step(self, state: FitState, found: Curvature) -> None:
         """Make a step, and set the next stage: `step` or `last`. Raises CourseError if the estimates do not exist."""
@@ -206,22 +208,10 @@ class RegressionLearner(TableLearner):
         outcome = newton.advance(found)
         if outcome == "unbounded":
             raise _separation(asked, newton.step)
-        asked.stage, asked.fitted, state.deviance = (
-            "step" if outcome == "going" else "last",
-            newton.trial,
-            found.deviance,
-        )
-        if outcome == "settled" and self._shared.l2:
+        asked.stage = "step" if outcome == "going" else "last"
+        asked.fitted, state.deviance = newton.trial, found.deviance
+        if outcome == "settled" and self.settings.l2:
             state.notes.append("course.l2 shrinks the estimates towards 0, so intervals and p-values are only a guide")
-
-
-def published_fit(state: FitState) -> dict[str, Any]:
-    """The fields that the results of `glm` and `cox` share."""
-    design = state.asked.design
-    dropped = design.min_rows - 1 if state.few_dropped else state.dropped
-    design = replace(design.changed(Feature.bare), rows=state.rows, changes=[*design.changes, *state.changes])
-    notes = [*sentences(state.changes), *state.notes]
-    return {"design": design, "rows": state.rows, "dropped": dropped, "few_dropped": state.few_dropped, "notes": notes}
 
 
 def _coarse(feature: Feature) -> Feature:

@@ -28,14 +28,7 @@ from p2pfl.algorithms.tables.publishing import (
     published,
     site_notes,
 )
-from p2pfl.algorithms.tables.questions import (
-    MAX_CATEGORIES,
-    Enquiry,
-    SiteNames,
-    names_of,
-    own_statistics,
-    summand_of,
-)
+from p2pfl.algorithms.tables.questions import MAX_CATEGORIES, Enquiry, SiteNames, names_of, own_statistics, summand_of
 from p2pfl.algorithms.tables.records import other_values, sentences
 from p2pfl.algorithms.tables.screening import SCREENING, screening_summand, take_screening
 from p2pfl.algorithms.tables.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
@@ -89,6 +82,7 @@ class Describing:
     """The method `statistics`; see TableMethod."""
 
     settings: StatisticsSettings
+    result = Statistics
 
     def check(self, table: SiteTable) -> None:
         """Raise ConfigError if the table lacks a column that the settings name."""
@@ -104,7 +98,7 @@ class Describing:
         """Ask for the names of the columns."""
         return _question(_State(asked=Enquiry(stage="names", min_rows=self.settings.min_rows, named=[])))
 
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The share of a site in one of the sums."""
         asked = msgspec.msgpack.decode(question, type=Enquiry)
         return (screening_summand if asked.stage in SCREENING else summand_of)(asked, table, self.settings.by)
@@ -142,10 +136,6 @@ class Describing:
             if not self.settings.sites:
                 return msgspec.json.encode(known.result)
         return _question(known)
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this is a whole `Statistics`."""
-        msgspec.json.decode(result, type=Statistics)
 
 
 def _question(state: _State) -> Question:

@@ -43,7 +43,7 @@ from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.method import Question
 
-__all__ = ["TreeLearner", "TreeRules"]
+__all__ = ["TreeLearner"]
 
 _LEAF_STEP, _LARGEST_LEAF = 2.0**-30, 4096.0  # multiples of this step add up exactly in float64
 _BATCH_CELLS = 1 << 22  # a forest grows as many trees at once as keep a level below this
@@ -51,19 +51,6 @@ _FEW_KINDS = 1000  # of different rows
 _FEWEST_BINS, _ROWS_PER_BIN = 8, 4
 _WORTH_GOING_ON = 0.5  # of the best gain: a split with so much is preferred if its sides can be summed
 _encode = msgspec.msgpack.encode
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TreeRules:
-    """The points in which `boost` and `forest` differ."""
-
-    averaged: bool
-    rate: float
-    """The share of each tree that is added."""
-    l2: float = 0.0
-    min_child_weight: float = 0.0
-    absolute: bool = False
-    patience: int = 0
 
 
 class _Growth(Struct, kw_only=True):
@@ -92,51 +79,49 @@ def _task_of(entry: bytes) -> tuple[TreeTask, BinLayout]:
     return task, layout_of(task.design)
 
 
+@dataclass(eq=False)
 class TreeLearner(TableLearner):
-    """Grows the trees of a course."""
+    """Grows the trees of a course. Its further fields are the points in which `boost` and `forest` differ."""
 
-    def __init__(self, settings: TreeSettings, rules: TreeRules) -> None:
-        self._settings, self._rules = settings, rules
+    settings: TreeSettings
+    averaged: bool
+    rate: float
+    """The share of each tree that is added."""
+    l2: float = 0.0
+    min_child_weight: float = 0.0
+    absolute: bool = False
+    patience: int = 0
+    result = TreeEnsemble
+
+    def __post_init__(self) -> None:
+        self.wanted = Wanted(bins=self.settings.bins or USUAL_BINS)
         self._sites: dict[SiteTable, tuple[bytes, TreeSite]] = {}
-
-    @property
-    def wanted(self) -> Wanted:
-        """Features in bins."""
-        return Wanted(bins=self._settings.bins or USUAL_BINS)
 
     def most_bins(self, rows: int, least: int) -> int:
         """Those of the course or, if it leaves them open and has a `min_rows`, half the root of the rows."""
-        if self._settings.bins or least <= 1:
+        if self.settings.bins or least <= 1:
             return self.wanted.bins
         return min(max(_FEWEST_BINS, math.isqrt(rows) // 2), USUAL_BINS)
 
     def _limits(self, design: Design) -> tuple[int, int]:
         """The depth of the trees, and the fewest rows or persons of a node that is summed."""
-        if self._settings.depth or design.min_rows <= 1:
-            return self._settings.depth or USUAL_DEPTH, 0
+        if self.settings.depth or design.min_rows <= 1:
+            return self.settings.depth or USUAL_DEPTH, 0
         return DEEPEST, _ROWS_PER_BIN * max(_FEWEST_BINS, *(len(each.cuts) + 1 for each in design.features))
 
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
-        """Refuse, since each question has a history."""
-        raise CourseError("the question about trees lacks its history; install the same p2pfl on all hosts")
-
-    def answer_from(self, history: Sequence[bytes], question: bytes, table: SiteTable) -> Summand:
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The histograms or the metrics of a site."""
         if not history:
-            return self.answer(question, table)
+            raise CourseError("the question about trees lacks its history; install the same p2pfl on all hosts")
         if table not in self._sites or self._sites[table][0] != history[0]:
-            self._sites[table] = history[0], TreeSite(history[0], table, self._settings)
+            self._sites[table] = history[0], TreeSite(history[0], table, self.settings)
         return self._sites[table][1].answer(history[1:], msgspec.msgpack.decode(question, type=TreeQuestion))
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless these are trees."""
-        msgspec.json.decode(result, type=TreeEnsemble)
 
     def begin(self, design: Design, counts: Mapping[str, list[int]]) -> Question:
         """Ask for the roots of the first round."""
-        rules, holdout = self._rules, self._settings.holdout
+        holdout = self.settings.holdout
         assert design.label is not None, "it is wanted"
-        if rules.absolute and design.label.values is not None:
+        if self.absolute and design.label.values is not None:
             raise CourseError(
                 f"course.loss is 'absolute', but {design.label.name!r} has classes; remove it, or set data.task to "
                 "'regression'"
@@ -145,7 +130,7 @@ class TreeLearner(TableLearner):
             note = "no rows are held out: the columns have so few values that whole groups of equal rows would be lost"
             design, holdout = msgspec.structs.replace(design, notes=[*design.notes, note]), 0.0
         design = msgspec.structs.replace(design, features=[each.bare() for each in design.features])
-        task = TreeTask(design=design, averaged=rules.averaged, absolute=rules.absolute, holdout=holdout)
+        task = TreeTask(design=design, averaged=self.averaged, absolute=self.absolute, holdout=holdout)
         return self._roots(_Growth(history=[_encode(task)]))
 
     def advance(self, state: bytes, total: Total) -> Question | bytes:
@@ -154,7 +139,7 @@ class TreeLearner(TableLearner):
         if "loss" in total.reals:
             self._take_loss(growth, *total.reals["loss"])
             if (late := len(growth.losses) - 1 - int(np.argmin(growth.losses))) and (
-                growth.trees is None or late >= self._rules.patience
+                growth.trees is None or late >= self.patience
             ):
                 del growth.history[-late:], growth.finished[-late:]
                 return self._metrics(growth, loss=False)
@@ -166,9 +151,9 @@ class TreeLearner(TableLearner):
         growth.finished.append(_encode(growth.trees))
         growth.history.append(_encode(GrownTrees(growth.trees.splits, growth.trees.values)))
         growth.grown += self._batch(growth)
-        if growth.grown < self._settings.rounds:
+        if growth.grown < self.settings.rounds:
             return self._roots(growth)
-        return self._metrics(growth, loss=self._rules.patience > 0)
+        return self._metrics(growth, loss=self.patience > 0)
 
     # -- questions ---------------------------------------------------------------------------------------------------
 
@@ -176,7 +161,7 @@ class TreeLearner(TableLearner):
         """The trees of the present round, for each output."""
         task, layout = _task_of(growth.history[0])
         fitting = _BATCH_CELLS // (task.objective.outputs * layout.cells << self._limits(task.design)[0] - 1)
-        return max(1, min(MAX_BATCH, fitting, self._settings.rounds - growth.grown)) if task.averaged else 1
+        return max(1, min(MAX_BATCH, fitting, self.settings.rounds - growth.grown)) if task.averaged else 1
 
     def _roots(self, growth: _Growth) -> Question:
         outputs = _task_of(growth.history[0])[0].objective.outputs
@@ -193,9 +178,9 @@ class TreeLearner(TableLearner):
                 f"level {growth.level + 1} of the trees needs a sum of {cells:,} bins, more than {MAX_CELLS:,}; lower "
                 "course.depth or course.bins"
             )
-        loss = bool(self._rules.patience and growth.grown and not growth.level)
+        loss = bool(self.patience and growth.grown and not growth.level)
         content = _encode(TreeQuestion(growth.grown, growth.trees.splits, growth.asked, loss))
-        history = growth.history[: 1 if self._rules.averaged else None]  # a forest's trees do not build on each other
+        history = growth.history[: 1 if self.averaged else None]  # a forest's trees do not build on each other
         return Question(_encode(growth), content, same_round=True, history=tuple(history))
 
     def _metrics(self, growth: _Growth, *, loss: bool) -> Question:
@@ -216,11 +201,11 @@ class TreeLearner(TableLearner):
         nodes, sums = _with_siblings(growth, total.reshape(channels_of(task), len(growth.asked), layout.cells))
         counted, (depth, summed) = len(sums) == 3, self._limits(task.design)
         least = task.design.min_rows * (PERSON if task.design.by_person else 1)
-        weight = self._rules.min_child_weight if counted else max(self._rules.min_child_weight, least)
-        rules, names = SplitRules(self._rules.l2, weight, least * counted), np.array(growth.names, np.int64)
+        weight = self.min_child_weight if counted else max(self.min_child_weight, least)
+        rules, names = SplitRules(self.l2, weight, least * counted), np.array(growth.names, np.int64)
         allowed = None
         classes = bool(task.design.label and task.design.label.values)
-        if (share := self._settings.share_of_columns(classes=classes)) < 1:
+        if (share := self.settings.share_of_columns(classes=classes)) < 1:
             allowed = drawn_columns(names, len(layout.columns), share, task.design.seed)
         found = best_splits(sums.transpose(1, 2, 0), layout, rules, allowed)
         summed *= 1 if counted and not task.design.by_person else ONE
@@ -244,7 +229,7 @@ class TreeLearner(TableLearner):
     def _record(self, trees: GrownTrees, nodes: Counts, found: LevelSplits, children: Counts) -> None:
         """Enter the splits of a level, and add its children as leaves."""
         sums = np.concatenate([found.left + found.right, children])
-        steps = (self._rules.rate * leaf_values(sums, self._rules.l2)).clip(-_LARGEST_LEAF, _LARGEST_LEAF)
+        steps = (self.rate * leaf_values(sums, self.l2)).clip(-_LARGEST_LEAF, _LARGEST_LEAF)
         values, weights = (np.rint(steps / _LEAF_STEP) * _LEAF_STEP).tolist(), (sums[:, 1] / ONE).tolist()
         for at, (node, split, gain) in enumerate(zip(nodes, found.split.tolist(), found.gain.tolist(), strict=True)):
             trees.splits[node], trees.gains[node] = split, abs(gain)
@@ -306,10 +291,8 @@ def _quality(task: TreeTask, total: Total) -> Quality | None:
     if found is None:
         return None
     rows = total.counts.get("metrics", np.zeros(0, np.int64))[2:][: len(task.label.values or ())].tolist()
-    least, (persons, *classes) = (
-        task.design.min_rows,
-        total.counts.get("persons", np.array([found.rows, *rows])).tolist(),
-    )
+    least = task.design.min_rows
+    persons, *classes = total.counts.get("persons", np.array([found.rows, *rows])).tolist()
     found = found.of_merged_rows() if task.design.merged_rows and classes else found
     if persons < least or (is_small(others := sum(sorted(classes)[:-1]), least) and found.by != "auc"):
         return None

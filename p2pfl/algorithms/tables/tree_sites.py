@@ -16,12 +16,13 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from p2pfl.data.draws import drawn_rows
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.binned_rows import TreeNodes, binned_cells, held_rows, keys_of, layout_of
 from p2pfl.learn.columns.measuring import quality_totals, quality_units, related_rows
 from p2pfl.learn.columns.persons import persons_in, row_shares
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
-from p2pfl.learn.columns.tree_growing import drawn_rows, histograms
+from p2pfl.learn.columns.tree_growing import histograms
 from p2pfl.learn.columns.tree_model import MAX_DEPTH, GrownTrees, TreeTask
 from p2pfl.learn.columns.tree_objectives import FRACTION_BITS, TreeObjective
 from p2pfl.privacy.protocols.exact import Summand, exact_sum

@@ -11,7 +11,7 @@ from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
 from p2pfl.learn.columns.tree_growing import BinLayout, ColumnBins
 
-__all__ = ["TreeNodes", "binned_cells", "held_rows", "keys_of", "layout_of", "units_of"]
+__all__ = ["TreeNodes", "binned_cells", "held_rows", "keys_of", "layout_of"]
 
 
 def layout_of(design: Design) -> BinLayout:
@@ -48,14 +48,10 @@ def keys_of(design: Design, table: SiteTable) -> NDArray[np.uint64]:
     return row_keys([*design.cells(table), design.labels(table)], len(table))
 
 
-def units_of(design: Design, table: SiteTable) -> RowUnits:
-    """The unit of each row: its time, its person, or its group of equal rows."""
-    return table.timeline or RowUnits("equal rows" if table.persons is None else "persons", keys_of(design, table))
-
-
 def held_rows(design: Design, table: SiteTable, share: float) -> NDArray[np.bool_]:
-    """The rows that no tree learns from."""
-    return held_out(units_of(design, table), share, design.seed, by_key=True)
+    """The rows that no tree learns from. They are drawn by their time, their person, or their group of equal rows."""
+    units = table.timeline or RowUnits("equal rows" if table.persons is None else "persons", keys_of(design, table))
+    return held_out(units, share, design.seed, by_key=True)
 
 
 class TreeNodes:

@@ -20,28 +20,24 @@ class DescribedColumns(Statistics, MethodResult):
     """The result of `statistics`, which people see as tables."""
 
     def shown(self) -> ShownResult:
-        return _shown(self)
-
-
-def _shown(result: Statistics) -> ShownResult:
-    rows, sites = result.rows[0], result.site_count
-    least, by = result.min_rows, f", by {result.by}" * bool(result.by)
-    few = f"rows that may be those of fewer than {least} persons" if result.by_person else f"1 to {least - 1} rows"
-    legend = f"<{least} stands for {few}. A value is hidden if it would give such a count away."
-    if result.margin is not None:
-        legend = (
-            f"Noise moves the count of a category by up to {result.margin:,.0f}, and a mean by its margin, in 95 % "
+        rows, sites = self.rows[0], self.site_count
+        least, by = self.min_rows, f", by {self.by}" * bool(self.by)
+        few = f"rows that may be those of fewer than {least} persons" if self.by_person else f"1 to {least - 1} rows"
+        legend = f"<{least} stands for {few}. A value is hidden if it would give such a count away."
+        if self.margin is not None:
+            legend = (
+                f"Noise moves the count of a category by up to {self.margin:,.0f}, and a mean by its margin, in 95 % "
+                "of runs. Bins, quantiles and deviations are rougher. Numbers beyond their range count as its end."
+            )
+        elif least <= 1:
+            legend = "No small count is hidden."
+        tables = (_groups(self), _numbers(self), *_parts(self), _separation(self), _pairs(self), _sites(self))
+        return ShownResult(
+            f"{rows:,} row{'s' * (rows != 1)} of {sites:,} site{'s' * (sites != 1)}{by}",
+            legend,
+            self.notes,
+            [_without_empty_columns(each) for each in tables if each.rows],
         )
-        legend += "of runs. Bins, quantiles and deviations are rougher. Numbers beyond their range count as its end."
-    elif least <= 1:
-        legend = "No small count is hidden."
-    tables = (_groups(result), _numbers(result), *_parts(result), _separation(result), _pairs(result), _sites(result))
-    return ShownResult(
-        f"{rows:,} row{'s' * (rows != 1)} of {sites:,} site{'s' * (sites != 1)}{by}",
-        legend,
-        result.notes,
-        [_without_empty_columns(each) for each in tables if each.rows],
-    )
 
 
 def _without_empty_columns(whole: TextTable) -> TextTable:

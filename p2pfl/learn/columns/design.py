@@ -99,18 +99,15 @@ class Design(Struct, kw_only=True):
         """The cells of each feature; see `Feature.cells`. Raises ConfigError if the table lacks one."""
         return _cells(self.features, table)
 
-    def matrix(self, table: SiteTable, *, reference: bool = False) -> Numbers:
+    def matrix(self, table: SiteTable) -> Numbers:
         """(rows, terms) Numbers as they are, with NaN for missing ones, and a flag for each category.
 
-        A value that is none of the categories has no flag, and neither has a missing one. With `reference`, the first
-        category has none, and the flags of a missing value are NaN.
+        A value that is none of the categories has no flag, and neither has a missing one.
         """
-        found, at = np.zeros((len(table), len(self.terms(reference=reference))), order="F"), 0
+        found, at = np.zeros((len(table), len(self.terms())), order="F"), 0
         for feature, cells in zip(self.features, self.cells(table), strict=True):
-            block = found[:, at : (at := at + len(feature.terms(reference=reference)))]
-            block[:] = cells[:, None] if feature.values is None else cells[:, None] == _places(feature, reference)
-            if reference:
-                block[np.isnan(cells)] = np.nan
+            block = found[:, at : (at := at + len(feature.terms()))]
+            block[:] = cells[:, None] if feature.values is None else cells[:, None] == range(len(feature.values))
         return found
 
     def labels(self, table: SiteTable) -> Numbers:
@@ -130,10 +127,6 @@ class Design(Struct, kw_only=True):
     def column(self, role: str, table: SiteTable) -> Numbers:
         """(rows,) The cells of the column with this role; see `Feature.cells`."""
         return _cells([self.roles[role]], table)[0]
-
-
-def _places(feature: Feature, reference: bool) -> range:
-    return range(reference, len(feature.values or ()))
 
 
 def _cells(features: list[Feature], table: SiteTable) -> list[Numbers]:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.data.draws import Flags, drawn_rows, lots_of, mixed
+from p2pfl.data.draws import Flags, lots_of, mixed
 from p2pfl.learn.columns.site_table import Counts, Numbers
 from p2pfl.learn.columns.tree_objectives import ONE
 
@@ -27,7 +27,6 @@ __all__ = [
     "SplitRules",
     "best_splits",
     "drawn_columns",
-    "drawn_rows",
     "forest_share",
     "histograms",
     "importance",
@@ -76,14 +75,6 @@ class BinLayout:
     def cells_of(self, bins: NDArray[np.integer]) -> NDArray[np.int32]:
         """(rows, columns) the cells for these bin numbers."""
         return np.ascontiguousarray(bins + self.starts[:-1], np.int32)
-
-    def goes_right(self, cells: NDArray[np.integer], splits: Counts) -> Flags:
-        """(rows,) the side of each row at its own split. A split of -1 sends it to the left."""
-        if not len(self.column):
-            return np.zeros(len(splits), bool)
-        tested = cells[np.arange(len(splits)), self.column[splits]]
-        found: Flags = (splits >= 0) & (tested >= self.low[splits]) & (tested < self.high[splits])
-        return found
 
 
 def histograms(

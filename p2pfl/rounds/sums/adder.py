@@ -156,15 +156,15 @@ class SumAdder:
 
     async def _ask(self, site: str, request: SumRequest) -> Message:
         """The reply of one site, however often it is lost."""
-        node, pause = self._node, _FIRST_PAUSE
+        node, pause, own = self._node, _FIRST_PAUSE, site == self._node.id
         while True:
             seen = node.changes
-            if site != node.id and not node.peer(site).connected:
+            if not own and not node.peer(site).connected:
                 if (member := node.members.get(site)) is not None:
                     node.dialler.want_peer(member)
                 await node.change(seen)
                 continue
-            reply = await (SumRouter.of(node).reply(request, None) if site == node.id else self._try(site, request))
+            reply: Message = await (SumRouter.of(node).reply(request, None) if own else self._try(site, request))
             if not isinstance(reply, NoContributor):
                 return reply
             with suppress(TimeoutError):

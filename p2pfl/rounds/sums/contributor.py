@@ -8,7 +8,7 @@
     contributor.remember_in(journal, table=digest_of_the_rows)
     contributor.serve(node)
 
-A node may serve several topics at once. `withdraw` ends one. See adder.py for the other side.
+A node may serve several topics at once. See adder.py for the other side.
 
 Every answer passes the site's `SiteMinimums` here, whatever its topic.
 
@@ -23,6 +23,7 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import msgspec
 
@@ -49,6 +50,7 @@ from p2pfl.rounds.sums.messages import (
     TellOwn,
     bulk,
 )
+from p2pfl.wire.message import Message
 
 __all__ = ["Contributor", "SumRouter", "SumRules", "scope_of"]
 
@@ -136,18 +138,28 @@ class Contributor:
         SumRouter.of(node).contributors[self.topic] = self
         node.notify_change()
 
-    def withdraw(self, node: Node) -> None:
-        """Stop answering, and let the node drop this contributor."""
-        SumRouter.of(node).contributors.pop(self.topic, None)
-
     def admits(self, peer_id: str) -> bool:
         """Whether this peer may ask."""
         return self._rules.may_ask(peer_id)
 
-    def key(self) -> SumKey:
-        """The site's signed key. Raises CourseError if it has none."""
-        advert = self._pairs.advert
-        return SumKey(advert.key, advert.signature)
+    async def reply(self, ask: SumRequest) -> Message:
+        """Answer a request. A site that needs another list for a masked sum gives its key. Raises CourseError."""
+        if isinstance(ask, FetchSumKey):
+            return self._key()
+        if isinstance(ask, TellOwn):
+            if self._tell is None:
+                raise CourseError("this site gives only sums")
+            return SiteNote(await self._tell(ask.question))
+        async with self._turn:
+            sites = self._joined(ask) if isinstance(ask, AddMasked) else tuple(sorted(set(ask.sites)))
+            if sites is None:
+                return self._key()
+            if (posed := PosedQuestion.of(ask.question)).known > len(self._entries.entries):
+                return HistoryLacking(len(self._entries.entries))
+            asked, words = await self._words(posed, sites, masked=isinstance(ask, AddMasked))
+            if isinstance(ask, AddMasked):
+                return MaskedSummand(words.layout, bulk(self._pairs.masked(words, ask.number, asked)))
+            return PlainSummand(words.layout, bulk(words.content()))
 
     @property
     def _pairs(self) -> PairMasks:
@@ -155,32 +167,15 @@ class Contributor:
             raise CourseError("this node has no key to sign with, so it cannot take part in a masked sum")
         return self._masks
 
-    async def masked(self, ask: AddMasked) -> MaskedSummand | SumKey | HistoryLacking:
-        """The masked answer, or the site's key if it needs another list. Raises CourseError."""
-        async with self._turn:
-            pairs = self._pairs
-            if pairs.advert in ask.adverts:
-                pairs.join(ask.adverts)
-            if pairs.joined is None or pairs.joined.digest != ask.digest:
-                return self.key()
-            if (posed := PosedQuestion.of(ask.question)).known > len(self._entries.entries):
-                return HistoryLacking(len(self._entries.entries))
-            asked, words = await self._words(posed, pairs.joined.sites, masked=True)
-            return MaskedSummand(words.layout, bulk(pairs.masked(words, ask.number, asked)))
+    def _key(self) -> SumKey:
+        return SumKey(self._pairs.advert.key, self._pairs.advert.signature)
 
-    async def plain(self, ask: AddPlain) -> PlainSummand | HistoryLacking:
-        """The answer without masks. Raises CourseError."""
-        async with self._turn:
-            if (posed := PosedQuestion.of(ask.question)).known > len(self._entries.entries):
-                return HistoryLacking(len(self._entries.entries))
-            _, words = await self._words(posed, tuple(sorted(set(ask.sites))), masked=False)
-            return PlainSummand(words.layout, bulk(words.content()))
-
-    async def note(self, ask: TellOwn) -> SiteNote:
-        """Give the site's own answer, without masks. Raises CourseError."""
-        if self._tell is None:
-            raise CourseError("this site gives only sums")
-        return SiteNote(await self._tell(ask.question))
+    def _joined(self, ask: AddMasked) -> tuple[str, ...] | None:
+        """The sites of a masked sum; None if this site lacks their list."""
+        pairs = self._pairs
+        if pairs.advert in ask.adverts:
+            pairs.join(ask.adverts)
+        return pairs.joined.sites if pairs.joined is not None and pairs.joined.digest == ask.digest else None
 
     async def _words(self, posed: PosedQuestion, sites: tuple[str, ...], *, masked: bool) -> tuple[bytes, SumWords]:
         """The digest of a question with its history, and the answer."""
@@ -236,51 +231,33 @@ class SumRouter:
 
     @classmethod
     def of(cls, node: Node) -> SumRouter:
-        """The desk of a node. It is added if the node has none."""
-        desk = next((role for role in node.roles if isinstance(role, SumRouter)), None)
-        if desk is None:
-            node.add(desk := cls())
-        return desk
+        """The router of a node. It is added if the node has none."""
+        router = next((role for role in node.roles if isinstance(role, SumRouter)), None)
+        if router is None:
+            node.add(router := cls())
+        return router
 
-    async def reply(
-        self, ask: SumRequest, peer: Peer | None
-    ) -> SumKey | MaskedSummand | PlainSummand | SiteNote | HistoryLacking | NoContributor:
+    async def reply(self, ask: SumRequest, peer: Peer | None) -> Any:
         """Answer a peer, or this node itself if `peer` is None. Raises CourseError."""
-        match ask:
-            case FetchSumKey():
-                return await self.key(ask, peer)
-            case AddMasked():
-                return await self.masked(ask, peer)
-            case AddPlain():
-                return await self.plain(ask, peer)
-        return await self.note(ask, peer)
-
-    @FetchSumKey.handler
-    async def key(self, ask: FetchSumKey, peer: Peer | None) -> SumKey | NoContributor:
-        contributor = self._contributor(ask, peer)
-        return NoContributor() if contributor is None else contributor.key()
-
-    @AddMasked.handler
-    async def masked(
-        self, ask: AddMasked, peer: Peer | None
-    ) -> MaskedSummand | SumKey | HistoryLacking | NoContributor:
-        contributor = self._contributor(ask, peer)
-        return NoContributor() if contributor is None else await contributor.masked(ask)
-
-    @AddPlain.handler
-    async def plain(self, ask: AddPlain, peer: Peer | None) -> PlainSummand | HistoryLacking | NoContributor:
-        contributor = self._contributor(ask, peer)
-        return NoContributor() if contributor is None else await contributor.plain(ask)
-
-    @TellOwn.handler
-    async def note(self, ask: TellOwn, peer: Peer | None) -> SiteNote | NoContributor:
-        contributor = self._contributor(ask, peer)
-        return NoContributor() if contributor is None else await contributor.note(ask)
-
-    def _contributor(self, ask: SumRequest, peer: Peer | None) -> Contributor | None:
         contributor = self.contributors.get(ask.topic)
         if contributor is None or contributor.run != ask.run:
-            return None
+            return NoContributor()
         if peer is not None and not contributor.admits(peer.id):
             raise CourseError(f"{peer.label} may not ask this site for sums")
-        return contributor
+        return await contributor.reply(ask)
+
+    @FetchSumKey.handler
+    async def key(self, ask: FetchSumKey, peer: Peer) -> Any:
+        return await self.reply(ask, peer)
+
+    @AddMasked.handler
+    async def masked(self, ask: AddMasked, peer: Peer) -> Any:
+        return await self.reply(ask, peer)
+
+    @AddPlain.handler
+    async def plain(self, ask: AddPlain, peer: Peer) -> Any:
+        return await self.reply(ask, peer)
+
+    @TellOwn.handler
+    async def note(self, ask: TellOwn, peer: Peer) -> Any:
+        return await self.reply(ask, peer)

@@ -38,7 +38,7 @@ from p2pfl.rounds.sums.adder import SumAdder
 from p2pfl.rounds.sums.contributor import Contributor, SumRouter, SumRules
 from p2pfl.rounds.sums.events import QuestionAnswered, ResultKnown
 from p2pfl.rounds.sums.messages import ResultTaken, TakeResult, bulk, bytes_of
-from p2pfl.rounds.sums.method import Question, RecallingMethod, TableMethod, TableSettings, UnmaskedAnswer
+from p2pfl.rounds.sums.method import Question, TableMethod, TableSettings, UnmaskedAnswer
 from p2pfl.rounds.sums.noisy import BoundedMethod, NoisyAnswers, NoisyMethod
 from p2pfl.text import one_line
 from p2pfl.topology.graph import Topology
@@ -121,16 +121,13 @@ class TableNode(SumRouter):
         place = self._holders.index(self._seat)
         table = replace(table, place=place, min_rows=floors.min_rows, strict=floors.forbids_single_rows)
         size = _WORK * len(table) * len(table.columns)
-        recalling = method if isinstance(method, RecallingMethod) else None
         noisy = self._noisy_answers(node, table)
 
         async def answer(question: bytes) -> Summand:
             with self._answering(node, question) as content:
                 if noisy is not None:
                     return await noisy.answer(contributor.history, content)
-                if recalling is not None:
-                    return await offload(size, recalling.answer_from, contributor.history, content, table)
-                return await offload(size, method.answer, content, table)
+                return await offload(size, method.answer, content, table, contributor.history)
 
         async def tell(question: bytes) -> bytes:
             with self._answering(node, question) as content:
@@ -250,7 +247,7 @@ class TableNode(SumRouter):
         elif not self._ended.is_set():
             result = bytes_of(ask.result)
             try:
-                self.method.check_result(result)
+                msgspec.json.decode(result, type=self.method.result)
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
                 raise RemoteProtocolError(f"the result is malformed: {error}") from error
             self._round, self.result = min(max(1, ask.rounds), self._settings.rounds), result

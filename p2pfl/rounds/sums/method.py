@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, replace
-from functools import partial
-from typing import Literal, Protocol, runtime_checkable
+from typing import Literal, Protocol
 
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.privacy.protocols.exact import Summand, SumWords, Total
 
-__all__ = ["Question", "RecallingMethod", "TableMethod", "TableSettings", "UnmaskedAnswer", "run_alone"]
+__all__ = ["Question", "TableMethod", "TableSettings", "UnmaskedAnswer", "run_alone"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +55,7 @@ class Question:
     """Whether it belongs to the round of the question before. A restart repeats a round from its first question."""
     history: tuple[bytes, ...] = ()
     """Entries that this sum builds on, such as the trees so far. Later questions may add to them, but not change them.
-    Each travels to a site once, and reaches a `RecallingMethod`."""
+    Each travels to a site only once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,8 +78,8 @@ class TableMethod(Protocol):
     def start(self) -> Question:
         """The first question."""
 
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
-        """The share of one site in a sum."""
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
+        """The share of one site in a sum. `history`: that of the `Question`. Peers may ask in any order."""
 
     def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
         """Give a site's answer without masks. `min_rows`: the limit of its policy."""
@@ -88,8 +87,9 @@ class TableMethod(Protocol):
     def advance(self, state: bytes, total: Total | Sequence[UnmaskedAnswer]) -> Question | bytes:
         """The next question, or the result as a JSON object. `total`: the sum, or what sites have told, by seat."""
 
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this can be a result of the method."""
+    @property
+    def result(self) -> type:
+        """The type as which its result can be decoded."""
 
 
 def run_alone(method: TableMethod, tables: Sequence[SiteTable], min_rows: int = 0) -> bytes:
@@ -99,10 +99,8 @@ def run_alone(method: TableMethod, tables: Sequence[SiteTable], min_rows: int = 
     while isinstance(question, Question):
         total: Total | list[UnmaskedAnswer]
         if question.summed:
-            answer: Callable[[bytes, SiteTable], Summand] = method.answer
-            if isinstance(method, RecallingMethod):
-                answer = partial(method.answer_from, question.history)
-            words, *others = (SumWords.of(answer(question.content, each), len(tables)) for each in tables)
+            answers = (method.answer(question.content, each, question.history) for each in tables)
+            words, *others = (SumWords.of(answer, len(tables)) for answer in answers)
             for other in others:
                 words.add(other.content())
             total = words.total()
@@ -110,11 +108,3 @@ def run_alone(method: TableMethod, tables: Sequence[SiteTable], min_rows: int = 
             total = [UnmaskedAnswer(each.name, method.tell(question.content, each, min_rows)) for each in tables]
         question = method.advance(question.state, total)
     return question
-
-
-@runtime_checkable
-class RecallingMethod(Protocol):
-    """A method whose questions may have a history."""
-
-    def answer_from(self, history: Sequence[bytes], question: bytes, table: SiteTable) -> Summand:
-        """Answer in place of `answer`. Peers may ask in any order, and equal arguments still give equal bytes."""

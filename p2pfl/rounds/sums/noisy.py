@@ -11,7 +11,7 @@ import hashlib
 import math
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import ClassVar, NamedTuple, Protocol
 
 import msgspec
 import numpy as np
@@ -52,6 +52,9 @@ class NoisyQuestion(NamedTuple):
 class BoundedMethod(Protocol):
     """A method whose sums have bounded terms for each row."""
 
+    result: ClassVar[type]
+    """The type as which its result can be decoded."""
+
     def check(self, table: SiteTable) -> None:
         """Raise ConfigError if a site's table lacks what the course lists."""
 
@@ -63,9 +66,6 @@ class BoundedMethod(Protocol):
 
     def steps(self, noise: SumNoise) -> Generator[NoisyQuestion, NoisyTotal, msgspec.Struct]:
         """Ask the questions, and return the result. Equal totals give equal bytes on every host."""
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this can be a result of the method."""
 
 
 class _Posed(msgspec.Struct, array_like=True):
@@ -81,7 +81,7 @@ class NoisyMethod:
 
     def __init__(self, method: BoundedMethod, noise: SumNoise) -> None:
         self.method, self.noise = method, noise
-        self.check, self.check_result = method.check, method.check_result
+        self.check, self.result = method.check, method.result
         self._begin()
 
     def _begin(self) -> None:
@@ -93,7 +93,7 @@ class NoisyMethod:
         self._begin()
         return self._question()
 
-    def answer(self, question: bytes, table: SiteTable) -> Summand:
+    def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """Refuse: a site answers through `NoisyAnswers`."""
         raise CourseError("this site gives only sums with noise")
 

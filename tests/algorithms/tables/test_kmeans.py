@@ -10,9 +10,9 @@ from sklearn.cluster import KMeans
 from sklearn.datasets import load_wine
 
 import p2pfl
-from p2pfl.algorithms.tables.kmeans import KmeansSettings, Lloyd, first_centres
+from p2pfl.algorithms.tables.kmeans import KmeansSettings, Lloyd
 from p2pfl.errors import ConfigError, CourseError
-from p2pfl.learn.columns.clusters import Clusters
+from p2pfl.learn.columns.clusters import Clusters, first_centres
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
 
@@ -70,4 +70,4 @@ def test_bad_settings_questions_and_results_are_refused():
         Lloyd(KmeansSettings()).answer(question.content, table_of(pd.DataFrame({"a": [1.0]})))
     result = {"design": design, "centres": [[1, 2]], "sizes": [1], "explained": 0, "notes": []}
     with pytest.raises(msgspec.DecodeError):
-        Lloyd(KmeansSettings()).check_result(msgspec.json.encode(result))
+        msgspec.json.decode(msgspec.json.encode(result), type=Lloyd.result)

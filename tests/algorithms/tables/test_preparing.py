@@ -23,18 +23,16 @@ class Echo(TableLearner):
     """Its result is the design."""
 
     wanted: Wanted = None
+    result = Design
 
     def begin(self, design, counts):
         return Question(msgspec.json.encode(design), b"")
 
-    def answer(self, question, table):
+    def answer(self, question, table, history=()):
         return Summand({"rows": [len(table)]})
 
     def advance(self, state, total):
         return state
-
-    def check_result(self, result):
-        msgspec.json.decode(result, type=Design)
 
 
 def patients(rows=600):
@@ -109,8 +107,6 @@ def test_flags_and_missing_cells_are_encoded_as_pandas_does():
     design, (table,) = agreed([frame])
     expected = pd.get_dummies(frame.drop(columns="label")).to_numpy(float)
     np.testing.assert_array_equal(design.matrix(table), expected)
-    expected[frame["town"].isna(), 3] = np.nan
-    np.testing.assert_array_equal(design.matrix(table, reference=True), expected[:, [0, 1, 3]])
 
 
 def test_rows_without_a_named_class_or_with_dropped_gaps_have_no_label():

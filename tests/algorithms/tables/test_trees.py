@@ -123,16 +123,16 @@ def test_a_killed_node_catches_up_and_changes_no_bit(family, seat):
 @cache
 def transcript():
     """The settings, and each question of a run with its history and the answer of its only site."""
-    setup, heard, answer_from = setup_of([frame("two")], rounds=3, bins=256), [], TreeLearner.answer_from
+    setup, heard, answer = setup_of([frame("two")], rounds=3, bins=256), [], TreeLearner.answer
 
-    def listening(self, history, question, table):
+    def listening(self, question, table, history):
         heard.append(
-            (history, msgspec.msgpack.decode(question, type=TreeQuestion), answer_from(self, history, question, table))
+            (history, msgspec.msgpack.decode(question, type=TreeQuestion), answer(self, question, table, history))
         )
         return heard[-1][2]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(TreeLearner, "answer_from", listening)
+        patch.setattr(TreeLearner, "answer", listening)
         simulate(setup)
     return setup.config.course, heard
 

@@ -3,14 +3,14 @@
 import numpy as np
 import pytest
 
-from p2pfl.data.draws import row_keys
+from p2pfl.data.draws import drawn_rows, row_keys
+from p2pfl.learn.columns.binned_rows import TreeNodes
 from p2pfl.learn.columns.tree_growing import (
     BinLayout,
     ColumnBins,
     SplitRules,
     best_splits,
     drawn_columns,
-    drawn_rows,
     histograms,
     leaf_values,
 )
@@ -35,7 +35,7 @@ def test_the_best_split_is_that_of_a_search_over_the_rows(seed):
     for node in range(3):
         own = nodes == node
         assert found.gain[node] == pytest.approx(max(worth(own & s) + worth(own & ~s) for s in sides) - worth(own))
-        right = own & layout.goes_right(cells, np.full(120, found.split[node]))
+        right = own & (TreeNodes(np.array([found.split[node], -1, -1]), layout).leaves(cells)[0] == 2)
         assert (found.right[node] == values[right].sum(0)).all()
         assert leaf_values(found.right, 1.0)[node] == pytest.approx(
             -values[right, 0].sum() / (values[right, 1].sum() + ONE)

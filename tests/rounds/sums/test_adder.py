@@ -110,16 +110,15 @@ async def test_a_lost_site_is_awaited_and_keys_are_agreed_again():
         assert (await adding).counts["n"].tolist() == [20]
 
 
-async def test_topics_share_a_node_and_can_be_withdrawn():
+async def test_topics_share_a_node_and_one_that_nobody_serves_is_awaited():
     async with started() as sites:
         sites.serve(*IDS)
         sites.serve(*IDS, topic="u")
         assert (await sites.adder().total(b"q")).counts["n"].tolist() == [10]
         assert (await sites.adder(IDS[1:], "u").total(b"q")).counts["n"].tolist() == [9]
-        sites.contributor(IDS[1]).withdraw(sites.nodes[IDS[1]])
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(30):
-                await sites.adder().total(b"q")
+                await sites.adder(topic="v").total(b"q")
 
 
 @pytest.mark.parametrize(("others", "masked"), [(IDS[1:], True), (IDS, False)])

@@ -141,7 +141,7 @@ async def test_no_row_makes_an_answer_fail(name):
         question = method.advance(
             question.state, Total({key: sum(each[key] for each in shares) for key in shares[0]}, {})
         )
-    method.check_result(question)
+    msgspec.json.decode(question, type=method.result)
 
 
 @pytest.mark.parametrize(

@@ -71,15 +71,14 @@ class NoisyLloyd(ListedMethod):
 
     def __init__(self, context: SeatContext) -> None:
         super().__init__(context, PublicColumns(context.data, context.seed, "none"))
-        self._settings = context.settings
 
     def steps(self, noise: SumNoise) -> Generator[NoisyQuestion, NoisyTotal, Clusters]:
         """Move all starts, and then only the best one."""
         design = (yield from surveyed(self, noise, _SURVEY)).design
-        centres = first_centres(design, self._settings.starts, self._settings.clusters)
+        centres = first_centres(design, self.settings.starts, self.settings.clusters)
         between = [(1 - _SURVEY - _SEARCH - _LAST) / _OWN_STEPS] * _OWN_STEPS
         for number, share in enumerate([*[_SEARCH / _SEARCH_STEPS] * _SEARCH_STEPS, *between, _LAST], 1):
-            radius = _radius(design, noise.deviation(share / len(centres)), self._settings.clusters)
+            radius = _radius(design, noise.deviation(share / len(centres)), self.settings.clusters)
             asked = SumClusters(design, centres, radius)
             total = yield NoisyQuestion(asked, share)
             found = [_Clustering(asked, total, start) for start in range(len(centres))]
@@ -88,7 +87,7 @@ class NoisyLloyd(ListedMethod):
         order = [at for at in np.argsort(-best.sizes, kind="stable").tolist() if best.clear[at]]
         if not order:
             raise CourseError("the noise drowns all clusters; lower course.clusters, or raise privacy.epsilon")
-        hidden, sizes = self._settings.clusters - len(order), best.sizes[order]
+        hidden, sizes = self.settings.clusters - len(order), best.sizes[order]
         mean = np.cumsum(best.centres[order] * sizes[:, None], 0)[-1] / math.fsum(sizes)
         explained = max(0.0, best.between - math.fsum(sizes) * math.fsum(np.square(mean)))
         return Clusters(

@@ -138,7 +138,7 @@ class ListedMethod:
     holdout = 0.0
 
     def __init__(self, context: SeatContext, columns: PublicColumns) -> None:
-        self.columns, self.epsilon = columns, context.privacy.epsilon
+        self.columns, self.settings, self.epsilon = columns, context.settings, context.privacy.epsilon
         self._rows: dict[SiteTable, PublicRows] = {}
 
     def check(self, table: SiteTable) -> None:
@@ -164,7 +164,3 @@ class ListedMethod:
             self._rows[table] = PublicRows(self.columns, table)
         asked: RowQuestion = msgspec.msgpack.decode(question, type=self.questions)
         return asked.terms(self._rows[table], history)
-
-    def check_result(self, result: bytes) -> None:
-        """Raise msgspec.DecodeError unless this is a whole result."""
-        msgspec.json.decode(result, type=self.result)

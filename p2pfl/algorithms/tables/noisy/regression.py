@@ -114,12 +114,11 @@ class NoisyGlm(ListedMethod):
     result = GlmResult
 
     def __init__(self, context: SeatContext) -> None:
-        self._settings, data = context.settings, context.data
-        family = self._settings.family
+        settings, data, family = context.settings, context.data, context.settings.family
         self._family: Family = family if family != "auto" else "binomial" if data.labels else "gaussian"
         label: LabelKind = "classes" if self._family == "binomial" else "number"
-        roles = {"weight": self._settings.weight, "offset": self._settings.offset}
-        super().__init__(context, PublicColumns(data, context.seed, label, roles, event=self._settings.event))
+        roles = {"weight": settings.weight, "offset": settings.offset}
+        super().__init__(context, PublicColumns(data, context.seed, label, roles, event=settings.event))
         two = f"data.labels has {len(data.labels)} classes, but logistic regression needs two; use boost for more"
         require(label == "number" or len(data.labels) == 2, two)
         terms = 1 + len(self.columns.design.terms())
@@ -144,7 +143,7 @@ class NoisyGlm(ListedMethod):
                 family=family, model=terms, fitted=fit.fitted.tolist(), whitening=fit.whitening.tolist(), label=label,
                 cut=cut, longest=longest, last=last,
             )  # fmt: skip
-            step = _Step(asked, (yield NoisyQuestion(asked, share)), self._settings.l2)
+            step = _Step(asked, (yield NoisyQuestion(asked, share)), self.settings.l2)
             if not last:
                 fit = step.following(fit, design.rows)
         coefficients = step.coefficients(design.rows * fit.variance)
@@ -153,7 +152,7 @@ class NoisyGlm(ListedMethod):
                 f"the noise is too large for an interval of {listed(unsure)}, so do not rely on these estimates; raise "
                 "privacy.epsilon, bring more rows, or use fewer columns and categories"
             )
-        if self._settings.l2:
+        if self.settings.l2:
             notes.append("course.l2 shrinks the estimates towards 0, so intervals and p-values are only a guide")
         model = GlmResult(
             design=design, family=family, errors="noise", coefficients=coefficients, rows=design.rows, dropped=None,

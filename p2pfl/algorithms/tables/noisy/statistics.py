@@ -49,8 +49,7 @@ class NoisyStatistics(ListedMethod):
     result = Statistics
 
     def __init__(self, context: SeatContext) -> None:
-        self._settings = context.settings
-        super().__init__(context, PublicColumns(context.data, context.seed, "none", {"by": self._settings.by}))
+        super().__init__(context, PublicColumns(context.data, context.seed, "none", {"by": context.settings.by}))
 
     def steps(self, noise: SumNoise) -> Generator[NoisyQuestion, NoisyTotal, Statistics]:
         """Count, and add the numbers if there are any."""
@@ -97,8 +96,8 @@ class NoisyStatistics(ListedMethod):
             parts = [ColumnPart(kind="category", name=name, counts=[]) for name in feature.values or ()]
             parts, starts = [*parts, ColumnPart(kind="other", counts=[])], list(range(len(parts) + 1))
         else:
-            given = matches([feature.name], self._settings.cuts).get(feature.name)
-            cuts = self._settings.cuts[given] if given else found[0].cuts(_BINS)
+            given = matches([feature.name], self.settings.cuts).get(feature.name)
+            cuts = self.settings.cuts[given] if given else found[0].cuts(_BINS)
             starts = sorted({0, *np.searchsorted(grid, cuts, side="right").tolist()} - {len(grid)})
             uppers = [float(f"{(grid[at - 1] + grid[at]) / 2:.15g}") for at in starts[1:]]
             parts = [ColumnPart(kind="bin", upper=upper, counts=[]) for upper in (*uppers, None)]

@@ -9,6 +9,7 @@ import math
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from typing import Annotated
 
 import numpy as np
@@ -180,7 +181,7 @@ def surveyed(
         unlisted = found.outside if grid is not None else float(noisy[-2])
         if unlisted > max(_NOTED * whole, CLEAR * deviation * math.sqrt(2 * size)):
             changes.append(_unlisted(columns, feature, min(1.0, unlisted / whole)))
-    design = _estimated(public, histograms, CLEAR * deviation * math.sqrt(size))
+    design = public.changed(partial(_estimated, histograms, CLEAR * deviation * math.sqrt(size)))
     whose = "persons, each of whom counts once" if columns.data.person else "rows"
     notes = [f"all numbers have noise for epsilon {method.epsilon:g}, also the counts of {whose}", *map(str, changes)]
     design = replace(design, rows=round(rows), site_count=noise.sites, changes=changes, notes=notes)
@@ -197,15 +198,7 @@ def _unlisted(columns: PublicColumns, feature: Feature, share: float) -> DataCha
     return DataChange("levels_merged", feature.name, None, f"{rows} that is not listed", "data.categories")
 
 
-def _estimated(public: Design, histograms: dict[str, Histogram], clear: float) -> Design:
-    def feature(each: Feature) -> Feature:
-        found = histograms[each.name]
-        mean, deviation = found.moments() if each.values is None else (0.0, 0.0)
-        return replace(each, mean=mean, deviation=deviation, has_missing=found.missing > clear)
-
-    return replace(
-        public,
-        features=list(map(feature, public.features)),
-        label=public.label and feature(public.label),
-        roles={role: feature(each) for role, each in public.roles.items()},
-    )
+def _estimated(histograms: dict[str, Histogram], clear: float, feature: Feature) -> Feature:
+    found = histograms[feature.name]
+    mean, deviation = found.moments() if feature.values is None else (0.0, 0.0)
+    return replace(feature, mean=mean, deviation=deviation, has_missing=found.missing > clear)

@@ -106,7 +106,7 @@ class NoisyBoost(ListedMethod):
     def __init__(self, context: SeatContext) -> None:
         label: LabelKind = "number" if context.data.task == "regression" else "classes"
         super().__init__(context, PublicColumns(context.data, context.seed, label))
-        self._settings = settings = context.settings
+        settings = context.settings
         self.holdout = settings.holdout
         for name, most in (("rounds", MAX_SUMS // 2), ("depth", _MAX_DEPTH)):
             value = getattr(settings, name)
@@ -116,7 +116,7 @@ class NoisyBoost(ListedMethod):
 
     def steps(self, noise: SumNoise) -> Generator[NoisyQuestion, NoisyTotal, TreeEnsemble]:
         """Find the bins, grow the trees, and measure them."""
-        settings = self._settings
+        settings = self.settings
         survey = yield from surveyed(self, noise, _SURVEY)
         features = [
             each if each.values else replace(each, cuts=survey.histograms[each.name].cuts(settings.bins or _BINS))
@@ -154,12 +154,12 @@ class NoisyBoost(ListedMethod):
         (first, second), outputs = _factors(task), len(start)
         sums = total.sums["leaves"].reshape(-1, 2, outputs).transpose(1, 2, 0)
         errors, weights = sums[0] / first, np.maximum(sums[1] / second, 0)
-        pull = self._settings.l2 + (6 if task.label.values is None else 10) * total.deviation / first
+        pull = self.settings.l2 + (6 if task.label.values is None else 10) * total.deviation / first
         values, masses = list[float](), list[float]()
         for level in range(len(levels) + 1):
             error, weight = (combined(each.reshape(outputs << level, -1), 1.0) for each in (errors, weights))
             steps = (error / (weight + pull)).clip(-_LARGEST_STEP, _LARGEST_STEP)
-            values += (min(1.0, _BOLDER * self._settings.lr) * steps + start.repeat(1 << level)).tolist()
+            values += (min(1.0, _BOLDER * self.settings.lr) * steps + start.repeat(1 << level)).tolist()
             masses += weight.tolist()
         return GrownTrees(_splits(levels, outputs), values, [0.0] * len(values), masses)
 

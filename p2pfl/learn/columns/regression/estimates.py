@@ -181,18 +181,10 @@ class _Regression(TableModel, kw_only=True):
         """The table of estimates, with all digits."""
         ratio = self.ratio.replace(" ", "_")
         ratios = [ratio, f"{ratio}_low", f"{ratio}_high"] * bool(ratio)
-        rows = (
-            [
-                each.name,
-                each.estimate,
-                each.error,
-                each.low,
-                each.high,
-                each.p,
-                *[*self._values(each), None, None][: len(ratios)],
-            ]
-            for each in self.coefficients
-        )
+        rows = []
+        for each in self.coefficients:
+            as_ratios = [*self._values(each), None, None][: len(ratios)]
+            rows.append([each.name, each.estimate, each.error, each.low, each.high, each.p, *as_ratios])
         return {"coefficients.csv": csv_file(["term", "estimate", "error", "low", "high", "p", *ratios], rows)}
 
 
@@ -225,15 +217,11 @@ class CoxResult(_Regression, kw_only=True):
     """The result of `cox`. The second class of the design's label is the event."""
 
     predicts: ClassVar[Literal["label", "risk", "cluster"]] = "risk"
+    ratio: ClassVar[str] = "hazard ratio"
     baseline: Literal["site", "common"]
     events: int
     few_censored: bool = False
     """Whether the censored rows are too few to tell. `events` is then the number of all rows."""
-
-    @property
-    def ratio(self) -> str:
-        """Hazards."""
-        return "hazard ratio"
 
     def shown(self) -> ShownResult:
         """The table of estimates, and their forest plot."""

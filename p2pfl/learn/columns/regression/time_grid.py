@@ -90,13 +90,10 @@ class TimeGrid(Struct, frozen=True):
         between = np.abs(edges - times / self.step) > _SLACK * edges.clip(1)
         return [int(between.sum()), persons_in(persons, between), persons_in(persons, ~between)]
 
-    def counts(self, times: Numbers, events: Numbers) -> Counts:
-        """The censorings in each cell, followed by the events."""
-        return np.bincount(self.cells(times) + self.size * (events > 0), minlength=2 * self.size)
-
     def totals(self, times: Numbers, events: Numbers, persons: Persons) -> dict[str, Counts]:
-        """The `counts` as "times" and, with `persons`, their "shares" in the same cells."""
-        places, found = self.cells(times) + self.size * (events > 0), {"times": self.counts(times, events)}
+        """The censorings in each cell and then the events, as "times"; with `persons`, also their "shares"."""
+        places = self.cells(times) + self.size * (events > 0)
+        found = {"times": np.bincount(places, minlength=2 * self.size)}
         return found if persons is None else found | {"shares": shares_at(persons, places, 2 * self.size)}
 
 
@@ -139,10 +136,8 @@ class TimeIntervals(Struct, frozen=True):
     @classmethod
     def of(cls, counts: Counts, least: int, shares: Counts | None = None) -> Self:
         """Merge the total of `TimeGrid.totals`. With `least` up to 1, the risk sets are those of the grid's times."""
-        (censored, events), behind = (
-            counts.reshape(2, -1),
-            (counts * PERSON if shares is None else shares).reshape(2, -1),
-        )
+        censored, events = counts.reshape(2, -1)
+        behind = (counts * PERSON if shares is None else shares).reshape(2, -1)
         starts, middles, sizes = _runs(events, behind[1], least)
         batch_starts, batch_middles, batch_rows = _runs(censored, behind[0], least)
         ends = np.searchsorted(middles, batch_middles, side="right") - 1

@@ -242,16 +242,9 @@ class TreeLearner(TableLearner):
     def _result(self, growth: _Growth, total: Total) -> bytes:
         task, _ = _task_of(growth.history[0])
         rounds = [msgspec.msgpack.decode(each, type=GrownTrees) for each in growth.finished]
-        design = task.design.changed(Feature.bare)
-        model = TreeEnsemble(
-            design=msgspec.structs.replace(design, label=task.label.unbounded()),
-            averaged=task.averaged,
-            absolute=task.absolute,
-            holdout=task.holdout,
-            rounds=rounds,
-            grown=growth.grown,
-            quality=_quality(task, total),
-        )
+        design = msgspec.structs.replace(task.design.changed(Feature.bare), label=task.label.unbounded())
+        fields = msgspec.structs.asdict(task) | {"design": design}
+        model = TreeEnsemble(**fields, rounds=rounds, grown=growth.grown, quality=_quality(task, total))
         return msgspec.json.encode(model)
 
 

@@ -15,15 +15,10 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.errors import require
 from p2pfl.learn.tasks.task import WrappedTask
 
-__all__ = ["has_pixels", "mask_chances", "pixel_predictions", "token_predictions"]
+__all__ = ["mask_chances", "pixel_predictions", "token_predictions"]
 
 _Columns = Mapping[str, Sequence[object]]
 _Notes = tuple[str, ...]
-
-
-def has_pixels(trained: TrainedModel) -> bool:
-    """Whether a model predicts for each pixel."""
-    return trained.kind.task in ("segmentation", "masks")
 
 
 def mask_chances(outputs: Tensor, trained: TrainedModel) -> Tensor:

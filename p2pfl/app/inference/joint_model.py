@@ -21,7 +21,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, stored_course
 from p2pfl.app.course.model_inputs import ModelInputs
 from p2pfl.app.course.run_files import MODEL, is_of_hosts
-from p2pfl.app.inference.trained_model import course_of, inputs_in, read_weights, scaled
+from p2pfl.app.inference.trained_model import TrainedModel, course_of, inputs_in, read_weights, scaled
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
@@ -30,7 +30,6 @@ from p2pfl.data.transforms import changed_columns
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.boosted_trees import TREES, Trees, trees_in_round, with_trees
 from p2pfl.learn.model import build_model
-from p2pfl.learn.params import attach
 
 __all__ = ["JointExamples", "JointModel", "is_joint", "joint_examples", "open_parts", "own_tests"]
 
@@ -123,10 +122,7 @@ def open_parts(folder: Path, code: Collection[str] = ()) -> JointModel:
         if seat and spec.name == TREES:
             spec = with_trees(spec, _stored_trees(folder / MODEL, prefix))
         model = build_model(spec, ExpectedSchema(each.kind, str(folder)).blank(), config.seed)
-        layout, params = model.layout, read_weights(model, folder / MODEL, prefix)
-        for tensor, view in zip(layout.tensors(model.module), layout.views(params), strict=True):
-            attach(tensor, view)
-        parts[seat] = model.module.eval()
+        parts[seat] = TrainedModel(folder, config, each, model, read_weights(model, folder / MODEL, prefix)).module()
     return JointModel(folder, config, inputs, parts)
 
 

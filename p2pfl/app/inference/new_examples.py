@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -37,22 +35,11 @@ from p2pfl.data.tables.smiles import read_unlabelled
 from p2pfl.data.tokens import token_rows
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["NewExamples", "labelled_examples", "new_examples", "new_molecules", "stored_examples"]
+__all__ = ["labelled_examples", "new_examples", "new_molecules", "stored_examples"]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class NewExamples:
-    """Examples that a model can be applied to."""
-
-    x: Tensor  # scaled as in the training
-    cells: Mapping[str, Sequence[object]]
-    """What tells the examples apart: the columns of a table, the paths of images, or numbers of rows."""
-    whole: npt.NDArray[np.bool_]  # (examples,) false for those without a prediction
-    notes: tuple[str, ...] = field(default=())
-
-
-def new_examples(source: str, trained: TrainedModel) -> NewExamples:
-    """Read examples from a file or folder. A column to predict may be there, and is not used.
+def new_examples(source: str, trained: TrainedModel) -> NewRows:
+    """Read examples from a file or folder, and scale them. A column to predict may be there, and is not used.
 
     Raises ConfigError for examples that the model cannot take.
     """
@@ -69,31 +56,31 @@ def new_examples(source: str, trained: TrainedModel) -> NewExamples:
     else:
         require(path.exists(), f"there is no file or folder {path}; the path is relative to {Path.cwd()}")
         with within_memory(path):
-            found = _reader(path, trained)(path, trained)
+            found = _read(path, trained)
     fits = len(kind.shape) != 1 or tuple(found.x.shape[1:]) == kind.shape
     require(fits, f"{path} has examples of shape {tuple(found.x.shape[1:])}, but the model needs {kind.shape}")
     require(len(found.x) > 0, f"{path} has no rows; it needs at least one")
     return found if kind.codes else replace(found, x=trained.prepared(found.x))
 
 
-def _reader(path: Path, trained: TrainedModel) -> Callable[[Path, TrainedModel], NewExamples]:
-    if trained.kind.sizes:
-        return _ratings
+def _read(path: Path, trained: TrainedModel) -> NewRows:
+    """The examples of a file or folder, not scaled."""
+    kind, spec = trained.kind, trained.config.data
+    if kind.sizes:
+        x, columns = _pairs(path, trained)
+        return NewRows(x, {each.name: each.raw.to_list() for each in columns.values()}, np.ones(len(x), np.bool_))
+    if is_table(path) and spec.text:
+        return _texts(path, trained)
     if is_table(path):
-        return _texts if trained.config.data.text else _table
+        require(bool(kind.features), f"{path} is a table, but the model was trained on arrays of shape {kind.shape}")
+        return read_rows(path, spec, trained.inputs)
     if path.suffix.lower() == ".npz":
-        return _arrays
-    return _images if path.is_dir() or is_image(path) else _others
+        return _arrays(path, trained)
+    images = sorted(filter(is_image, path.rglob("*") if path.is_dir() else [path]))
+    return _images(path, images, spec) if images and len(kind.shape) == 3 else _numbered(_loaded(str(path), trained).x)
 
 
-def _table(path: Path, trained: TrainedModel) -> NewExamples:
-    shape = trained.kind.shape
-    require(bool(trained.kind.features), f"{path} is a table, but the model was trained on arrays of shape {shape}")
-    found = read_rows(path, trained.config.data, trained.inputs)
-    return NewExamples(found.x, found.cells, found.whole, found.notes)
-
-
-def _texts(path: Path, trained: TrainedModel) -> NewExamples:
+def _texts(path: Path, trained: TrainedModel) -> NewRows:
     spec = trained.config.data
     columns = read_columns(path, replace(_anonymous(spec), label=spec.text, labels=(), group="", missing="refuse"))
     texts = columns[spec.text].cells
@@ -103,10 +90,10 @@ def _texts(path: Path, trained: TrainedModel) -> NewExamples:
     SizeLimit.of(path).require_tokens(map(len, filled))
     tokens = token_rows(spec.tokenizer, filled, spec.window)
     cells = {name: column.to_list() for name, column in read_grid(path, (spec.text,), spec.names).columns.items()}
-    return NewExamples(tokens, cells, np.ones(len(tokens), np.bool_))
+    return NewRows(tokens, cells, np.ones(len(tokens), np.bool_))
 
 
-def new_molecules(path: Path, trained: TrainedModel) -> tuple[Shard, NewExamples]:
+def new_molecules(path: Path, trained: TrainedModel) -> tuple[Shard, NewRows]:
     """The readable molecules of a table, and its rows. Raises ConfigError as for the training data."""
     require(path.exists(), f"there is no file or folder {path}; the path is relative to {Path.cwd()}")
     require(is_table(path), f"{path} is no table; give one with the column {trained.config.data.smiles!r}")
@@ -118,10 +105,10 @@ def new_molecules(path: Path, trained: TrainedModel) -> tuple[Shard, NewExamples
     require(len(rows) > 0, f"{path} has no molecule that RDKit can read; check the column {spec.smiles!r}")
     shard = Dataset(path.stem, rows, rows, (), rows, rows[:0], store=molecules.graphs).train
     cells = {name: column.to_list() for name, column in grid.columns.items()}
-    return shard, NewExamples(rows, cells, molecules.readable, notes)
+    return shard, NewRows(rows, cells, molecules.readable, notes=notes)
 
 
-def _arrays(path: Path, trained: TrainedModel) -> NewExamples:
+def _arrays(path: Path, trained: TrainedModel) -> NewRows:
     members = with_usual_names(path, read_npz(path))
     require("x" in members, f"{path} has no array 'x'; save it with numpy.savez({path.name!r}, x=...)")
     x = features_of(path, members["x"])
@@ -133,25 +120,16 @@ def _arrays(path: Path, trained: TrainedModel) -> NewExamples:
     return _numbered(x)
 
 
-def _numbered(x: Tensor) -> NewExamples:
-    return NewExamples(x, {"row": range(len(x))}, np.ones(len(x), np.bool_))
+def _numbered(x: Tensor) -> NewRows:
+    return NewRows(x, {"row": range(len(x))}, np.ones(len(x), np.bool_))
 
 
-def _images(path: Path, trained: TrainedModel) -> NewExamples:
+def _images(path: Path, files: Sequence[Path], spec: DataSpec) -> NewRows:
     """All images in a folder, at any depth, or a single one."""
-    files = sorted(each for each in path.rglob("*") if is_image(each)) if path.is_dir() else [path]
-    if not files or len(trained.kind.shape) != 3:
-        return _others(path, trained)
-    spec = trained.config.data
     pixels, highest = zip(*(read_image(file, spec.image_size, colour=spec.colour) for file in files), strict=True)
     x = torch.from_numpy(even_depth(np.stack(pixels), np.array(highest))).float().div_(255)
     names = [str(file.relative_to(path) if path.is_dir() else file.name) for file in files]
-    return NewExamples(x, {"image": names}, np.ones(len(x), np.bool_))
-
-
-def _others(path: Path, trained: TrainedModel) -> NewExamples:
-    """All examples of a data set that has labels."""
-    return _numbered(_loaded(str(path), trained).x)
+    return NewRows(x, {"image": names}, np.ones(len(x), np.bool_))
 
 
 def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tuple[str, ...]]:
@@ -244,16 +222,15 @@ def _targets(column: Column) -> Tensor:
 
 
 # -- ratings -----------------------------------------------------------------------------------------------------------
-def _ratings(path: Path, trained: TrainedModel) -> NewExamples:
-    x, columns = _pairs(path, trained)
-    cells = {column.name: column.raw.to_list() for column in columns.values()}
-    return NewExamples(x, cells, np.ones(len(x), np.bool_))
 
 
 def _pairs(path: Path, trained: TrainedModel) -> tuple[Tensor, dict[str, Column]]:
     """The numbers of user and item in each row, and the columns by role."""
     columns = columns_by_role(find_ratings(path, trained.config.data) or path, trained.config.data)
-    codes = [_codes(columns[role], names) for role, names in _raters(trained).items()]
+    codes = []
+    for role, names in _raters(trained).items():
+        columns[role].require()
+        codes.append(columns[role].codes(names, "the data of the run"))
     return torch.from_numpy(np.stack(codes, 1)), columns
 
 
@@ -272,8 +249,3 @@ def _raters(trained: TrainedModel) -> Mapping[str, Sequence[str]]:
     same = tuple(map(len, found.values())) == trained.kind.sizes
     require(same, f"{spec.source} has changed since the run: it has other users or items; restore it")
     return found
-
-
-def _codes(column: Column, names: Sequence[str]) -> npt.NDArray[Any]:
-    column.require()
-    return column.codes(names, "the data of the run")

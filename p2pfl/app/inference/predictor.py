@@ -18,7 +18,7 @@ from p2pfl.app.course.building.new_rows import numbers_of
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.run_files import is_of_hosts
-from p2pfl.app.inference.by_place import has_pixels, pixel_predictions, token_predictions
+from p2pfl.app.inference.by_place import pixel_predictions, token_predictions
 from p2pfl.app.inference.export_files import network_files, table_files
 from p2pfl.app.inference.joined_trees import open_joined
 from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_parts, own_tests
@@ -51,6 +51,8 @@ from p2pfl.learn.models.pretrained import check_texts
 from p2pfl.learn.specs import OF_ANSWERS, MetricsSpec
 
 __all__ = ["Predictor", "Scoring", "open_model"]
+
+_BY_PIXEL = ("segmentation", "masks")
 
 Measured = tuple[int, Mapping[str, float]]
 """The number of examples, and the metrics by name."""
@@ -232,14 +234,14 @@ class _NetworkPredictor(Predictor):
 
     @property
     def has_pixels(self) -> bool:
-        return has_pixels(self._readable())
+        return self._readable().kind.task in _BY_PIXEL
 
     def _readable(self) -> TrainedModel:
         """The model, unless it predicts nothing that `predict` can write."""
         task, own = self._trained.kind.task, self._trained.config.data.task
         features = f"{self.folder} has data.task 'contrastive', so its model gives features and no predictions"
         require(task != "contrastive", f"{features}; get them in Python, with p2pfl.load_run")
-        unknown = is_import_path(own) and (task == "tagging" or has_pixels(self._trained))
+        unknown = is_import_path(own) and task in ("tagging", *_BY_PIXEL)
         other = f"{self.folder} has data.task {own if unknown else task!r}, whose outputs this command cannot read"
         require(not unknown and task not in ("spans", "sequences"), f"{other}; use p2pfl.load_run in Python")
         return self._trained

@@ -74,7 +74,8 @@ class TrainedModel:
 
     def in_label_units(self, outputs: Tensor) -> Tensor:
         """Convert outputs of the model to the units in which the label was read."""
-        return _in_units(self.kind.label_scale, outputs)
+        scale = self.kind.label_scale
+        return outputs if scale is None else outputs * scale[1] + scale[0]
 
 
 def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False) -> dict[str, ModelInputs]:
@@ -107,13 +108,12 @@ def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> Mo
     if config.data.live and not config.data.collate and kind.is_one_tensor and kind.fields[0].name == "0":
         return ModelInputs(replace(kind, fields=(), codes=kind.fields[0].holds != "numbers"))  # new data may be arrays
     if dataset.fills or dataset.pooled_rows:  # all sites have these statistics
-        return ModelInputs(kind_of(dataset), means=dict(zip(dataset.features, dataset.fills, strict=True)))
+        return ModelInputs(kind, means=dict(zip(dataset.features, dataset.fills, strict=True)))
     fills = config.data.missing == "fill"
-    hidden = hides_statistics(config) and (dataset.standardised is not None or fills) and not whole
-    if hidden:
-        return ModelInputs(kind_of(dataset), hidden=True)
+    if hides_statistics(config) and (dataset.standardised is not None or fills) and not whole:
+        return ModelInputs(kind, hidden=True)
     means = _means(dataset) | {name: change.mean for name, change in dataset.changes.items()} if fills else {}
-    return ModelInputs(kind_of(dataset), dataset.standardised, means, changes=dict(dataset.changes))
+    return ModelInputs(kind, dataset.standardised, means, changes=dict(dataset.changes))
 
 
 def _means(dataset: Dataset) -> dict[str, float]:
@@ -267,10 +267,6 @@ def scaled(x: Tensor, scaling: Scaling | None) -> Tensor:
     return x if scaling is None else scaling.apply(x)
 
 
-def _in_units(scale: tuple[float, float] | None, outputs: Tensor) -> Tensor:
-    return outputs if scale is None else outputs * scale[1] + scale[0]
-
-
 def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = None) -> nn.Module:
     """The trained model of a run folder, as a torch module in evaluation mode.
 
@@ -306,8 +302,8 @@ def _encode_first(spec: DataSpec, inputs: ModelInputs, module: nn.Module, given:
 
 
 def _scale_first(scaling: Scaling, module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-    return scaled(inputs[0], scaling), *inputs[1:]
+    return scaling.apply(inputs[0]), *inputs[1:]
 
 
 def _scale_back(scale: tuple[float, float], module: nn.Module, inputs: tuple[Tensor, ...], outputs: Tensor) -> Tensor:
-    return _in_units(scale, outputs)
+    return outputs * scale[1] + scale[0]

@@ -33,7 +33,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Literal, Self
 
 import msgspec
@@ -379,9 +378,7 @@ class RunFolder:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *ending: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -446,12 +443,8 @@ def _fresh(base: Path, name: str) -> Path:
 
     Nodes that are started at the same time would otherwise choose the same one.
     """
-    number, path = 1, base / name
+    paths = (base / f"{name}{f'-{number}' * (number > 1)}" for number in count(1))
     while True:
-        try:
-            make_owned_folder(path, exist_ok=False)
-        except FileExistsError:
-            number += 1
-            path = base / f"{name}-{number}"
-        else:
+        with suppress(FileExistsError):
+            make_owned_folder(path := next(paths), exist_ok=False)
             return path

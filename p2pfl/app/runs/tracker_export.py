@@ -171,25 +171,19 @@ def _host_of(folder: Path) -> dict[str, str]:
     return {name: str(mark[name]) for name in ("run", "seat") if name in mark}
 
 
-def params_of(course: Mapping[str, Any]) -> dict[str, bool | float | str]:
+def params_of(course: Mapping[str, Any], prefix: str = "") -> dict[str, bool | float | str]:
     """The settings of a course by their full names.
 
     >>> params_of({"seed": 1, "train": {"lr": 0.1}, "metrics": {"own": ["f1"], "groups": {}}})
     {'seed': 1, 'train.lr': 0.1, 'metrics.own': '["f1"]'}
     """
-    return dict(_params(course, ""))
-
-
-def _params(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, bool | float | str]]:
-    for name, value in table.items():
+    found: dict[str, bool | float | str] = {}
+    for name, value in course.items():
         if isinstance(value, Mapping):
-            yield from _params(value, f"{prefix}{name}.")
+            found |= params_of(value, f"{prefix}{name}.")
         else:
-            yield f"{prefix}{name}", value if isinstance(value, bool | int | float | str) else _json(value)
-
-
-def _json(value: Any) -> str:
-    return orjson.dumps(value).decode()
+            found[prefix + name] = value if isinstance(value, int | float | str) else orjson.dumps(value).decode()
+    return found
 
 
 def points_of(rows: Iterable[Mapping[str, Any]], own: Iterable[str] = ()) -> list[Point]:
@@ -260,10 +254,6 @@ class _Following:
         self._known["id"] = self.tracker.id
         write_owned(self._memory, orjson.dumps(self._known))
 
-    def end(self, *, ended: bool) -> None:
-        """Send the last rounds, and close the run. `ended`: it cannot be resumed."""
-        self.send().end(object_of(self._folder / "report.json") if ended else {})
-
 
 def follow(name: str, folder: Path) -> Iterator[tuple[str, str]]:
     """Follow a run until standard input ends. Yields sentences for the user, each with "note" or "warning"."""
@@ -283,7 +273,8 @@ def follow(name: str, folder: Path) -> Iterator[tuple[str, str]]:
     overdue.daemon = True
     overdue.start()
     try:
-        following.end(ended=sys.stdin.read() == ENDED)
+        is_final = sys.stdin.read() == ENDED  # otherwise the run can be resumed
+        following.send().end(object_of(folder / "report.json") if is_final else {})
     except Exception as error:  # noqa: BLE001 - see above
         yield "warning", f"{name} lacks the last rounds of {folder}: {error}"
 

@@ -84,17 +84,10 @@ class _Program:
 
     def __init__(self, name: str, folder: Path, say: Callable[[str], None]) -> None:
         """Raises OSError."""
-        imports_here = not {"", str(Path.cwd())}.isdisjoint(sys.path)
+        flags = ["-P"] * {"", str(Path.cwd())}.isdisjoint(sys.path)  # it imports from here only if this process does
         self._name, self._say = name, say
         self._process = subprocess.Popen(
-            (
-                sys.executable,
-                *(() if imports_here else ("-P",)),
-                "-m",
-                "p2pfl.app.runs.tracker_export",
-                name,
-                str(folder),
-            ),
+            (sys.executable, *flags, "-m", "p2pfl.app.runs.tracker_export", name, str(folder)),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,

@@ -106,6 +106,7 @@ class Contributor:
         self._masks = None if signer is None else PairMasks(scope_of(run, topic), signer)
         self._node: Node | None = None
         self._journal: Journal | None = None
+        self._kept_name = f"sums-{topic}"
         self._table = ""
         self._promise: _Promise | None = None
         self._checked = False
@@ -127,10 +128,6 @@ class Contributor:
                     "the table of this site has changed since it answered in this run, and new totals would show the "
                     "difference; restore the table, or let the hub start a new run with --fresh"
                 )
-
-    @property
-    def _kept_name(self) -> str:
-        return f"sums-{self.topic}"
 
     def serve(self, node: Node) -> None:
         """Answer on this node from now on, in place of an earlier contributor of the topic."""

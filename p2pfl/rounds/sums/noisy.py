@@ -11,7 +11,7 @@ import hashlib
 import math
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 import numpy as np
@@ -52,9 +52,6 @@ class NoisyQuestion(NamedTuple):
 class BoundedMethod(Protocol):
     """A method whose sums have bounded terms for each row."""
 
-    result: ClassVar[type]
-    """The type as which its result can be decoded."""
-
     def check(self, table: SiteTable) -> None:
         """Raise ConfigError if a site's table lacks what the course lists."""
 
@@ -66,6 +63,10 @@ class BoundedMethod(Protocol):
 
     def steps(self, noise: SumNoise) -> Generator[NoisyQuestion, NoisyTotal, msgspec.Struct]:
         """Ask the questions, and return the result. Equal totals give equal bytes on every host."""
+
+    @property
+    def result(self) -> type:
+        """The type as which its result can be decoded."""
 
 
 class _Posed(msgspec.Struct, array_like=True):

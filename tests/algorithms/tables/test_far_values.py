@@ -89,7 +89,8 @@ def test_with_a_site_of_an_earlier_release_all_cells_are_those_that_it_knows(mon
         return msgspec.msgpack.encode(msgspec.msgpack.decode(tell(*given)) | {"graded": False})
 
     monkeypatch.setattr(PreparedMethod, "tell", earlier)
-    monkeypatch.setattr(PreparedMethod, "answer", lambda *given: asked.append(given[1][1:]) or answer(*given))
+    monkeypatch.setattr(PreparedMethod, "answer", lambda *given: asked.append(given[1]) or answer(*given))
     result_of("boost", pd.DataFrame({"x": COLUMNS["long tail"], "y": ILL}), rounds=1, depth=1)
-    assert not msgspec.msgpack.decode(asked[-1])["enquiry"]["columns"][0]["knots"]
+    preparing = [question[1:] for question in asked if question.startswith(b"p")]
+    assert not msgspec.msgpack.decode(preparing[-1])["enquiry"]["columns"][0]["knots"]
     assert result_of("kaplan-meier", DAYS.replace({"days": {300: 999_999}}), {"time": "days"}).step == 500

@@ -13,7 +13,7 @@ from random import Random
 
 import msgspec
 import numpy as np
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from p2pfl.algorithms.tables.noisy.measuring import MeasureModel, measured
 from p2pfl.algorithms.tables.noisy.public import LabelKind, ListedMethod, PublicColumns, PublicRows, RowQuestion
@@ -136,15 +136,7 @@ class NoisyBoost(ListedMethod):
             rounds.append(self._tree(task, levels, total, start))
             history.append(msgspec.msgpack.encode(GrownTrees(rounds[-1].splits, rounds[-1].values)))
             start = 0 * start
-        model = TreeEnsemble(
-            design=design,
-            averaged=False,
-            absolute=task.absolute,
-            holdout=self.holdout,
-            rounds=rounds,
-            grown=len(rounds),
-            drawn=True,
-        )
+        model = TreeEnsemble(**asdict(task), rounds=rounds, grown=len(rounds), drawn=True)
         held_out = self.holdout > 0
         quality = yield from measured(model, survey, noise, 1.0 if held_out else _VERDICT, held_out=held_out)
         return replace(model, quality=quality)

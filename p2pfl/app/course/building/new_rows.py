@@ -33,11 +33,11 @@ _OTHER = "\x00other"  # stands for all values that a model does not know
 
 @dataclass(frozen=True, slots=True, eq=False)
 class NewRows:
-    """The rows of a table, as inputs of a model."""
+    """The rows of a table, or other examples, as inputs of a model."""
 
-    x: Tensor  # (rows, features), not scaled
+    x: Tensor  # from `read_rows`: (rows, features), not scaled
     cells: Mapping[str, Sequence[object]]
-    """The columns of the file, by name."""
+    """What tells the rows apart: the columns of a table, the paths of images, or numbers of rows."""
     whole: npt.NDArray[np.bool_]  # (rows,) false for rows with an empty cell, if the course leaves them out
     labels: Column | None = None  # the column to predict, if it was asked for
     notes: tuple[str, ...] = ()

@@ -9,6 +9,7 @@ import math
 
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.persons import PERSON, backed
@@ -165,11 +166,7 @@ class SurvivalResult(MethodResult, kw_only=True):
 
     def files(self) -> dict[str, bytes]:
         """The steps of all curves."""
-        rows = (
-            [curve.name, step.time, step.events, step.survival, step.low, step.high]
-            for curve in self.curves
-            for step in curve.steps
-        )
+        rows = ([curve.name, *astuple(step)] for curve in self.curves for step in curve.steps)
         return {"survival.csv": csv_file(["group", "time", "events", "survival", "low", "high"], rows)}
 
 

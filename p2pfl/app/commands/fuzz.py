@@ -11,7 +11,7 @@ import math
 import os
 import signal
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
@@ -44,14 +44,8 @@ __all__ = ["Failure", "fuzz_command", "try_seed"]
 
 _SEED = "P2PFL_SEED"
 _PREFIX = "fuzzed."
-_SEATS = {
-    "star": 5,
-    "hierarchy": 7,
-    "ring": 6,
-    "regular": 8,
-    "torus": 9,
-    "full": 5,
-}  # seats by family, if --topologies gives no number
+# The seats by family, if --topologies gives no number
+_SEATS = {"star": 5, "hierarchy": 7, "ring": 6, "regular": 8, "torus": 9, "full": 5}
 _SOME_SEATS = 6
 _MAX_SEATS = 32  # for the topology of a course file: thousands would take hours, and find no more
 _MAX_LINES = 40  # of a failure's history to print
@@ -149,9 +143,8 @@ def fuzz_command(arguments: list[str]) -> int:
 def _subject(options: FuzzOptions) -> Subject:
     """Prepare this process, and make the trials that the options ask for. Raises ConfigError."""
     make_reproducible()
-    logging.getLogger("p2pfl").addHandler(
-        logging.NullHandler()
-    )  # failing handlers are a part of the test, not worth a log line
+    # Failing handlers are a part of the test, and not worth a log line.
+    logging.getLogger("p2pfl").addHandler(logging.NullHandler())
     course, config, own = _course(options.course, options.code)
     require(not course.of_tables, f"{course.name} has no model, whose safety fuzz checks; name another algorithm")
     opening = config.topology if config.topology.open else None
@@ -211,7 +204,7 @@ def _topology(text: str) -> AnySchedule:
     )
 
 
-def _names(option: str, given: str, known: Sequence[str] | dict[str, Any] | Any) -> tuple[str, ...]:
+def _names(option: str, given: str, known: Collection[str]) -> tuple[str, ...]:
     names = tuple(given.split(",")) if given else ()
     for name in names:
         require(name in known, f"{option} has {name!r}; choose from {', '.join(known)}")

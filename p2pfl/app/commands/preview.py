@@ -101,15 +101,10 @@ def _show_shards(console: Console, setup: Setup, picture: Path | None) -> None:
     report = PartitionReport.of(list(setup.shards.values()))
     console.print(one_line(repr(setup.dataset)), markup=False)
     rows = report.table()
-    columns = list(rows[0])
-    shown = [[f"{row[column]:g}" for column in columns] for row in rows]
-    for seat, line in zip(setup.shards, shown, strict=True):
-        line[0] = str(seat)
-    for name, values in _more(setup).items():
-        columns.append(name)
-        for line, value in zip(shown, values, strict=True):
-            line.append(value)
-    console.print(table(f"{len(rows)} shards, by seat", columns, shown))
+    columns = {name: [f"{row[name]:g}" for row in rows] for name in rows[0]}
+    columns |= {"client": [str(seat) for seat in setup.shards], **_more(setup)}
+    shown = [list(line) for line in zip(*columns.values(), strict=True)]
+    console.print(table(f"{len(rows)} shards, by seat", list(columns), shown))
     console.print(
         f"mean total variation from the whole {report.total_variation:.3f}, Gini of sizes {report.quantity_gini:.3f}, "
         f"effective classes {report.effective_classes:.2f} of {len(report.classes)}"
@@ -151,8 +146,8 @@ def check_command(arguments: list[str]) -> int:
     if is_course_file(options.course):
         config = with_topology(load_config(options.course, code=options.code))
         refuse_code_from_elsewhere(Path(options.course), config, options.code)
-    if config is not None and config.partition.scheme != "own":  # "own": the files are on other hosts
-        prepare(config)
+        if config.partition.scheme != "own":  # "own": the files are on other hosts
+            prepare(config)
     from p2pfl.app.message_flow import check  # noqa: PLC0415 - loads the node, which `data` does not need
 
     name, settings = (options.course, None) if config is None else (config.course.name, config.course)

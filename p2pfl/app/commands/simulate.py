@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from itertools import chain, islice
@@ -24,12 +24,13 @@ from p2pfl.app.course.run_files import CHECKPOINT, REPORT
 from p2pfl.app.course.seal import is_sealed
 from p2pfl.app.runs.divergence import LossHistory, diverging
 from p2pfl.app.runs.kept_models import ModelKeeper
-from p2pfl.app.runs.method_results import outcome_line, print_hash_note, print_result
+from p2pfl.app.runs.method_results import outcome_line, print_outcome, print_result
 from p2pfl.app.runs.run_folder import RunFolder, set_aside
 from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers, tracked
 from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.missing_lines import MissingLines
+from p2pfl.app.simulation.notebook import round_cells
 from p2pfl.app.simulation.profile import Profile, profile_table, profiling
 from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import Outcome, simulate
@@ -45,7 +46,7 @@ from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arithmetic import make_reproducible
-from p2pfl.learn.evaluation.fairness import spread_names, spreads
+from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.node.events import CourseEnded, Event, UpdateMissing
 from p2pfl.rounds.client_metrics import ClientsEvaluated
@@ -196,7 +197,9 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
             _keep_models(display, folder, setup, outcome)
             results["verdict"] = _verdict(options, setup, compute, outcome, losses)
         else:
-            results |= _table_verdict(options, setup, results)
+            from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
+
+            results |= table_verdict(setup, results, options.compare_alone)
         folder.report(results)
         if options.folds or options.leave_site_out:
             long_rounds.end_course(folds=True)
@@ -235,7 +238,6 @@ def _cross_validate(
     display: Display, folder: RunFolder, setup: Setup, compute: Compute, results: dict[str, Any], folds: int
 ) -> None:
     """Add the folds to the results and to their report."""
-
     from p2pfl.app.simulation.folds import cross_validation  # noqa: PLC0415 - loads torch
 
     def step(name: str, done: Round) -> None:
@@ -253,12 +255,6 @@ def _cross_validate(
 
 def _last_metrics(outcome: Outcome) -> dict[str, float]:
     return next((dict(done.metrics) for done in reversed(outcome.rounds) if done.metrics), {})
-
-
-def _table_verdict(options: SimulateOptions, setup: Setup, results: dict[str, Any]) -> dict[str, Any]:
-    from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
-
-    return table_verdict(setup, results, options.compare_alone)
 
 
 def _verdict(
@@ -354,13 +350,8 @@ def _can_go_on(setup: Setup, end: Checkpoint) -> bool:
     """Whether a finished run stores its last state, so that it can be prolonged."""
     from torch import Tensor  # noqa: PLC0415 - a method on tables runs without it
 
-    size = sum(
-        4 * value.numel()
-        for states in end.roles.values()
-        for state in states
-        for value in state.values()
-        if isinstance(value, Tensor)
-    )
+    values = (value for states in end.roles.values() for state in states for value in state.values())
+    size = sum(4 * value.numel() for value in values if isinstance(value, Tensor))
     if setup.parts or not setup.config.privacy.plain or size > _MAX_BYTES:
         return False
     try:
@@ -472,7 +463,9 @@ def _show_end(display: Display, outcome: Outcome, results: dict[str, Any], folde
         display.table(profile_table(profiled))
     display.row("report", **results, folder=str(folder.path))
     if display.verbose:
-        _show_rounds(display, outcome.rounds)
+        names, rows = round_cells(outcome.rounds)
+        shown = rows if len(rows) <= 12 else [*rows[:3], *rows[-8:]]
+        display.table(table("report", ["round", "virtual s", "MB", *names], shown))
     found = spreads(outcome.rounds[-1].metrics if outcome.rounds else {})
     if any("std" in spread for spread in found.values()):
         display.table(spread_table(found))
@@ -484,23 +477,4 @@ def _show_end(display: Display, outcome: Outcome, results: dict[str, Any], folde
         display.line(line)
     if outcome.balance is not None:
         display.line(str(outcome.balance))
-    print_result(display, results)
-    print_verdict(display, results)
-    if metrics := measured(_last_metrics(outcome)):
-        display.line(f"result: {metrics}")
-    for line in measured_by_group(_last_metrics(outcome)):
-        display.line(f"result of {line}")
-    print_hash_note(display, results)
-    display.line(f"{outcome_line(results)}  trace {outcome.trace}")
-    display.line(f"run folder {folder.path}")
-
-
-def _show_rounds(display: Display, rounds: Sequence[Round]) -> None:
-    """Print a table of the first and the last rounds."""
-    names = sorted({name for done in rounds for name in done.metrics.keys() - spread_names(done.metrics)})
-    rows = [
-        [str(done.round), f"{done.virtual_seconds:.2f}", f"{done.bytes / 1e6:.2f}"]
-        + [f"{done.metrics[name]:.4f}" if name in done.metrics else "" for name in names]
-        for done in (rounds if len(rounds) <= 12 else [*rounds[:3], *rounds[-8:]])
-    ]
-    display.table(table("report", ["round", "virtual s", "MB", *names], rows))
+    print_outcome(display, results, _last_metrics(outcome), folder.path)

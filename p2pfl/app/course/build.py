@@ -14,7 +14,6 @@ from p2pfl.app.course.config import Config, check_config
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import require
-from p2pfl.learn.training.per_seat import TrainSpecs
 
 __all__ = ["Setup", "prepare"]
 
@@ -44,7 +43,7 @@ def prepare(
     if data is not None and not isinstance(data, AlreadyRead):
         config = replace(config, data=replace(config.data, source="in memory"))
     course = ALGORITHMS[config.course.name]
-    topology = build_topology(config.topology, course)
+    topology = build_topology(config)
     seats = training_seats(config, topology.union)
     if course.of_tables:
         setup: Setup = TableSetup(config, course, topology, {}, tables=site_tables(config, seats, seat, data))
@@ -53,11 +52,11 @@ def prepare(
         from p2pfl.app.course.building.vertical import by_columns  # noqa: PLC0415 - loads torch
 
         _check_groups(config, seats)
-        TrainSpecs.of(config.train, config.nodes, config.metrics.groups).check(seats)
+        config.shape.trains.check(seats)
         if course.party_model is not None:
             setup = by_columns(config, course, topology, seat, data)
         else:
-            setup = by_examples(config, course, topology, seat, like, blank=blank, data=data)
+            setup = by_examples(config, topology, seat, like, blank=blank, data=data)
     setup = setup if setup.parts else with_budgets(setup)
     setup.check()
     return setup

@@ -12,7 +12,6 @@ from typing import Any
 from p2pfl.app.course.building.notes import topology_notes
 from p2pfl.app.course.building.seats import build_topology, hides_statistics, may_pool
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, course_hash, seat_tables, to_mapping
 from p2pfl.app.course.permission import reaches
 from p2pfl.app.course.run_files import store_host_train
@@ -60,7 +59,7 @@ class Founder:
             self.policy.warn(sentence)
         seat = self.first_seat(config) if before is None else before.mark.seat
         config, like = as_begun(config, before)
-        seats, hubless = _seats(config), config.shape.is_hubless
+        seats, hubless = build_topology(config).n, config.shape.is_hubless
         require(hubless or 0 <= seat < seats, f"--seat is {seat}; the course has seats 0 to {seats - 1}")
         setup = await self._own_setup(config, seat, like, before)
         run = new_run() if before is None else before.mark.run
@@ -116,11 +115,8 @@ class Founder:
             return await self.opener.prepared(config, seat, like or ExpectedSchema.unknown(), describes=like is None)
         except ConfigError as error:  # a server does without the default data set if the model is not made for it
             may = self.site.data.unnamed and seat not in holders and not isinstance(error, PolicyError)
-            if (
-                not may
-                or seat_tables(config).varied
-                or (first := await asyncio.to_thread(_named_model, config)) is None
-            ):
+            may = may and not seat_tables(config).varied
+            if not may or (first := await asyncio.to_thread(_named_model, config)) is None:
                 raise
         setup = await self.opener.bare(config, seat, first)
         self.display.line(f"the course has no [data], and {config.model.name} is not for digits: sites bring their own")
@@ -187,8 +183,8 @@ class Founder:
         named, ids = {member.name: member.seat for member in kept}, {each.seat: each.id for each in kept if each.id}
         signing = None if grant is None else node.transport.signer  # None: the seats are not signed
         allocator = SeatAllocator(
-            course.hash, _seats(config), seat, named, node.members, opened.journal, self.options.gone, ids, course.run,
-            signing, is_open=config.topology.open,
+            course.hash, build_topology(config).n, seat, named, node.members, opened.journal, self.options.gone, ids,
+            course.run, signing, is_open=config.topology.open,
         )  # fmt: skip
         allocator.linked = lambda peer_id: node.peer(peer_id).connected
         allocator.removed = lambda peer_id: node.peer(peer_id).removed
@@ -226,10 +222,6 @@ class Founder:
                 lines = directions(invitation, (*own, *(("--code", *named) if named else ())))
         for line in lines:
             self.display.line(line)
-
-
-def _seats(config: Config[Any]) -> int:
-    return build_topology(config.topology, ALGORITHMS[config.course.name]).n
 
 
 def _named_model(config: Config[Any]) -> FirstModel | None:

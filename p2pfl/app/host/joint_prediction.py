@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.building.seats import build_topology
-from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.host.service.process import NodeProcess, run_program
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
@@ -139,7 +138,7 @@ class _Party:
 
     def _guest(self) -> PredictingActiveParty:
         config, part = self._model.config, self._model.parts[self._mark.seat]
-        hosts = range(1, build_topology(config.topology, ALGORITHMS[config.course.name]).n)
+        hosts = range(1, build_topology(config).n)
 
         async def together(common: Integers, ask: Ask) -> Floats:
             x = self._x[self._kept[common]]

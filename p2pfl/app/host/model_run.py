@@ -35,7 +35,6 @@ from p2pfl.compute.meter import FlopMeter
 from p2pfl.compute.own_code import OwnCompute
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.bare_model import BareModel
-from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.rounds.algorithm import HoldsModel
@@ -169,8 +168,7 @@ class ModelRun(SeatRun):
         """The time between checkpoints: from the option, else from this host's course file, else from the course."""
         if self.options.checkpoint_seconds is not None:
             return self.options.checkpoint_seconds
-        config = self.own_config or agreed
-        return TrainSpecs.of(config.train, config.nodes, config.metrics.groups)[seat].checkpoint_seconds
+        return (self.own_config or agreed).shape.trains[seat].checkpoint_seconds
 
     def _keep_models(self) -> None:
         """Keep the models of single rounds, if --keep-every asks for them."""

@@ -53,12 +53,8 @@ class NewData:
     async def watched(self) -> AsyncIterator[None]:
         """Give new data to the roles of the seat during the block, if the course is endless and p2pfl reads them."""
         setup = self.setup
-        if (
-            not setup.is_endless
-            or setup.has_external_model
-            or self._source in BUILT_IN_DATA
-            or not len(setup.dataset.train_indices)
-        ):
+        reads = not setup.has_external_model and self._source not in BUILT_IN_DATA
+        if not (setup.is_endless and reads and len(setup.dataset.train_indices)):
             yield
             return
         watching = asyncio.create_task(self._call() if names_function(self._source) else self._watch())

@@ -19,11 +19,10 @@ from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.divergence import LossHistory, diverging
-from p2pfl.app.runs.method_results import outcome_line, print_hash_note, print_result
+from p2pfl.app.runs.method_results import print_outcome
 from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.terminal.words import command_line, measured, measured_by_group
+from p2pfl.app.terminal.words import command_line
 from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
 from p2pfl.node.events import Event, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics
@@ -158,17 +157,7 @@ def print_saved_report(
 
 def _tell(display: Display, folder: RunFolder, results: Mapping[str, Any]) -> None:
     display.row("report", **results, folder=str(folder.path))
-    print_result(display, results)
-    print_verdict(display, results)
-    if metrics := measured(results.get("metrics", {})):
-        display.line(f"result: {metrics}")
-    for line in measured_by_group(results.get("metrics", {})):
-        display.line(f"result of {line}")
-    print_hash_note(display, results)
-    display.line(outcome_line(results))
-    if "stopped_after" in results:
-        display.line(f"this is the model after round {results['stopped_after']}; the same command continues the course")
-    display.line(f"run folder {folder.path}")
+    print_outcome(display, results, results.get("metrics", {}), folder.path)
     display.line(f"next: {command_line('view', folder.path)}")
 
 

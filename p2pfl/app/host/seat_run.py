@@ -8,13 +8,7 @@ from dataclasses import asdict, dataclass, field
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 
-from p2pfl.app.course.building.notes import (
-    attack_notes,
-    compression_notes,
-    data_notes,
-    data_record,
-    privacy_notes,
-)
+from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, data_record, privacy_notes
 from p2pfl.app.course.model_inputs import WHOLE, ModelInputs
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.joining.policy_check import PolicyCheck

@@ -51,8 +51,7 @@ def terms_of(config: Config[Any]) -> Terms:
 
 def holders_of(config: Config[Any]) -> Sequence[int]:
     """The seats that have examples."""
-    course = ALGORITHMS[config.course.name]
-    return training_seats(config, build_topology(config.topology, course).union)
+    return training_seats(config, build_topology(config).union)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +68,8 @@ class SiteData:
         """Whether this host starts without data; if so, print it. Raises ConfigError if the course needs data here."""
         if self.own_code or config.model.name == OWN_MODEL:
             return True
-        if not (
-            why := why_without_data(config_of(config, seat), holders_of(config), seat, chosen=self.options.without_data)
-        ):
+        why = why_without_data(config_of(config, seat), holders_of(config), seat, chosen=self.options.without_data)
+        if not why:
             return False
         if _is_of_tables(config):  # its server reads no table, and needs no description of one
             return False
@@ -145,14 +143,10 @@ class SiteData:
         if tables.with_data and seat is None:  # the seat decides which columns are read, and is checked later
             return self._known(config.data, seat, trains=trains, columns=())
         spec, features = self._own(config_of(config, seat)), () if tables.has_data(seat or 0) else features
-        columns: tuple[str, ...] = ()
-        if (
-            not self.options.without_data
-            and spec.source not in BUILT_IN_DATA
-            and (features or is_table(Path(spec.source)))
-        ):
-            labelled = config.partition.scheme != "columns" or seat == 0
-            columns = self._used(spec, features, labelled=labelled and not _is_of_tables(config))
+        has_file = not self.options.without_data and spec.source not in BUILT_IN_DATA
+        has_columns = has_file and (features or is_table(Path(spec.source)))
+        labelled = (config.partition.scheme != "columns" or seat == 0) and not _is_of_tables(config)
+        columns = self._used(spec, features, labelled=labelled) if has_columns else ()
         return self._known(spec, seat, trains=trains, columns=columns)
 
     def facts(self, setup: Setup, seat: int, *, describes: bool = False) -> SiteFacts:
@@ -252,9 +246,8 @@ class SiteData:
 
     def _own(self, config: Config[Any]) -> DataSpec:
         """The table [data] for this host's file, which may have another name for the label."""
-        return replace(
-            config.data, label=config.data.label if _is_of_tables(config) else self.data.label or config.data.label
-        )
+        renames = self.data.label and not _is_of_tables(config)
+        return replace(config.data, label=self.data.label) if renames else config.data
 
     def _used(self, spec: DataSpec, features: Sequence[str], *, labelled: bool) -> tuple[str, ...]:
         named = (*(spec.label_columns if labelled else ()), spec.group, spec.text_column)

@@ -168,7 +168,7 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
     Raises ConfigError if the seat has no model here, and if the final model is a server's that is trained in part.
     """
     mark, algorithm = read_mark(folder), ALGORITHMS[config.course.name]
-    topology = build_topology(config.topology, algorithm)
+    topology = build_topology(config)
     alone = f"--seat is {seat}, but {folder} has only the model of seat {mark.seat if mark else 0}; leave --seat out"
     require(mark is None or seat in (None, mark.seat), alone)
     held = _seats_with_models(folder / SEATS)

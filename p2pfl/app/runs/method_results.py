@@ -10,13 +10,15 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import orjson
 
 from p2pfl.app.course.catalogue import CATALOGUE, Result, entry_of
-from p2pfl.app.terminal.words import counted
+from p2pfl.app.runs.verdict_lines import print_verdict
+from p2pfl.app.terminal.words import counted, measured, measured_by_group
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.columns.shown import Bars, ShownResult, TextTable, worded
 
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
     from p2pfl.learn.columns.results import MethodResult
 
 __all__ = [
-    "method_of", "outcome_line", "print_hash_note", "print_result", "reading_result", "result_entries", "result_files",
+    "method_of", "outcome_line", "print_outcome", "print_result", "reading_result", "result_entries", "result_files",
     "result_of", "shown_importance", "shown_result",
 ]  # fmt: skip
 
@@ -132,10 +134,20 @@ def outcome_line(report: Mapping[str, Any]) -> str:
     return f"final model {report['model_hash']}" if "model_hash" in report else f"result {report['result_hash']}"
 
 
-def print_hash_note(display: Display, report: Mapping[str, Any]) -> None:
-    """Print why other nodes have other hashes, if a report.json says so."""
+def print_outcome(display: Display, report: Mapping[str, Any], metrics: Mapping[str, float], folder: Path) -> None:
+    """Print what a run has made, on a host or in a simulation, from its report.json and its last metrics."""
+    print_result(display, report)
+    print_verdict(display, report)
+    if shown := measured(metrics):
+        display.line(f"result: {shown}")
+    for line in measured_by_group(metrics):
+        display.line(f"result of {line}")
     if why := report.get("hashes_differ"):
         display.line(f"note: {why}")
+    display.line(f"{outcome_line(report)}  trace {report['trace']}" if "trace" in report else outcome_line(report))
+    if "stopped_after" in report:
+        display.line(f"this is the model after round {report['stopped_after']}; the same command continues the course")
+    display.line(f"run folder {folder}")
 
 
 def shown_importance(report: Mapping[str, Any]) -> ShownResult:

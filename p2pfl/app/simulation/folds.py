@@ -184,7 +184,7 @@ def _with_rows(setup: Setup, rows: _Rows) -> Setup:
             config, fewer = replace(config, course=replace(config.course, server_trains=False)), fewer - 1
         config = replace(config, topology=replace(config.topology, n=topology.n - fewer))
         check_config(config)
-        topology = build_topology(config.topology, setup.algorithm)
+        topology = build_topology(config)
     seated = dict(zip(training_seats(config, topology.union), rows.values(), strict=True))
     course = replace(setup, config=config, topology=topology, tests={}, budgets=None)
     course = with_budgets(replace(course, tables=seated) if setup.tables else replace(course, shards=seated))

@@ -15,7 +15,7 @@ from p2pfl.sim.report import Round
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-__all__ = ["plot_rounds", "progress_line", "rounds_table"]
+__all__ = ["plot_rounds", "progress_line", "round_cells", "rounds_table"]
 
 _MAX_ROWS = 12
 
@@ -35,19 +35,22 @@ def progress_line(rounds: int) -> Callable[[Round], None]:
     return show
 
 
+def round_cells(rounds: Sequence[Round]) -> tuple[list[str], list[list[str]]]:
+    """The names of the metrics, and a row of texts for each round: its number, virtual seconds, MB and metrics."""
+    names, rows = sorted({name for done in rounds for name, _ in _brief(done)}), []
+    for done in rounds:
+        numbers = [f"{done.metrics[name]:.4f}" if name in done.metrics else "" for name in names]
+        rows.append([str(done.round), f"{done.virtual_seconds:.2f}", f"{done.bytes / 1e6:.2f}", *numbers])
+    return names, rows
+
+
 def rounds_table(rounds: Sequence[Round]) -> str:
     """The metrics of the rounds as an HTML table. It leaves out rounds in the middle if there are many."""
-    names = sorted({name for done in rounds for name, _ in _brief(done)})
-    left_out = len(rounds) - _MAX_ROWS
-    shown = [*rounds[:3], *rounds[-(_MAX_ROWS - 3) :]] if left_out > 0 else rounds
+    (names, cells), left_out = round_cells(rounds), len(rounds) - _MAX_ROWS
     head = "".join(f"<th>{escape(name)}</th>" for name in ("round", "virtual seconds", "MB", *names))
-    rows = []
-    for done in shown:
-        numbers = [f"{done.metrics[name]:.4f}" if name in done.metrics else "" for name in names]
-        cells = (str(done.round), f"{done.virtual_seconds:.2f}", f"{done.bytes / 1e6:.2f}", *numbers)
-        rows.append("".join(f"<td>{cell}</td>" for cell in cells))
+    rows = ["".join(f"<td>{cell}</td>" for cell in row) for row in cells]
     if left_out > 0:
-        rows.insert(3, f'<td colspan="{3 + len(names)}">{left_out} more rounds</td>')
+        rows[3 : 3 + left_out] = [f'<td colspan="{3 + len(names)}">{left_out} more rounds</td>']
     return f"<table><tr>{head}</tr>{''.join(f'<tr>{row}</tr>' for row in rows)}</table>"
 
 

@@ -78,10 +78,8 @@ PURPOSES = {
 """The purpose of each module, class or function, by dotted name. The longest matching prefix counts. Code that is not
 listed, such as torch, has the purpose of its caller."""
 
-_CALLERS = (
-    Purpose.MESSAGES,
-    Purpose.LOOP,
-)  # these call roles of any kind; code of the other purposes calls only parts of its own work
+# These call roles of any kind; code of the other purposes calls only parts of its own work.
+_CALLERS = (Purpose.MESSAGES, Purpose.LOOP)
 _LIBRARIES = sys.stdlib_module_names | {"p2pfl", "torch", "numpy"}
 
 
@@ -189,11 +187,8 @@ def _at(frame: FrameType | None) -> Purpose:
         return purpose_of(_names(frame))
     main = threading.get_ident()
     others = {purpose_of(_names(top)) for thread, top in sys._current_frames().items() if thread != main}
-    jobs = others & {
-        Purpose.TRAINING,
-        Purpose.EVALUATION,
-    }  # jobs in other processes cannot be seen, and count as training
-    return Purpose.EVALUATION if jobs == {Purpose.EVALUATION} else Purpose.TRAINING
+    only_evaluates = Purpose.EVALUATION in others and Purpose.TRAINING not in others
+    return Purpose.EVALUATION if only_evaluates else Purpose.TRAINING  # also for unseen jobs in other processes
 
 
 def _computing() -> bool:

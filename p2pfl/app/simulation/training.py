@@ -51,9 +51,7 @@ class SimulatedTraining:
         held, variants = [*by_seat.values()], self._setup.variants
         if not self._setup.algorithm.has_model:
             return self._setup.model.initial
-        if (
-            variants is not None and not self._setup.has_server
-        ):  # like a server's model, it has only the shared part trained
+        if variants is not None and not self._setup.has_server:  # as at a server, only the shared part is trained
             parts = torch.stack([variants[seat].variety.shared.take(each) for seat, each in by_seat.items()])
             mean = parts[0] + (parts - parts[0]).mean(0)
             return variants.general.variety.shared.put(self._setup.model.initial, mean)

@@ -259,13 +259,8 @@ class Judge:
     async def _compared(self, quality: Quality) -> Comparison:
         setup, config = self.setup, self.setup.config
         trains = self.seat is None or self.seat in setup.shards
-        if (
-            self.compare == "never"
-            or not trains
-            or config.shape.entry.sends == "nothing"
-            or setup.parts
-            or setup.has_external_model
-        ):
+        is_comparable = not (config.shape.entry.sends == "nothing" or setup.parts or setup.has_external_model)
+        if self.compare == "never" or not trains or not is_comparable:
             return Comparison()
         if setup.dataset.vocabulary:
             return Comparison(skipped="that is not done for language models")

@@ -17,7 +17,7 @@ from p2pfl.app.course.building.model_notes import training_notes
 from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes, topology_notes
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import TopologySpec, from_mapping, with_topology
+from p2pfl.app.course.config import Config, TopologySpec, from_mapping, with_topology
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.server.client import Trainer
@@ -198,7 +198,7 @@ def test_a_host_attacks_with_what_it_has(tmp_path: Path) -> None:
 )
 def test_a_course_says_what_it_cannot_run_on(course: str, spec: TopologySpec, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
-        build_topology(spec, ALGORITHMS[course])
+        build_topology(Config(ALGORITHMS[course].settings(), topology=spec))
 
 
 class Tiny(nn.Sequential):

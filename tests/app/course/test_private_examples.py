@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.building.seat_data import of_files
+from p2pfl.app.course.building.seat_data import read_seats
 from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
@@ -218,7 +218,7 @@ def test_a_record_of_text_is_one_unit_whatever_its_length(text: str, tmp_path: P
 
     def read(window: int) -> Shard:
         data = {"source": str(path), "task": "language", "tokenizer": words, "window": window, "text": text}
-        return of_files(config_of(data=data, partition={"scheme": "own"}), [1], 1, None).shards[1]
+        return read_seats(config_of(data=data, partition={"scheme": "own"}), [1], 1, None).shards[1]
 
     short, long = read(8), read(64)
     assert short.stated == long.stated == long.units == 24
@@ -230,7 +230,7 @@ def test_ratings_need_public_lists_and_complete_rows(tmp_path: Path) -> None:
     np.savetxt(path := tmp_path / "1.csv", rows, "%d", ",", header="user,item,rating", comments="")
 
     def read(**data: Any) -> Shard:
-        return of_files(
+        return read_seats(
             config_of(data={"source": str(path), **data}, partition={"scheme": "own"}), [1], 1, None
         ).shards[1]
 

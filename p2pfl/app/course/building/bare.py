@@ -35,8 +35,7 @@ def prepare_bare(config: Config[Any], seat: int, first: FirstModel, kind: DataSc
     """
     check_config(config)
     refuse_own_code(config, hooks=True)
-    algorithm = ALGORITHMS[config.course.name]
-    topology = build_topology(config.topology, algorithm)
+    algorithm, topology = ALGORITHMS[config.course.name], build_topology(config)
     rows = torch.arange(1)
     nothing = Dataset("no data", torch.zeros(1), torch.zeros(1), (), rows, rows[:0])
     dataset = ExpectedSchema(kind, "the hub").blank() if kind.shape else nothing

@@ -22,7 +22,6 @@ from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import takes_edges, with_channels
 from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.privacy.protocols.exact import MIN_MASKED
 
 __all__ = ["dealt_graphs", "own_graphs", "uses_graph", "whole_batches"]
@@ -37,7 +36,7 @@ def uses_graph(config: Config[Any], dataset: Dataset) -> bool:
     require(not blind, f"model.name is {name!r}, which takes no edges, but {dataset.name} has nothing else; {mend}")
     edgeless = name in GRAPH_NETWORKS and not uses and dataset.store is None
     require(not edgeless, f"model.name is {name!r}, but {dataset.name} has no edges; choose another, such as mlp")
-    drawn = any(each.neighbours for each in _trains(config).different)
+    drawn = any(each.neighbours for each in config.shape.trains.different)
     require(uses or not drawn, "train.neighbours needs one graph, and a model that takes edges; leave it out")
     sentence = "partition.overlap needs the nodes of one graph, and a model that takes edges; leave it out"
     require(not spec.overlap or (uses and not are_links), sentence)
@@ -53,10 +52,6 @@ def uses_graph(config: Config[Any], dataset: Dataset) -> bool:
         require(name == "gcn", f"{given} computes the first layer of gcn; set model.name to gcn, or leave it out")
         require(not drawn, f"{given} uses all neighbours; leave out train.neighbours")
     return uses
-
-
-def _trains(config: Config[Any]) -> TrainSpecs:
-    return TrainSpecs.of(config.train, config.nodes, config.metrics.groups)
 
 
 def _takes_edges(config: Config[Any], dataset: Dataset) -> bool:
@@ -99,7 +94,7 @@ def own_graphs(
 
 
 def _for_training(config: Config[Any], parts: Mapping[int, Dataset], *, complete: bool) -> dict[int, Dataset]:
-    spec, trains = config.partition, _trains(config)
+    spec, trains = config.partition, config.shape.trains
     stores = [_store(without_held_out(part, spec, config.seed)) for part in parts.values()]
     if spec.edges != "own" and complete:
         stores = exchanged(stores, neighbours=spec.edges == "neighbours")

@@ -7,10 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.app.course.building.public_data import public_examples
-from p2pfl.app.course.building.seat_data import SeatData, dealt, of_files
+from p2pfl.app.course.building.seat_data import SeatData, read_seats
 from p2pfl.app.course.building.seats import training_seats
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.building.variants import read_variants
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, seat_tables
 from p2pfl.attacks.poison import check_poison
 from p2pfl.data.dataset import Dataset, Shard
@@ -21,33 +22,25 @@ from p2pfl.learn.evaluation.metrics import check_metrics
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.models.pretrained import check_tokenizer
 from p2pfl.learn.training.backends import tier_of
-from p2pfl.learn.training.per_seat import TrainSpecs
 from p2pfl.learn.training.train import fit
-from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.topology.schedule import Schedule
 
 __all__ = ["by_examples"]
 
 
 def by_examples(
-    config: Config[Any],
-    course: Algorithm,
-    topology: Schedule,
-    seat: int | None,
-    like: ExpectedSchema | None,
-    *,
-    blank: bool,
-    data: Any,
+    config: Config[Any], topology: Schedule, seat: int | None, like: ExpectedSchema | None, *, blank: bool, data: Any
 ) -> Setup:
     """Read the examples and build the model; see `prepare`."""
-    seats = training_seats(config, topology.union)
+    course, seats = ALGORITHMS[config.course.name], training_seats(config, topology.union)
     if seat_tables(config).varied:
-        variants, found = read_variants(config, course, seats, _model, (seat, like, blank), data)
+        variants, found = read_variants(config, seats, _model, (seat, like, blank), data)
         model = (variants.general if seat is None else variants[seat]).model
     else:
-        variants, found = None, _seat_data(config, seats, seat, like, blank=blank, data=data)
+        assert like is not None or not blank, "a host without data is told what the others have"
+        found = SeatData(like.blank()) if like is not None and blank else read_seats(config, seats, seat, like, data)
         check_metrics(config.metrics.own, found.dataset)
-        model = _model(config, found.dataset)
+        variants, model = None, _model(config, found.dataset)
     public = public_examples(config.data, found.dataset, found.public)
     setup = Setup(
         config, course, topology, found.dataset, model, found.shards, found.tests, variants=variants, public=public
@@ -55,17 +48,6 @@ def by_examples(
     if config.attack.name:
         _check_attack(setup, seats, seat)
     return setup
-
-
-def _seat_data(
-    config: Config[Any], seats: Sequence[int], seat: int | None, like: ExpectedSchema | None, *, blank: bool, data: Any
-) -> SeatData:
-    if blank:
-        assert like is not None, "a host without data is told what the others have"
-        return SeatData(like.blank())
-    if config.partition.scheme == "own":
-        return of_files(config, seats, seat, like, data)
-    return dealt(config, seats, like, data)
 
 
 def _check_attack(setup: Setup, seats: Sequence[int], seat: int | None) -> None:
@@ -90,7 +72,7 @@ def _model(config: Config[Any], dataset: Dataset) -> Model:
     check_tokenizer(model.module, config.data.tokenizer)
     if dataset.vocabulary:
         check_language_metrics(config.metrics.own, config.data, model)
-    for train in TrainSpecs.of(config.train, config.nodes, config.metrics.groups).different:
+    for train in config.shape.trains.different:
         tier_of(model, train)  # raises if `train.tier` names one that cannot train it
         if train.optimizer != "sgd":  # one step, or every client would find out by itself that it is misspelt
             fit(model.initial, model, Shard(dataset, dataset.train_indices[:2]), replace(train, steps=1), seed=0)

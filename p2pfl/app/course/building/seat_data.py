@@ -14,12 +14,7 @@ from p2pfl.app.course.building.graph_data import dealt_graphs, own_graphs, uses_
 from p2pfl.app.course.building.own_data import load_examples, load_of_seat, own_places
 from p2pfl.app.course.building.preparation import scaled_alone, simulated, standardised_alone
 from p2pfl.app.course.building.public_data import set_aside
-from p2pfl.app.course.building.seats import (
-    AlreadyRead,
-    has_source,
-    pools,
-    source_of_seat,
-)
+from p2pfl.app.course.building.seats import AlreadyRead, has_source, pools, source_of_seat
 from p2pfl.app.course.config import Config, seat_tables
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
@@ -30,7 +25,7 @@ from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.rounds.open_seats import OpenSeats
 
-__all__ = ["SeatData", "dealt", "is_divided", "of_files"]
+__all__ = ["SeatData", "is_divided", "read_seats"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +63,8 @@ class _BySeat(Mapping[int, Shard]):
         return len(self._seats)
 
 
-def dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | None, data: Any = None) -> SeatData:
-    """Partition one data set, which every host has, among the seats. `data`: the examples, if they are in memory."""
+def _dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | None, data: Any) -> SeatData:
+    """Partition one data set, which every host has, among the seats."""
     reading = _reading(config, None if like is None else like.kind)
     dataset, public = set_aside(config.data, load_examples(reading, config.seed, data), config.seed)
     dataset = standardised_alone(config, dataset)
@@ -83,15 +78,17 @@ def dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | None
     return SeatData(dataset, _BySeat(seats, shards), _BySeat(seats, tests) if tests else {}, public)
 
 
-def of_files(
+def read_seats(
     config: Config[Any], holders: Sequence[int], seat: int | None, like: ExpectedSchema | None, data: Any = None
 ) -> SeatData:
-    """Read the seats' own files. The whole training part of a file is the shard of its seat.
+    """Partition one data set, or read the seats' own files. The whole training part of a file is its seat's shard.
 
     A host reads its own file only, and `like` describes the data of the course. If that is an outline, data that the
     sites prepare together stay as they are read. A simulation reads all files, starting with seat 0 if it has one, and
-    prepares them as hosts do. `data`: the examples by seat, if they are in memory.
+    prepares them as hosts do. `data`: the examples, if they are in memory; see `prepare`.
     """
+    if config.partition.scheme != "own":
+        return _dealt(config, holders, like, data)
     if seat is None and is_divided(config, data):
         return _divided(config, holders)
     datasets = _read(config, holders, seat, like, data)
@@ -101,10 +98,9 @@ def of_files(
         like.check(first, "this host")
     else:
         if together and seat is None and like is None:
+            outline = ExpectedSchema(kind_of(first), f"seat {next(iter(datasets))}", outline=True)
             for at, dataset in datasets.items():
-                ExpectedSchema(kind_of(first), f"seat {next(iter(datasets))}", outline=True).check(
-                    dataset, f"seat {at}"
-                )
+                outline.check(dataset, f"seat {at}")
             like = simulated(config, first, [datasets[at] for at in holders])
         del first  # each data set is freed when its fitted copy replaces it
         _fit_all(config, datasets, None if like is None or like.outline else like, alone=seat is not None)
@@ -135,12 +131,10 @@ def _read(
         spec = replace(_reading(config, kind), source=sources.get(at, config.data.source))
         dataset = data.dataset if isinstance(data, AlreadyRead) else load_of_seat(spec, config.seed, at, data)
         where = "data" if data is not None else f"the function {config.data.source!r}"
-        require(
-            dataset is not None or at not in holders,
-            f"{where} has no examples for seat {at}, which trains; give it some",
-        )
         if dataset is not None:
             datasets[at], kind = dataset, kind if kind is not None and kind.shape else kind_of(dataset)
+        elif at in holders:
+            raise ConfigError(f"{where} has no examples for seat {at}, which trains; give it some")
         return dataset
 
     if seat is not None and seat not in holders:
@@ -211,7 +205,7 @@ def _of_server(read: Callable[[int], Dataset | None], seat: int) -> Dataset | No
 
 
 def _has_own(spec: DataSpec, seat: int, data: Any) -> bool:
-    """Whether a seat that does not train may have other examples than the rest. `data`: see `of_files`."""
+    """Whether a seat that does not train may have other examples than the rest. `data`: see `read_seats`."""
     if data is not None:
         return isinstance(data, Mapping) and seat in data
     return takes_seat(source_of_seat(spec, seat)) or ("{seat}" in spec.source and has_source(spec, seat))

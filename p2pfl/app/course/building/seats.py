@@ -14,7 +14,6 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.protocols.exact import MIN_MASKED
-from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.topology.families import build
 from p2pfl.topology.file import loads
@@ -30,8 +29,9 @@ __all__ = [
 ]  # fmt: skip
 
 
-def build_topology(spec: TopologySpec, course: Algorithm) -> Schedule:
+def build_topology(config: Config[Any]) -> Schedule:
     """The graph of a course. Raises ConfigError if the algorithm cannot run on it."""
+    spec, course = config.topology, ALGORITHMS[config.course.name]
     topology: Schedule
     if spec.open and course.traits is not None and not course.traits.server:
         return Topology(((),) * spec.n, family=OPEN)
@@ -41,8 +41,7 @@ def build_topology(spec: TopologySpec, course: Algorithm) -> Schedule:
         require(spec.n in (TopologySpec().n, topology.n), sentence)
     else:
         topology = build(spec.family or course.family, spec.n, **spec.parameters)
-    problem = course.needs(topology.union)
-    if problem:
+    if problem := course.needs(topology.union):
         raise ConfigError(f"topology: {course.name} cannot run on {topology!r}: {problem}")
     sentence = f"topology.n is {topology.n}, which leaves {course.name} without a node that has examples; raise it"
     require(len(course.learners(topology.union)) > 0, sentence)

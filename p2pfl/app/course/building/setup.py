@@ -244,11 +244,10 @@ class Setup:
 
     def reread(self, config: Config[Any], seat: int, data: Any = None) -> Setup:
         """This course with a seat's present data, prepared like its first ones. `config` says how to read them."""
-        from p2pfl.app.course.building.seat_data import dealt, of_files  # noqa: PLC0415 - loads torch
+        from p2pfl.app.course.building.seat_data import read_seats  # noqa: PLC0415 - loads torch
 
         seats, like = training_seats(config, self.topology.union), ExpectedSchema.of(self.dataset, "the course")
-        own = config.partition.scheme == "own"
-        found = of_files(config, seats, seat, like, data) if own else dealt(config, seats, like, data)
+        found = read_seats(config, seats, seat, like, data)
         return replace(self, dataset=found.dataset, shards=found.shards, tests=found.tests, newer={})
 
     def adopt(self, newer: Setup, seat: int) -> None:

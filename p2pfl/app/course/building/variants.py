@@ -14,7 +14,8 @@ from typing import Any
 
 import torch
 
-from p2pfl.app.course.building.seat_data import SeatData, dealt, is_divided, of_files
+from p2pfl.app.course.building.seat_data import SeatData, is_divided, read_seats
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, config_of, seat_tables
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema
@@ -25,7 +26,6 @@ from p2pfl.learn.evaluation.metrics import check_metrics
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import Pieces, matching
 from p2pfl.learn.tensor_kinds import tensors_of
-from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.learner import Variety
 
 __all__ = ["SeatVariants", "Variant", "read_variants", "suitable_metrics"]
@@ -60,17 +60,20 @@ class SeatVariants:
         """Each variant once."""
         return [self.general, *dict.fromkeys(self.seats.values())]
 
+    @property
+    def unmatched(self) -> list[str]:
+        """The patterns that match no tensor of any variant."""
+        layouts = [each.model.layout for each in self.different]
+        return [pattern for pattern in self.patterns if not any(matching(layout, [pattern]) for layout in layouts)]
+
     def notes(self) -> list[str]:
         """A note for each pattern of `course.private` that matches nothing on this host."""
-        return [
-            f"course.private has {pattern!r}, which matches no tensor of the models on this host"
-            for pattern in _unmatched(self)
-        ]
+        none = "which matches no tensor of the models on this host"
+        return [f"course.private has {pattern!r}, {none}" for pattern in self.unmatched]
 
 
 def read_variants(
     config: Config[Any],
-    algorithm: Algorithm,
     holders: Sequence[int],
     build: Builder,
     host: tuple[int | None, ExpectedSchema | None, bool],
@@ -87,13 +90,11 @@ def read_variants(
     apart = seat is not None and tables.has_data(seat)
     if like is not None and (blank or (apart and like.kind.shape)):
         common = SeatData(like.blank())
-    elif config.partition.scheme == "own":
-        common = of_files(config, plain, plain[0] if apart else seat, None if apart else like, data)
     else:
-        common = dealt(config, plain, None if apart else like, data)
+        common = read_seats(config, plain, plain[0] if apart else seat, None if apart else like, data)
     shards, tests = ({}, {}) if apart else (dict(common.shards), dict(common.tests))
-    maker = _Maker(algorithm, build)
-    general = maker.variant(config, config, common.dataset)
+    maker = _Maker(config, build)
+    general = maker.variant(config, common.dataset)
     seats: dict[int, Variant] = {}
     for name in tables.varied:
         members = [at for at in holders if tables.name_of(at) == name]
@@ -101,11 +102,11 @@ def read_variants(
         with _blaming(name):
             if name not in tables.with_data:
                 if seat is None or seat in members or (seat not in holders and maker.has_all_models):
-                    seats |= dict.fromkeys(members, maker.variant(config, own, common.dataset, general))
+                    seats |= dict.fromkeys(members, maker.variant(own, common.dataset, general))
                 continue
             given = data if config.partition.scheme == "own" or "source" not in config.nodes[name].data else None
             for found in _own_data(own, members, seat, given):
-                seats |= dict.fromkeys(found.shards, maker.variant(config, own, found.dataset, general))
+                seats |= dict.fromkeys(found.shards, maker.variant(own, found.dataset, general))
                 shards |= found.shards
                 tests |= found.tests
     variants = SeatVariants(general, seats, config.shape.settings.private)
@@ -121,12 +122,10 @@ def _own_data(config: Config[Any], members: Sequence[int], seat: int | None, dat
     """The data of one table. They are partitioned among its seats, or each seat reads and prepares its own file."""
     if seat is not None and seat not in members:
         return
-    if config.partition.scheme != "own":
-        yield dealt(config, members, None, data)
-    elif seat is None and len(members) > 1 and is_divided(config, data):
-        yield of_files(config, members, None, None, data)
+    if config.partition.scheme != "own" or (seat is None and len(members) > 1 and is_divided(config, data)):
+        yield read_seats(config, members, None, None, data)
     else:
-        yield from (of_files(config, [at], at, None, data) for at in members if seat in (None, at))
+        yield from (read_seats(config, [at], at, None, data) for at in members if seat in (None, at))
 
 
 @contextmanager
@@ -142,19 +141,18 @@ def _blaming(name: str) -> Iterator[None]:
 class _Maker:
     """Builds the variants of one course."""
 
-    algorithm: Algorithm
+    whole: Config[Any]
     build: Builder
     models: dict[int, Model] = field(default_factory=dict)
 
     @property
     def has_all_models(self) -> bool:
         """Whether the server needs the model of each client."""
-        return self.algorithm.traits is not None and self.algorithm.traits.needs_each_update
+        traits = ALGORITHMS[self.whole.course.name].traits
+        return traits is not None and traits.needs_each_update
 
-    def variant(
-        self, whole: Config[Any], own: Config[Any], dataset: Dataset, general: Variant | None = None
-    ) -> Variant:
-        """The variant with the tables `own` of the course `whole`."""
+    def variant(self, own: Config[Any], dataset: Dataset, general: Variant | None = None) -> Variant:
+        """The variant with the tables `own` of the course."""
         metrics = suitable_metrics(own.metrics.own, dataset)
         own = replace(own, metrics=replace(own.metrics, own=metrics))
         model = self.build(own, dataset)
@@ -168,12 +166,12 @@ class _Maker:
             first = pieces.put(model.initial, general.variety.shared.take(general.model.initial))
             model.initial.copy_(first)
         alike = general is None or _same_classes(dataset, general.dataset)
-        variety = Variety(seat_tables(whole), pieces, model if general is None else general.model, self.models, alike)
+        variety = Variety(seat_tables(self.whole), pieces, general.model if general else model, self.models, alike)
         return Variant(own, dataset, model, variety)
 
     def _shared(self, model: Model, config: Config[Any]) -> frozenset[str]:
         names = frozenset(entry.name for entry in model.layout.entries)
-        traits = self.algorithm.traits
+        traits = ALGORITHMS[config.course.name].traits
         if traits is not None and traits.kept is not None:
             return names.difference(traits.kept(model, config.course))
         return names - matching(model.layout, config.shape.settings.private)
@@ -233,20 +231,12 @@ def _compare_data(dataset: Dataset, general: Dataset, model: Model, shared: froz
         raise ConfigError("the columns are those of [data] in another order; give the file the same order")
 
 
-def _unmatched(variants: SeatVariants) -> list[str]:
-    return [
-        pattern
-        for pattern in variants.patterns
-        if not any(matching(each.model.layout, [pattern]) for each in variants.different)
-    ]
-
-
 def _check_all(config: Config[Any], variants: SeatVariants, *, whole: bool) -> None:
     """Raise ConfigError for a metric or a private pattern that no seat can use. `whole`: all variants are here."""
     for name in config.metrics.own if whole else ():
         if not any(name in each.config.metrics.own for each in variants.different):
             check_metrics((name,), variants.general.dataset)
     if whole or not any(node.model for node in config.nodes.values()):
-        for pattern in _unmatched(variants):
+        for pattern in variants.unmatched:
             names = ", ".join(entry.name for entry in variants.general.model.layout.entries)
             raise ConfigError(f"course.private has {pattern!r}, which matches no tensor; [model] has {names}")

@@ -23,12 +23,9 @@ __all__ = ["by_columns", "keeps_missing"]
 def keeps_missing(config: Config[Any]) -> bool:
     """Whether empty cells reach vertical trees or statistics as NaN: without data.missing and data.transform."""
     course = ALGORITHMS[config.course.name]
-    as_read = config.data.missing == "refuse" and not config.data.transform
-    return (
-        as_read
-        and course.party_model is not None
-        and (course.describes or course.party_model(config.course).name == TREES)
-    )
+    if course.party_model is None or config.data.missing != "refuse" or config.data.transform:
+        return False
+    return course.describes or course.party_model(config.course).name == TREES
 
 
 def by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat: int | None, data: Any) -> Setup:

@@ -169,8 +169,6 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
     ):
         display.log_to(folder.log)
         _show_start(display, setup, compute, start)
-        if start.standing.round:
-            display.line(f"resuming after round {start.standing.round}")
         try:
             outcome = simulate(
                 setup,
@@ -311,6 +309,8 @@ def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoi
         display.line(f"note: {note}")
     for warning in setup.noise_warnings:
         display.line(f"WARNING: {warning}")
+    if start.standing.round:
+        display.line(f"resuming after round {start.standing.round}")
 
 
 @contextmanager

@@ -166,9 +166,8 @@ def _plans(
     spec, rounds = config.privacy, config.course.rounds
     if isinstance(config.course, TableSettings):  # one charge pays for all sums
         sums, once = SumNoise.of(spec, len(holders)), replace(spec, participations=1)
-        return dict.fromkeys(
-            range(topology.n), Plan(once, sums.multiplier, spec.delta_of(sums.sites), (), 1, sums.cost)
-        )
+        plan = Plan(once, sums.multiplier, spec.delta_of(sums.sites), (), 1, sums.cost)
+        return dict.fromkeys(range(topology.n), plan)
     if spec.mode == "ddp":
         from p2pfl.rounds.secure.session import distributed  # noqa: PLC0415 - loads torch
 
@@ -182,11 +181,8 @@ def _plans(
         return {seat: example_plan(spec, len(holders), rounds, samplings.get(seat)) for seat in range(topology.n)}
     if spec.mode == "decor":
         graphs = [topology.at(round) for round in range(rounds)]
-        both_ways = all(graph.is_symmetric for graph in graphs)
-        require(
-            both_ways,
-            "privacy.mode is 'decor', which needs links in both directions; use 'ldp' or an undirected topology",
-        )
+        needs = "privacy.mode is 'decor', which needs links in both directions"
+        require(all(graph.is_symmetric for graph in graphs), f"{needs}; use 'ldp' or an undirected topology")
         worst = {graph: worst_mu(graph, 1.0, spec.correlated, spec.coalition) for graph in set(graphs)}
         units = [tuple((spec.sensitivity * worst[graph][seat]) ** 2 for graph in graphs) for seat in holders]
     else:

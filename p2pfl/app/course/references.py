@@ -14,6 +14,7 @@ import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
@@ -62,6 +63,7 @@ class Reach:
 
 
 _CODE = "code of this host"
+_PRETRAINED = "a pretrained model to open or download"
 UNKNOWN = "of an unknown kind"
 
 
@@ -74,16 +76,9 @@ def _loader(value: str) -> str:
     return _CODE if is_import_path(value.replace("{seat}", "0")) else ""
 
 
-def _pretrained(value: str) -> str:
-    return value and "a pretrained model to open or download"
-
-
-def _public(value: str) -> str:
-    return value and "a file whose examples this host would predict for others"
-
-
-def _examples(value: str) -> str:
-    return value and "a file whose examples this host would train on"
+def _any_text(what: str, value: str) -> str:
+    """The guard of a field in which every text names `what`."""
+    return value and what
 
 
 def _file(value: str) -> str:
@@ -92,27 +87,23 @@ def _file(value: str) -> str:
     return "" if word else "maybe a file or an address"
 
 
-def _unknown(value: str) -> str:
-    return value and UNKNOWN
-
-
 GUARDED: Mapping[str, Callable[[str], str]] = {
-    "attack.examples": _examples,
+    "attack.examples": partial(_any_text, "a file whose examples this host would train on"),
     "attack.trigger": _code,
     "course.name": _code,
     "course.robust.rule": _code,
     "course.sampler": _code,
     "data.augment": _code,
     "data.collate": _code,
-    "data.public": _public,
+    "data.public": partial(_any_text, "a file whose examples this host would predict for others"),
     "data.source": _loader,
     "data.task": _code,
-    "data.tokenizer": _pretrained,
+    "data.tokenizer": partial(_any_text, _PRETRAINED),
     "metrics.own": _code,
     "model.loss": _code,
     "model.name": _code,
     "model.parameters": _file,
-    "model.parameters.pretrained": _pretrained,
+    "model.parameters.pretrained": partial(_any_text, _PRETRAINED),
     "partition.scheme": _code,
     "train.function": _code,
     "train.optimizer_parameters": _file,
@@ -242,7 +233,7 @@ def references(tables: Mapping[str, Any], settings: object = None) -> Iterator[R
                 yield reach
     for place, weights in usual.items():
         if weights and "pretrained" not in models[place].get("parameters", {}):
-            yield Reach(".".join((*place, "parameters", "pretrained")), weights, _pretrained(weights))
+            yield Reach(".".join((*place, "parameters", "pretrained")), weights, _PRETRAINED)
 
 
 def _is_harmless(settings: Any, reach: Reach) -> bool:
@@ -252,10 +243,8 @@ def _is_harmless(settings: Any, reach: Reach) -> bool:
     if table != "course" or kind is None:
         return False
     usual = getattr(type(settings)(), name)
-    return reach.value in (usual if isinstance(usual, tuple) else (usual,)) or Literal in (
-        get_origin(kind),
-        *map(get_origin, get_args(kind)),
-    )
+    is_choice = Literal in map(get_origin, (kind, *get_args(kind)))
+    return is_choice or reach.value in (usual if isinstance(usual, tuple) else (usual,))
 
 
 def refuse_algorithm(course: str, tables: Mapping[str, Any], allowed: Collection[str]) -> None:
@@ -397,4 +386,4 @@ def _guard_of(path: tuple[str, ...]) -> Callable[[str], str]:
             return GUARDED[name]
         if name in HARMLESS:
             return lambda value: ""
-    return _unknown
+    return partial(_any_text, UNKNOWN)

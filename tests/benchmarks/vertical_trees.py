@@ -18,7 +18,7 @@ import xgboost
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
-from p2pfl.learn.columns.block_logistic import logistic_metrics
+from p2pfl.learn.columns.joint_metrics import joint_metrics
 
 BOOST = {"name": "vertical-boost", "rounds": 50, "depth": 4, "lr": 0.1}
 COURSES: dict[str, dict[str, Any]] = {
@@ -46,7 +46,7 @@ def of_xgboost(setup: Setup, seats: range) -> float:
     )
     rules = {"objective": "binary:logistic", "max_depth": 4, "eta": 0.1, "nthread": 1}
     model = xgboost.train(rules, xgboost.DMatrix(x[train], y[train]), 50)
-    return logistic_metrics(model.predict(xgboost.DMatrix(x[test]), output_margin=True).astype(float), y[test])["auc"]
+    return joint_metrics(model.predict(xgboost.DMatrix(x[test]), output_margin=True).astype(float), y[test], 2)["auc"]
 
 
 def main() -> None:

@@ -64,10 +64,10 @@ def test_each_party_changes_its_own_columns(x: Any) -> None:
 def test_new_rows_are_changed_like_those_of_the_training(more: str) -> None:
     setup = prepared(EACH, more)
     assert main(["simulate", "course.toml", "--run", "mine"]) == 0
-    new = joint_examples("table.csv", open_parts(Path("runs/mine")))
+    new, _ = joint_examples("table.csv", open_parts(Path("runs/mine")))
     for seat in (0, 1):
-        np.testing.assert_allclose(new.x[seat], setup.shards[seat].dataset.x, atol=1e-5)
-    assert bool(new.x[1].mean().abs() < 0.2) == bool(more)
+        np.testing.assert_allclose(new[seat], setup.shards[seat].dataset.x, atol=1e-5)
+    assert bool(new[1].mean().abs() < 0.2) == bool(more)
 
 
 @pytest.mark.parametrize(

@@ -16,12 +16,12 @@ import numpy as np
 from p2pfl.algorithms.tables.questions import AskedColumn, SiteNames
 from p2pfl.data.names import lacking, listed, name_key, value_key
 from p2pfl.errors import CourseError
-from p2pfl.learn.columns.site_table import Counts, SiteColumn
+from p2pfl.learn.columns.site_table import Counts, SiteColumn, SiteTable
 
-__all__ = ["OF_CODING", "check_coding", "check_column_names", "check_named_values", "coding_of"]
+__all__ = ["check_coding", "check_column_names", "check_named_values", "codings_of"]
 
-OF_CODING = "\2"
-"""The prefix of a column's `coding_of` in a sum."""
+_OF_CODING = "\2"
+"""The prefix of a column's `_coding` in a sum."""
 _FLAG_WORDS = {"0", "1", "no", "yes", "n", "y", "false", "true", "f", "t", "m", "female", "male"}
 
 
@@ -57,7 +57,12 @@ def check_named_values(sites: Sequence[SiteNames], label: str) -> None:
                 raise _refusal(versions[0].name, how, label=versions[0].name == label)
 
 
-def coding_of(asked: AskedColumn, column: SiteColumn) -> list[bool]:
+def codings_of(columns: Sequence[AskedColumn], table: SiteTable) -> dict[str, list[int]]:
+    """The counts that a site adds for `check_coding`."""
+    return {_OF_CODING + each.name: [*map(int, _coding(each, table.columns[each.name]))] for each in columns}
+
+
+def _coding(asked: AskedColumn, column: SiteColumn) -> list[bool]:
     """Whether a site has the usual two values, two that replace them, any others, or numbers in place of texts."""
     cells = np.unique(column.cells[~np.isnan(column.cells)])
     few = SiteColumn(cells[:3], column.values).as_categories()
@@ -69,9 +74,9 @@ def coding_of(asked: AskedColumn, column: SiteColumn) -> list[bool]:
 
 
 def check_coding(columns: Sequence[AskedColumn], counts: Mapping[str, Counts], label: str) -> None:
-    """Raise CourseError if the totals of `coding_of` show that sites differ."""
-    for name in (each.name for each in columns if OF_CODING + each.name in counts):
-        usual, replaced, others, as_numbers = counts[OF_CODING + name].tolist()
+    """Raise CourseError if the totals of `_coding` show that sites differ."""
+    for name in (each.name for each in columns if _OF_CODING + each.name in counts):
+        usual, replaced, others, as_numbers = counts[_OF_CODING + name].tolist()
         if as_numbers:
             raise CourseError(
                 f"column {name!r} has numbers at some sites, and texts at others; write the same values at all sites, "

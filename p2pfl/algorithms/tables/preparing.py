@@ -23,13 +23,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from p2pfl.algorithms.tables.codings import (
-    OF_CODING,
-    check_coding,
-    check_column_names,
-    check_named_values,
-    coding_of,
-)
+from p2pfl.algorithms.tables.codings import check_coding, check_column_names, check_named_values, codings_of
 from p2pfl.algorithms.tables.publishing import ColumnTotals, cells_and_shares
 from p2pfl.algorithms.tables.questions import AskedColumn, Enquiry, SiteNames, names_of, summand_of
 from p2pfl.algorithms.tables.rare_cells import COUNTING, cell_summand, check_own_cells, check_pairs, take_singles
@@ -238,8 +232,7 @@ class PreparedMethod:
         if enquiry.stage != "counts" or not enquiry.graded:
             return own
         amounts = [name for role, name in self._roles.items() if role not in ("label", "by")]
-        coded = [each for each in enquiry.columns if each.name not in amounts]
-        counts = {OF_CODING + each.name: [*map(int, coding_of(each, view.columns[each.name]))] for each in coded}
+        counts = codings_of([each for each in enquiry.columns if each.name not in amounts], view)
         if not wanted.products:  # a regression counts them later, with its incomplete rows
             counts[OF_DROPPED] = [len(table) - len(view), persons_in(table.persons, ~kept)]
         return Summand({**own.counts, **counts}, own.reals)
@@ -364,7 +357,7 @@ class PreparedMethod:
                 edges, whole = column.edges, not totals.counts[0][2]
                 cells, shares = cells_and_shares(total.counts, column.name)[:, : len(edges) - 1]
                 bins = self.learner.most_bins(known.persons or known.rows[0], least)
-                feature.cuts = even_cuts(cells, edges, bins, max(1, least) * PERSON, whole=whole, behind=shares)
+                feature.cuts = even_cuts(cells, shares, edges, bins, max(1, least) * PERSON, whole=whole)
             if column.name == roles.get("label") and column.values is not None:
                 counts[column.name] = self._classes(feature, totals, prepared.guessed, known)
                 rows -= counts[column.name][-2]

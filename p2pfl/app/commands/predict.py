@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -86,16 +86,16 @@ def _write(found: PredictedRows, to: Path | None, only: str | None) -> None:
     if only is not None:
         own = matches([only], cells).get(only, only)
         require(own in cells, f"--id is {only!r}, but the data have only {', '.join(map(repr, cells))}")
-        cells = {only: cells[own]}
+        found = replace(found, cells={only: cells[own]})
     if to is None:
-        write_table(sys.stdout, cells, found.found, found.whole)
+        write_table(sys.stdout, found)
         return
     with writing("--to", to):
         if found.arrays:
             np.savez_compressed(to, allow_pickle=False, **found.arrays)
         else:
             with to.open("w", encoding="utf-8", newline="") as file:
-                write_table(file, cells, found.found, found.whole)
+                write_table(file, found)
     sys.stderr.write(f"{found.whole.sum()} predictions are in {to}\n")
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
@@ -25,13 +24,14 @@ from p2pfl.app.inference.trained_model import TrainedModel, course_of, inputs_in
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.tables.features import Column
 from p2pfl.data.transforms import changed_columns
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.boosted_trees import TREES, Trees, trees_in_round, with_trees
 from p2pfl.learn.model import build_model
 
-__all__ = ["JointExamples", "JointModel", "is_joint", "joint_examples", "open_parts", "own_tests"]
+__all__ = ["JointModel", "is_joint", "joint_examples", "open_parts", "own_tests"]
+
+_JointRows = tuple[dict[int, Tensor], NewRows]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -93,17 +93,6 @@ class JointModel:
         return whole
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class JointExamples:
-    """New rows of all parties."""
-
-    x: Mapping[int, Tensor]  # by seat, scaled, for the rows in `whole`
-    cells: Mapping[str, Sequence[object]]  # of the party with the labels, or of the common table
-    whole: npt.NDArray[np.bool_]  # false for rows that a party lacks
-    notes: tuple[str, ...] = ()
-    labels: Column | None = None  # the column to predict, if it was asked for
-
-
 def is_joint(folder: Path, code: Collection[str] = ()) -> bool:
     """Whether a run folder has the parts of several parties. Raises ConfigError if its algorithm needs permission."""
     course = folder / "course.json"
@@ -135,17 +124,17 @@ def _stored_trees(path: Path, prefix: str) -> int:
         raise ConfigError(f"{path} cannot be read ({error}); copy it again") from error
 
 
-def joint_examples(source: str, model: JointModel, *, labelled: bool = False) -> JointExamples:
+def joint_examples(source: str, model: JointModel, *, labelled: bool = False) -> _JointRows:
     """Read new rows: one table with the columns of all parties, or with {seat} in `source` a table for each party.
 
+    Returns the scaled columns of each party for the `whole` rows, and the common table or that with the labels.
     `labelled`: read the column to predict, too. Raises ConfigError for a missing column, and for repeated ids.
     """
-    found = (_matched if "{seat}" in source else _common)(source, model, labelled)
-    x = {seat: model.prepared(seat, each) for seat, each in found.x.items()}
-    return replace(found, x=x)
+    x, rows = (_matched if "{seat}" in source else _common)(source, model, labelled)
+    return {seat: model.prepared(seat, each) for seat, each in x.items()}, rows
 
 
-def _common(source: str, model: JointModel, labelled: bool) -> JointExamples:
+def _common(source: str, model: JointModel, labelled: bool) -> _JointRows:
     features = [name for each in model.inputs.values() for name in each.kind.features]
     twice = next((name for name in features if features.count(name) > 1), None)
     require(twice is None, f"several parties have a column {twice!r}; give a table for each, with {{seat}} in the name")
@@ -155,10 +144,10 @@ def _common(source: str, model: JointModel, labelled: bool) -> JointExamples:
     found = model.read(Path(source).expanduser(), inputs, labelled=labelled)
     widths = [len(each.kind.features) for each in model.inputs.values()]
     x = dict(zip(model.inputs, torch.split(found.x[torch.from_numpy(found.whole)], widths, 1), strict=True))
-    return JointExamples(x, found.cells, found.whole, found.notes, found.labels)
+    return x, found
 
 
-def _matched(source: str, model: JointModel, labelled: bool) -> JointExamples:
+def _matched(source: str, model: JointModel, labelled: bool) -> _JointRows:
     spec = model.config.data
     apart = "data.group of the run is empty, so rows of several tables cannot be matched"
     require(bool(spec.group), f"{apart}; give one table with all columns")
@@ -178,7 +167,7 @@ def _matched(source: str, model: JointModel, labelled: bool) -> JointExamples:
     notes = tuple(note for table in tables.values() for note in table.notes)
     if not whole.all():
         notes += (f"{len(whole) - whole.sum()} rows are not in all tables, and get no prediction",)
-    return JointExamples(x, tables[0].cells, whole, notes, tables[0].labels)
+    return x, replace(tables[0], whole=whole, notes=notes)
 
 
 def own_tests(setup: Setup) -> tuple[dict[int, Tensor], Tensor]:

@@ -114,17 +114,12 @@ def tell_notes(notes: Sequence[str]) -> None:
         sys.stderr.write(f"note: {one_line(note)}\n")
 
 
-def write_table(
-    file: TextIO,
-    cells: Mapping[str, Sequence[object]],
-    found: Mapping[str, Sequence[object]],
-    whole: npt.NDArray[np.bool_],
-) -> None:
-    """Write a CSV file with the columns in `cells`, and beside them the predictions of all rows in `whole`.
+def write_table(file: TextIO, table: PredictedRows) -> None:
+    """Write a CSV file with the columns of the data, and beside them the predictions.
 
     Text stays text in a spreadsheet and in a terminal, because names of classes and columns may come from a peer.
     """
-    names: list[object] = []
+    cells, found, names = table.cells, table.found, list[object]()
     for name in (_cell(each, name_cell) for each in (*cells, *found)):
         others = (f"{name} {number}" for number in count(2))
         names.append(next(each for each in chain([name], others) if each not in names))
@@ -133,7 +128,7 @@ def write_table(
     rows = zip(*(column if isinstance(column, Sequence) else list(column) for column in cells.values()), strict=True)
     predicted = ([_cell(value, name_cell) for value in row] for row in zip(*found.values(), strict=True))
     nothing = ("",) * len(found)
-    for row, is_whole in zip(rows, whole.tolist(), strict=True):
+    for row, is_whole in zip(rows, table.whole.tolist(), strict=True):
         writer.writerow((*map(_data_cell, row), *(next(predicted) if is_whole else nothing)))
 
 

@@ -191,9 +191,8 @@ class _JointPredictor(Predictor):
 
     def predict(self, source: str) -> PredictedRows:
         model = open_parts(self.folder, self.code)
-        examples = joint_examples(source, model)
-        found = predictions(model.scores(examples.x), model.classes)
-        return PredictedRows(examples.cells, found, examples.whole, examples.notes)
+        x, rows = joint_examples(source, model)
+        return PredictedRows(rows.cells, predictions(model.scores(x), model.classes), rows.whole, rows.notes)
 
     def evaluate(self, asked: Scoring) -> Measured:
         self._refuse_into(asked)
@@ -202,13 +201,13 @@ class _JointPredictor(Predictor):
         self._require_single(asked)
         model = open_parts(self.folder, self.code)
         if asked.data:
-            examples = joint_examples(asked.data, model, labelled=True)
-            tell_notes(examples.notes)
-            labels = examples.labels
+            x, rows = joint_examples(asked.data, model, labelled=True)
+            tell_notes(rows.notes)
+            labels = rows.labels
             assert labels is not None, "they were asked for"
             labels.require()
             cells = labels.codes(model.classes, "the data of the run") if model.classes else numbers_of(labels)
-            x, y = examples.x, torch.from_numpy(cells[examples.whole])
+            y = torch.from_numpy(cells[rows.whole])
         else:
             x, y = own_tests(self._setup(model.config))
         scores, absolute = model.scores(x), model.config.course.absolute

@@ -15,9 +15,7 @@ from typing import NamedTuple, Self
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.learn.metrics.definitions import METRICS
-
-__all__ = ["LOGISTIC", "SQUARED", "Block", "Coefficients", "Floats", "logistic_metrics", "momentum", "sigmoid"]
+__all__ = ["LOGISTIC", "SQUARED", "Block", "Coefficients", "Floats", "momentum", "sigmoid"]
 
 Floats = npt.NDArray[np.float64]
 LOGISTIC, SQUARED = 0.25, 1.0
@@ -69,15 +67,3 @@ def sigmoid(z: Floats) -> Floats:
     """The probability of the second class."""
     found: Floats = 0.5 + 0.5 * np.tanh(z / 2)
     return found
-
-
-def logistic_metrics(z: Floats, y: Floats) -> dict[str, float]:
-    """Accuracy, mean loss and area under the ROC curve (`auc`) of scores, for targets of 0 and 1.
-
-    >>> logistic_metrics(np.array([-1.0, 2.0, 1.0, 1.0]), np.array([0.0, 1.0, 0.0, 1.0]))["auc"]
-    0.875
-    """
-    loss = float(np.mean(np.logaddexp(0, z) - y * z))
-    logits, classes = np.column_stack([np.zeros(len(z)), z]), (y > 0.5).astype(np.int64)
-    accuracy, auc = (METRICS[name].of(logits, classes) for name in ("accuracy", "auc"))
-    return {"accuracy": accuracy, "loss": loss} | ({} if np.isnan(auc) else {"auc": auc})

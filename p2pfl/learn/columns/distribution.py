@@ -89,11 +89,9 @@ def even_bins(counts: Counts, bins: int = _BINS, few: int = _FEW) -> list[int]:
     return starts
 
 
-def even_cuts(
-    counts: Counts, edges: Numbers, bins: int, least: int, *, whole: bool, behind: Counts | None = None
-) -> list[float]:
-    """The cuts between at most so many bins of about equal size, each with `least` values, or so much of `behind`."""
-    starts = merged_bins((counts if behind is None else behind)[None], even_bins(counts, bins, bins), least)
+def even_cuts(counts: Counts, shares: Counts, edges: Numbers, bins: int, least: int, *, whole: bool) -> list[float]:
+    """The cuts between at most so many bins of about equal size, each with `least` of the `shares` of persons."""
+    starts = merged_bins(shares[None], even_bins(counts, bins, bins), least)
     return [upper_edge(counts, edges, start, whole=whole) for start in starts[1:bins]]
 
 

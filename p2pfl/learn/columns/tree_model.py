@@ -172,9 +172,5 @@ class TreeEnsemble(TableModel, kw_only=True):
             numbers = np.array([each.values, each.gains, each.weights]) * [[step], [step * step], [1]]
             trees += [xgboost_tree(self.design, nodes, root, numbers) for root in range(nodes.roots)]
         ranked = {} if self.drawn else {"importance.csv": csv_file(["column", "importance"], self.importance().items())}
-        return {
-            "model.json": xgboost_model(
-                self.design, trees, "squared" if self.averaged else task.objective.loss, outputs, base
-            ),
-            **ranked,
-        }
+        loss = "squared" if self.averaged else task.objective.loss
+        return {"model.json": xgboost_model(self.design, trees, loss, outputs, base), **ranked}

@@ -83,15 +83,12 @@ class NoisyMethod:
     def __init__(self, method: BoundedMethod, noise: SumNoise) -> None:
         self.method, self.noise = method, noise
         self.check, self.result = method.check, method.result
-        self._begin()
-
-    def _begin(self) -> None:
-        self._steps = self.method.steps(self.noise)
-        self._asked, self._state = next(self._steps), b""
+        self.start()
 
     def start(self) -> Question:
-        """The first question."""
-        self._begin()
+        """Begin the steps anew, and give the first question."""
+        self._steps = self.method.steps(self.noise)
+        self._asked, self._state = next(self._steps), b""
         return self._question()
 
     def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
@@ -106,7 +103,7 @@ class NoisyMethod:
         """Give the method a total. After a restart, it first gets all earlier ones again."""
         assert isinstance(total, Total), "all questions are sums"
         if state != self._state:
-            self._begin()
+            self.start()
             at = 0
             while at < len(state):
                 end = at + 4 + int.from_bytes(state[at : at + 4])

@@ -16,8 +16,9 @@ from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, RemoteProtocolError
-from p2pfl.learn.columns.block_logistic import Floats, logistic_metrics, sigmoid
+from p2pfl.learn.columns.block_logistic import Floats, sigmoid
 from p2pfl.learn.columns.boosted_trees import Trees, cuts_of, merged_cuts
+from p2pfl.learn.columns.joint_metrics import joint_metrics
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.vertical.parties import tensor_of
@@ -105,7 +106,7 @@ def test_it_is_plain_boosting_over_the_joined_columns() -> None:
     assert set(owners.ravel().tolist()) == {0, 1}, "both have splits"
     test = setup.dataset.test_indices.numpy()
     assert outcome.rounds[-1].metrics["loss"] == pytest.approx(
-        logistic_metrics(expected[test], y[test])["loss"], abs=1e-5
+        joint_metrics(expected[test], y[test], 2)["loss"], abs=1e-5
     )
 
 

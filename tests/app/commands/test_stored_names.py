@@ -14,7 +14,7 @@ import orjson
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.inference.predictions import write_table
+from p2pfl.app.inference.predictions import PredictedRows, write_table
 
 BAD = "\x1b]0;title\x07\x1b[2J\x9b1m\u202e\x08"
 CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\u202e]")
@@ -62,7 +62,7 @@ def test_no_name_becomes_a_formula_and_harmless_ones_stay() -> None:
     harmless = ["-1", "a-b", "خوش\u200cخیم", "type\u00a02"]
     classes = ["\x1b[0m=1+1", " @SUM(1)", "ill;=1+1", 'ill;"+1', "ill\n=1+1", *harmless]
     file, ids = io.StringIO(), ["two\nlines"] * len(classes)
-    write_table(file, {"a": ids, "a\x07": ids}, {"predicted": classes}, np.ones(len(classes), np.bool_))
+    write_table(file, PredictedRows({"a": ids, "a\x07": ids}, {"predicted": classes}, np.ones(len(classes), np.bool_)))
     head, *rows = csv.reader(io.StringIO(file.getvalue()))
     assert head == ["a", "a 2", "predicted"] and [row[0] for row in rows] == ids
     assert [row[2] for row in rows] == ["'=1+1", "' @SUM(1)", "ill;'=1+1", "ill;'\"+1", "ill =1+1", *harmless]
@@ -70,6 +70,6 @@ def test_no_name_becomes_a_formula_and_harmless_ones_stay() -> None:
 
 def test_no_cell_of_the_data_becomes_a_formula() -> None:
     cells, file = ["x;=1+1", " =2+2", "x\t@A1", "x\n+1+1", " -1.5", "a\tb-c"], io.StringIO()
-    write_table(file, {"remark": cells}, {"predicted": [0] * len(cells)}, np.ones(len(cells), np.bool_))
+    write_table(file, PredictedRows({"remark": cells}, {"predicted": [0] * len(cells)}, np.ones(len(cells), np.bool_)))
     found = [row[0] for row in csv.reader(io.StringIO(file.getvalue()))][1:]
     assert found == ["x;'=1+1", "' =2+2", "x\t'@A1", "x\n'+1+1", *cells[-2:]]

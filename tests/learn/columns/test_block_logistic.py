@@ -7,7 +7,8 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from p2pfl.learn.columns.block_logistic import Block, Coefficients, Floats, logistic_metrics, momentum, sigmoid
+from p2pfl.learn.columns.block_logistic import Block, Coefficients, Floats, momentum, sigmoid
+from p2pfl.learn.columns.joint_metrics import joint_metrics
 
 pytest.importorskip("sklearn", reason="pip install scikit-learn")
 
@@ -31,7 +32,7 @@ def descend(parts: list[Floats], y: Floats, rounds: int, *, carried: bool = True
         at = [block.step(each, x.T @ residual, ahead) for x, each, block in zip(parts, at, blocks, strict=True)]
         z = sum(x @ each.settled for x, each in zip(parts, at, strict=True))
         pulls = sum(float(block.penalty @ each.settled**2) / 2 for block, each in zip(blocks, at, strict=True))
-        found.append(logistic_metrics(z, y)["loss"] * len(y) + pulls)
+        found.append(joint_metrics(z, y, 2)["loss"] * len(y) + pulls)
     return [each.ahead for each in at], found
 
 
@@ -62,8 +63,8 @@ def test_figures_are_those_of_scikit_learn() -> None:
 
     rng = np.random.default_rng(0)
     z, y = rng.integers(-5, 6, 200) / 2, rng.integers(0, 2, 200).astype(float)
-    found = logistic_metrics(z, y)
+    found = joint_metrics(z, y, 2)
     assert found["auc"] == pytest.approx(roc_auc_score(y, z))
     assert found["accuracy"] == accuracy_score(y, z > 0)
     assert found["loss"] == pytest.approx(log_loss(y, sigmoid(z)))
-    assert "auc" not in logistic_metrics(z, np.ones(200))
+    assert "auc" not in joint_metrics(z, np.ones(200), 2)

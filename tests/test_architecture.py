@@ -84,6 +84,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "bounded", "fields", "including", "one_of", "only",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "learning_algorithm", "table_algorithm", "vertical_algorithm",
+    "Wanted",  # a frozen declaration of columns
     "_Catalogue",  # of names
     "sys.meta_path.insert",  # the one exception: the finder of moved modules
 }  # fmt: skip

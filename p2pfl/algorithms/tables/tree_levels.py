@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from fractions import Fraction
 from functools import lru_cache
 
 import msgspec
@@ -137,7 +136,10 @@ class TreeLearner(TableLearner):
         """Split a level, and ask for the next one."""
         growth = msgspec.msgpack.decode(state, type=_Growth)
         if "loss" in total.reals:
-            self._take_loss(growth, *total.reals["loss"])
+            rows, loss = total.reals["loss"]
+            if not rows:
+                raise CourseError("course.patience needs held-out rows, but this table has none; set it to 0")
+            growth.losses.append(float(loss / rows))
             if (late := len(growth.losses) - 1 - int(np.argmin(growth.losses))) and (
                 growth.trees is None or late >= self.patience
             ):
@@ -189,11 +191,6 @@ class TreeLearner(TableLearner):
         return Question(_encode(growth), content, same_round=True, history=tuple(growth.history))
 
     # -- totals ------------------------------------------------------------------------------------------------------
-
-    def _take_loss(self, growth: _Growth, rows: Fraction, loss: Fraction) -> None:
-        if not rows:
-            raise CourseError("course.patience needs held-out rows, but this table has none; set it to 0")
-        growth.losses.append(float(loss / rows))
 
     def _split(self, growth: _Growth, trees: GrownTrees, total: Counts) -> None:
         """Split the asked nodes and their siblings, and choose the nodes to ask for next."""

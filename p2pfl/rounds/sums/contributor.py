@@ -102,7 +102,7 @@ class Contributor:
         self.history: tuple[bytes, ...] = ()
         """The history of the question that `answer` is answering."""
         self.run, self.topic = run, topic
-        self._rules, self._answer, self._tell = rules, answer, tell
+        self.rules, self._answer, self._tell = rules, answer, tell
         self._masks = None if signer is None else PairMasks(scope_of(run, topic), signer)
         self._node: Node | None = None
         self._journal: Journal | None = None
@@ -134,10 +134,6 @@ class Contributor:
         self._node = node
         SumRouter.of(node).contributors[self.topic] = self
         node.notify_change()
-
-    def admits(self, peer_id: str) -> bool:
-        """Whether this peer may ask."""
-        return self._rules.may_ask(peer_id)
 
     async def reply(self, ask: SumRequest) -> Message:
         """Answer a request. A site that needs another list for a masked sum gives its key. Raises CourseError."""
@@ -181,8 +177,8 @@ class Contributor:
         count, recent = posed.known + len(posed.entries), self._recent
         asked = hashlib.sha256(self._entries.digest(count) + hashlib.sha256(posed.content).digest()).digest()
         if asked not in recent:
-            if (record := self._rules.floors.record) is not None:
-                record.begin(self._rules.floors.sessions_per_hour)
+            if (record := self.rules.floors.record) is not None:
+                record.begin(self.rules.floors.sessions_per_hour)
             self.history = tuple(self._entries.entries[:count])
             words = SumWords.of(await self._answer(posed.content), len(sites))
             digest = hashlib.sha256(words.layout + words.content(wide=True)).digest()
@@ -200,9 +196,9 @@ class Contributor:
                 "would show their difference, so start a new run with --fresh"
             )
         if not self._checked:
-            if self._rules.check is not None:
-                await self._rules.check(promise.sites, promise.masked)
-            self._floors(promise.sites).admit(promise.sites, masked=promise.masked, rows=self._rules.rows)
+            if self.rules.check is not None:
+                await self.rules.check(promise.sites, promise.masked)
+            self._floors(promise.sites).admit(promise.sites, masked=promise.masked, rows=self.rules.rows)
             self._promise = promise
             if self._journal is not None:
                 await self._journal.keep(self._kept_name, {"promise": msgspec.json.encode(promise).decode()})
@@ -210,9 +206,9 @@ class Contributor:
 
     def _floors(self, sites: tuple[str, ...]) -> SiteMinimums:
         """The site's requirements for this list. A site that it does not know could be the adder in disguise."""
-        node, floors = self._node, self._rules.floors
+        node, floors = self._node, self.rules.floors
         assert node is not None, "only a contributor that serves is asked"
-        adders = [site for site in sites if site != node.id and self.admits(site)]
+        adders = [site for site in sites if site != node.id and self.rules.may_ask(site)]
         return replace(
             floors,
             admits=lambda site: not floors.needs_masks or site in (node.id, *adders) or node.transport.admits(site),
@@ -239,7 +235,7 @@ class SumRouter:
         contributor = self.contributors.get(ask.topic)
         if contributor is None or contributor.run != ask.run:
             return NoContributor()
-        if peer is not None and not contributor.admits(peer.id):
+        if peer is not None and not contributor.rules.may_ask(peer.id):
             raise CourseError(f"{peer.label} may not ask this site for sums")
         return await contributor.reply(ask)
 

@@ -165,9 +165,8 @@ class NoisyGlm(ListedMethod):
     ) -> tuple[float, tuple[float, float]]:
         """The cut and the lengths of a step. They widen as the noise gets small beside the sample's own."""
         size, parts = len(fit.fitted), _LAST_PARTS if last else PARTS
-        cut = fit.spread * max(
-            3.0, 0.7 * rows.bit_length() - 4.5
-        )  # an exponential tail beyond it is too thin to matter
+        # an exponential tail beyond the cut is too thin to matter
+        cut = fit.spread * max(3.0, 0.7 * rows.bit_length() - 4.5)
         usual = np.array([fit.variance])
         gradient = math.sqrt(size) * float(_bounds(self._family, cut, usual)[0])
         room = fit.spread * math.sqrt(rows * fit.variance) / (2 * gradient * noise.deviation(share * parts[0]))

@@ -243,7 +243,7 @@ def _is_harmless(settings: Any, reach: Reach) -> bool:
     if table != "course" or kind is None:
         return False
     usual = getattr(type(settings)(), name)
-    is_choice = Literal in map(get_origin, (kind, *get_args(kind)))
+    is_choice = any(get_origin(each) is Literal for each in (kind, *get_args(kind)))
     return is_choice or reach.value in (usual if isinstance(usual, tuple) else (usual,))
 
 

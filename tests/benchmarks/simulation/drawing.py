@@ -19,7 +19,7 @@ from torch import Tensor
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
-from p2pfl.compute.inline import alone
+from p2pfl.compute.inline import ListCompute
 from p2pfl.compute.job import FitJob, Job
 from p2pfl.data.files import read_npz
 from p2pfl.learn.training.train import FitResult
@@ -60,16 +60,13 @@ def _course(scenario: Scenario, data: Path) -> dict[str, Any]:
     }
 
 
-class Recorder:
+class Recorder(ListCompute):
     """A compute that trains nobody, and keeps the jobs that it is given."""
 
     parallel = 1
 
     def __init__(self) -> None:
         self.jobs: list[FitJob] = []
-
-    async def run(self, job: Job[Any]) -> Any:
-        return await alone(self, job)
 
     async def run_all(self, jobs: Sequence[Job[Any]]) -> list[Any]:
         return [self._keep(job) for job in jobs]

@@ -28,11 +28,11 @@ from p2pfl.learn.training.batches import GATHER, Work, orders
 from p2pfl.learn.training.linear_chain import Dense, LinearChain
 from p2pfl.learn.training.placement import fit_cohort_there
 from p2pfl.learn.training.progress import TrainingProgress
-from p2pfl.learn.training.sgd_step import Part, StepCoefficients, parts_of
+from p2pfl.learn.training.sgd_step import Part, Split, StepCoefficients, parts_of
 from p2pfl.learn.training.train import Fetch, Fit, FitResult
 from p2pfl.learn.training.transfers import upload
 
-__all__ = ["host_rows", "stacked", "suits", "together", "width_of"]
+__all__ = ["cohort_parts", "cohort_results", "stacked", "suits", "together", "width_of"]
 
 _CACHE_BYTES = 8 * 2**20  # a cohort stays in the cache from step to step; also the most memory that a result holds
 _IMAGES_BYTES = 32 * 2**20  # for a cohort with images: its steps have more calls, and these cost more than the cache
@@ -76,17 +76,15 @@ def together(chain: LinearChain, fits: Sequence[Fit]) -> list[FitResult]:
     # By steps, so that clients that still train come first; by size, so that clients of equal size are planned
     # together.
     ranked = sorted(range(len(fits)), key=lambda at: (-works[at].steps, len(fits[at].shard)))
-    results: dict[int, FitResult] = {}
+    ordered = [fits[at] for at in ranked]
     if (accelerator := fits[0].accelerator) is not None:
         begin = partial(_train, chain, width=width)
-        found = fit_cohort_there(begin, [fits[at] for at in ranked], accelerator, 3 * width * chain.widths)
-        results.update(zip(ranked, found, strict=True))
+        found = fit_cohort_there(begin, ordered, accelerator, 3 * width * chain.widths)
     else:
-        times = math.ceil(len(ranked) / _clients_at_once(chain, fits[0], width))
-        equal = math.ceil(len(ranked) / times)  # groups of equal size: each costs mostly its start
-        for some in (ranked[first : first + equal] for first in range(0, len(ranked), equal)):
-            fetch = _train(chain, [fits[at] for at in some], width)
-            results.update(zip(some, fetch(), strict=True))
+        times = math.ceil(len(fits) / _clients_at_once(chain, fits[0], width))
+        equal = math.ceil(len(fits) / times)  # groups of equal size: each costs mostly its start
+        found = [each for at in range(0, len(fits), equal) for each in _train(chain, ordered[at : at + equal], width)()]
+    results = dict(zip(ranked, found, strict=True))
     return [results[at] for at in range(len(fits))]
 
 
@@ -105,7 +103,7 @@ def _train(chain: LinearChain, fits: Sequence[Fit], width: int) -> Fetch:
     else:
         weights = stacked([fit.params for fit in fits]) if len(fits) > 1 else fits[0].begin().unsqueeze(0)
     starts = stacked([fit.start for fit in fits]) if spec.proximal else None
-    parts = _parts(store, fits, weights, starts)
+    parts = cohort_parts(store.read, fits, weights, starts)
     losses = weights.new_zeros(len(fits), width)
     done = _progress(fits, parts, losses)
     cohort = _Cohort(chain, store, parts, StepCoefficients.of(fits[0]), () if done.steps else origins)
@@ -123,24 +121,24 @@ def _train(chain: LinearChain, fits: Sequence[Fit], width: int) -> Fetch:
     store.write([part.weight for part in parts], weights)
     if starts is not None and spec.follow:
         store.write([part.start for part in parts if part.start is not None], starts)
-    return partial(_results, fits, plan, weights, losses.sum(1), starts if spec.follow else None)
+    totals, examples = losses.sum(1), plan.counts.sum(0) * spec.repeat
+    steps = [each * spec.repeat for each in plan.steps]
+    return lambda: cohort_results(fits, weights, starts, (totals.cpu().double() / examples).tolist(), steps)
 
 
-def _results(
-    fits: Sequence[Fit], plan: _Plan, weights: Tensor, losses: Tensor, starts: Tensor | None
+def cohort_results(
+    fits: Sequence[Fit], weights: Tensor, starts: Tensor | None, losses: Sequence[float], steps: Sequence[int]
 ) -> list[FitResult]:
-    """The results in host memory. `starts`: the points that the weights were pulled towards, if they have moved."""
-    numel, repeat = fits[0].model.layout.numel, fits[0].spec.repeat
-    means = (losses.cpu().double() / (plan.counts.sum(0) * repeat)).tolist()
-    rows = host_rows(weights, numel)
-    memories = [None] * len(fits) if starts is None else host_rows(starts, numel)
+    """The results in host memory. `starts`: the points that the weights were pulled towards, if there are any."""
+    numel = fits[0].model.layout.numel
+    memories = _host_rows(starts, numel) if starts is not None and fits[0].spec.follow else [None] * len(fits)
     return [
-        FitResult(row, len(fit.shard), mean, steps * repeat, None if fit.memory is None else memory)
-        for row, fit, mean, steps, memory in zip(rows, fits, means, plan.steps, memories, strict=True)
+        FitResult(row, len(fit.shard), loss, count, None if fit.memory is None else memory)
+        for row, fit, loss, count, memory in zip(_host_rows(weights, numel), fits, losses, steps, memories, strict=True)
     ]
 
 
-def host_rows(matrix: Tensor, length: int) -> list[Tensor]:
+def _host_rows(matrix: Tensor, length: int) -> list[Tensor]:
     """The first `length` numbers of each row, in host memory. Rows share at most `_CACHE_BYTES` with each other.
 
     So a result that is kept, such as a client's personal model, does not keep the memory of its whole group.
@@ -206,15 +204,11 @@ class _MemoryLayout:
         return [view.transpose(1, 2) if at == self.turned else view for at, view in enumerate(rows)]
 
 
-def _parts(store: _MemoryLayout, fits: Sequence[Fit], weights: Tensor, starts: Tensor | None) -> list[Part]:
-    """One part for each parameter."""
-    spec, drifts = fits[0].spec, [fit.drift for fit in fits if fit.drift is not None]
-    return parts_of(
-        store.read(weights),
-        store.read(torch.zeros_like(weights)) if spec.momentum else None,
-        None if starts is None else store.read(starts),
-        store.read(stacked(drifts)) if drifts else None,
-    )
+def cohort_parts(split: Split, fits: Sequence[Fit], weights: Tensor, starts: Tensor | None) -> list[Part]:
+    """One part for each parameter of the clients whose vectors are the rows of `weights`."""
+    velocities = torch.zeros_like(weights) if fits[0].spec.momentum else None
+    drifts = [fit.drift for fit in fits if fit.drift is not None]
+    return parts_of(split, weights, velocities, starts, stacked(drifts) if drifts else None)
 
 
 @cache

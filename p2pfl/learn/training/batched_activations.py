@@ -53,12 +53,12 @@ def gelu() -> Activation:
     return Activation("gelu", lambda z: z * _normal(z), _gelu_backward)
 
 
-def leaky_relu(slope: float) -> Activation:
+def leaky_relu(negative_slope: float) -> Activation:
     """ReLU with a slope below zero."""
     return Activation(
         "leaky_relu",
-        lambda z: torch.nn.functional.leaky_relu(z, slope),
-        lambda d, z, _: _aten.leaky_relu_backward.default(d, z, slope, False),
+        lambda z: torch.nn.functional.leaky_relu(z, negative_slope),
+        lambda d, z, _: _aten.leaky_relu_backward.default(d, z, negative_slope, False),
     )
 
 

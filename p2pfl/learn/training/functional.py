@@ -9,16 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import nullcontext
-from functools import partial
 
 import torch
 from torch import Tensor
 
 from p2pfl.learn.gradients import uses_of
-from p2pfl.learn.training.batched import host_rows, stacked
+from p2pfl.learn.training.batched import cohort_parts, cohort_results, stacked
 from p2pfl.learn.training.batches import batches, repeated
 from p2pfl.learn.training.placement import fit_cohort_there
-from p2pfl.learn.training.sgd_step import StepCoefficients, parts_of
+from p2pfl.learn.training.sgd_step import StepCoefficients
 from p2pfl.learn.training.train import Fetch, Fit, FitResult, mean_loss, training_task
 
 __all__ = ["fit_functional"]
@@ -43,13 +42,7 @@ def _train(fits: Sequence[Fit]) -> Fetch:
     model, spec = fits[0].model, fits[0].spec  # the other specs ask for the same steps, perhaps in other words
     layout, objective = model.layout, training_task(model.task, spec).compared
     weights, starts = stacked([fit.params for fit in fits]), stacked([fit.start for fit in fits])
-    drifts = [fit.drift for fit in fits if fit.drift is not None]
-    parts = parts_of(
-        layout.rows(weights),
-        layout.rows(torch.zeros_like(weights)) if spec.momentum else None,
-        layout.rows(starts) if spec.proximal else None,
-        layout.rows(stacked(drifts)) if drifts else None,
-    )
+    parts = cohort_parts(layout.rows, fits, weights, starts if spec.proximal else None)
     names = [entry.name for entry in layout.entries]
 
     def loss_of(parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
@@ -77,18 +70,5 @@ def _train(fits: Sequence[Fit]) -> Fetch:
             sizes.append(y.shape[1])
             if spec.follow and len(sizes) % spec.repeat == 0:
                 starts.lerp_(weights, spec.follow)
-    return partial(_results, fits, weights, starts, torch.stack(losses, 1), sizes)
-
-
-def _results(
-    fits: Sequence[Fit], weights: Tensor, starts: Tensor, losses: Tensor, sizes: Sequence[int]
-) -> list[FitResult]:
-    """The results in host memory. `losses`: (clients, steps)."""
-    numel = fits[0].model.layout.numel
-    pulled = host_rows(starts, numel) if fits[0].spec.follow else [None] * len(fits)
-    return [
-        FitResult(
-            row, len(fit.shard), mean_loss(own.unbind(), sizes), len(sizes), None if fit.memory is None else start
-        )
-        for fit, row, own, start in zip(fits, host_rows(weights, numel), losses.cpu(), pulled, strict=True)
-    ]
+    table, steps = torch.stack(losses, 1), [len(sizes)] * len(fits)  # a row of losses for each client
+    return lambda: cohort_results(fits, weights, starts, [mean_loss(row.unbind(), sizes) for row in table.cpu()], steps)

@@ -64,9 +64,13 @@ def fit_fused(work: Fit) -> FitResult:
     spec, flat = work.spec, work.begin()
     start = duplicate(work.start) if spec.follow else work.start
     descent, task = StepCoefficients.of(work), training_task(work.task or work.model.task, work.spec)
+
+    def trainable(vector: Tensor) -> list[Tensor]:
+        return [view.unsqueeze(0) for view in work.model.layout.views(vector)[: work.model.layout.trainable]]
+
     with work.model.using(flat, training=True, seed=work.seed) as weights:
         velocity = torch.zeros_like(flat) if spec.momentum else None
-        parts = _parts(work, flat, start, velocity)
+        parts = parts_of(trainable, flat, velocity, start if spec.proximal else None, work.drift)
         changing = {"weights": flat, "velocity": velocity, "start": start if spec.follow else None}
         done = TrainingProgress(work, {name: tensor for name, tensor in changing.items() if tensor is not None})
         with _called(work.model.module, dict(zip(map(id, weights), parts, strict=True)), descent) as layers:
@@ -87,20 +91,6 @@ def fit_fused(work: Fit) -> FitResult:
                 done.add([loss.detach()], [len(y)])
     memory = None if work.memory is None else start
     return FitResult(flat, len(work.shard), mean_loss(done.losses, done.sizes), done.steps, memory)
-
-
-def _parts(work: Fit, flat: Tensor, start: Tensor, velocity: Tensor | None) -> list[Part]:
-    """One part for each trainable parameter of one client."""
-
-    def views(vector: Tensor | None) -> list[Tensor] | None:
-        if vector is None:
-            return None
-        layout = work.model.layout
-        return [view.unsqueeze(0) for view in layout.views(vector)[: layout.trainable]]
-
-    weights = views(flat)
-    assert weights is not None
-    return parts_of(weights, views(velocity), views(start if work.spec.proximal else None), views(work.drift))
 
 
 @dataclass(slots=True, eq=False)
@@ -137,19 +127,15 @@ def _transformed(device: str) -> bool:
 def _called(module: nn.Module, parts: dict[int, Part], descent: StepCoefficients) -> Iterator[list[_Layer]]:
     """Make the module's large linear layers call `_Linear` for the length of the block."""
     layers: list[_Layer] = []
-    lent: list[nn.Linear] = []
-    try:
+    with contextlib.ExitStack() as lent:
         for name in large_layers(module):
             linear = module.get_submodule(name)
             assert isinstance(linear, nn.Linear)
             layer = _Layer(linear.weight, linear.bias, parts[id(linear.weight)], descent)
-            linear.forward = layer.forward  # type: ignore[method-assign]  # deleted again below
-            lent.append(linear)
+            linear.forward = layer.forward  # type: ignore[method-assign]  # until the block ends
+            lent.callback(delattr, linear, "forward")
             layers.append(layer)
         yield layers
-    finally:
-        for linear in lent:
-            del linear.forward
 
 
 class _Linear(torch.autograd.Function):

@@ -29,17 +29,8 @@ from torch.overrides import TorchFunctionMode
 from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import Layout
 from p2pfl.learn.seeded import seeded
-from p2pfl.learn.training.batched_activations import (
-    Activation,
-    elu,
-    gelu,
-    leaky_relu,
-    log_softmax,
-    relu,
-    sigmoid,
-    silu,
-    tanh,
-)
+from p2pfl.learn.training import batched_activations as activations
+from p2pfl.learn.training.batched_activations import Activation
 from p2pfl.learn.training.batched_images import (
     Convolution,
     Flattening,
@@ -479,34 +470,15 @@ def _dropout(x: _Symbol, p: float = 0.5, training: bool = True, inplace: bool = 
     return x
 
 
-def _relu(x: _Symbol, inplace: bool = False) -> _Symbol:
-    return x.then(relu())
-
-
-def _tanh(x: _Symbol) -> _Symbol:
-    return x.then(tanh())
-
-
-def _sigmoid(x: _Symbol) -> _Symbol:
-    return x.then(sigmoid())
-
-
-def _silu(x: _Symbol, inplace: bool = False) -> _Symbol:
-    return x.then(silu())
+def _elementwise(make: Callable[..., Activation]) -> Callable[..., _Symbol]:
+    """The operation that adds an activation. `make` has the parameters of torch's function, except for `inplace`."""
+    return lambda x, *, inplace=False, **parameters: x.then(make(**parameters))
 
 
 def _gelu(x: _Symbol, approximate: str = "none") -> _Symbol:
     if approximate != "none":
         raise _NoChain(f"its forward uses gelu with approximate={approximate!r}")
-    return x.then(gelu())
-
-
-def _elu(x: _Symbol, alpha: float = 1.0, inplace: bool = False) -> _Symbol:
-    return x.then(elu(alpha))
-
-
-def _leaky_relu(x: _Symbol, negative_slope: float = 0.01, inplace: bool = False) -> _Symbol:
-    return x.then(leaky_relu(negative_slope))
+    return x.then(activations.gelu())
 
 
 def _log_softmax(x: _Symbol, dim: int | None = None, dtype: object = None, _stacklevel: int = 0) -> _Symbol:
@@ -514,9 +486,10 @@ def _log_softmax(x: _Symbol, dim: int | None = None, dtype: object = None, _stac
     if not after_linear or dim not in (None, 1, -1) or dtype is not None:
         raise _NoChain("its forward uses log_softmax in another way than over the outputs of a linear layer")
     x.trace.needs_images = "its forward uses log_softmax, which the loss cross_entropy does not need"
-    return x.then(log_softmax())
+    return x.then(activations.log_softmax())
 
 
+_relu, _tanh, _sigmoid = map(_elementwise, (activations.relu, activations.tanh, activations.sigmoid))
 _METHODS: Mapping[str, Callable[..., Any]] = {
     "flatten": _flatten,
     "view": _reshape,
@@ -544,10 +517,10 @@ _FUNCTIONS: Mapping[Any, Callable[..., _Symbol]] = {
     functional.tanh: _tanh,
     torch.sigmoid: _sigmoid,
     functional.sigmoid: _sigmoid,
-    functional.silu: _silu,
+    functional.silu: _elementwise(activations.silu),
     functional.gelu: _gelu,
-    functional.elu: _elu,
-    functional.leaky_relu: _leaky_relu,
+    functional.elu: _elementwise(activations.elu),
+    functional.leaky_relu: _elementwise(activations.leaky_relu),
     torch.log_softmax: _log_softmax,
     functional.log_softmax: _log_softmax,
 }

@@ -6,14 +6,14 @@ with momentum       v <- m v + (decay + mu) w - mu w0 + drift + g;   w <- w - lr
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from torch import Tensor
 
 from p2pfl.learn.training.train import Fit
 
-__all__ = ["Part", "StepCoefficients", "parts_of"]
+__all__ = ["Part", "Split", "StepCoefficients", "parts_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,16 +38,17 @@ class Part:
         return Part(self.weight[where], *others)
 
 
-_Tensors = Sequence[Tensor]
-"""One tensor for each parameter."""
+Split = Callable[[Tensor], Sequence[Tensor]]
+"""Gives the views of each parameter, from the vectors of some clients."""
 
 
 def parts_of(
-    weights: _Tensors, velocities: _Tensors | None, starts: _Tensors | None, drifts: _Tensors | None
+    split: Split, weights: Tensor, velocities: Tensor | None, starts: Tensor | None, drifts: Tensor | None
 ) -> list[Part]:
     """One part for each parameter."""
-    others = [[None] * len(weights) if tensors is None else tensors for tensors in (velocities, starts, drifts)]
-    return [Part(weight, *rest) for weight, *rest in zip(weights, *others, strict=True)]
+    views = split(weights)
+    others = [[None] * len(views) if each is None else split(each) for each in (velocities, starts, drifts)]
+    return [Part(weight, *rest) for weight, *rest in zip(views, *others, strict=True)]
 
 
 @dataclass(frozen=True, slots=True)

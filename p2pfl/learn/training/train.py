@@ -148,7 +148,7 @@ def fit_plainly(work: Fit) -> FitResult:
             model, weights, task, flat.device.type if spec.precision != "float32" else "",
             bool(model.graph.function) or accumulates(model.module), _takes_sparse(work),
         )  # fmt: skip
-        stepper = _stepper(_Run(flat, start, weights, model, work.drift, work.memory), spec, work.lr)
+        stepper = _stepper(work, flat, start, weights)
         tensors = {"weights": flat, **({"start": start} if spec.follow else {}), **stepper.tensors, **task.carried}
         done = TrainingProgress(work, tensors, stepper.optimizer)
         for group in islice(repeated(_groups(work, task), spec.repeat), done.steps, None):
@@ -178,7 +178,7 @@ def _fit_privately(work: Fit, private: PrivateSteps) -> FitResult:
         clipper = Clipper(model, weights, flat, training_task(work.task or model.task, spec), work.shard, private)
         clipper.at_once = math.ceil(min(clipper.at_once, 2 * spec.batch_size) / work.pieces)
         plan = Work.of(clipper.stated, spec)
-        stepper = _stepper(_Run(flat, start, weights, model, work.drift, work.memory), spec, work.lr)
+        stepper = _stepper(work, flat, start, weights)
         tensors = {"private weights": flat, **({"start": start} if spec.follow else {}), **stepper.tensors}
         done = TrainingProgress(work, tensors, stepper.optimizer)
         for step in range(done.steps, plan.steps):
@@ -289,14 +289,11 @@ class _Slope:
     def _of(self, batch: Batch) -> tuple[Gradients, Tensor]:
         with torch.autocast(self.mixed, torch.bfloat16) if self.mixed else nullcontext():
             loss = self.task.loss(self.task.outputs(self.model.module, batch), batch)
-        gradients = self._accumulated(loss) if self.accumulates else self._given(loss)
+        gradients = self._accumulated(loss) if self.accumulates else gradients_of(loss, self.weights)
         self.model.gather()
         self.idle.intersection_update(at for at, gradient in enumerate(gradients) if gradient is None)
         complete = (torch.zeros_like(w) if g is None else g for w, g in zip(self.weights, gradients, strict=True))
         return tuple(complete if self.sparse else (each.to_dense() for each in complete)), loss.detach()
-
-    def _given(self, loss: Tensor) -> tuple[Tensor | None, ...]:
-        return gradients_of(loss, self.weights)
 
     def _accumulated(self, loss: Tensor) -> tuple[Tensor | None, ...]:
         """The gradients from `loss.backward()`: some hooks and custom functions work only with it."""
@@ -313,70 +310,41 @@ def _clipped(gradients: Gradients, bound: float) -> Gradients:
     return torch._foreach_mul(gradients, (bound / (norm(gradients) + 1e-6)).clamp(max=1.0))
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Run:
-    """The tensors of one training run."""
-
-    flat: Tensor  # the vector that is trained
-    start: Tensor  # the point that it is pulled towards
-    weights: list[Tensor]  # the module's parameters: views into `flat`
-    model: Model
-    drift: Tensor | None
-    memory: Tensor | None
+def _stepper(work: Fit, flat: Tensor, start: Tensor, weights: list[Tensor]) -> Stepper:
+    """The optimizer of `flat`, which is pulled towards `start`. `weights`: the module's parameters, views into it."""
+    return _sgd(work, flat, start, weights) if work.spec.optimizer == "sgd" else _torch_optim(work, start, weights)
 
 
-def _stepper(run: _Run, spec: TrainSpec, lr: float) -> Stepper:
-    if spec.optimizer != "sgd":
-        return _torch_optim(run, spec, lr)
-    return _momentum_sgd(run, spec, lr) if spec.momentum else _sgd(run, spec, lr)
-
-
-def _sgd(run: _Run, spec: TrainSpec, lr: float) -> Stepper:
-    """w <- (1 - lr (decay + mu)) w + lr mu w0 - lr drift - lr g; all but the last term on the flat vector."""
-    size = run.model.layout.trainable_numel
-    vector, start = run.flat[:size], run.start[:size]
-    weights = [weight.detach() for weight in run.weights]
-    drift = None if run.drift is None else run.drift[:size]
-    shrink = 1.0 - lr * (spec.weight_decay + spec.proximal)
+def _sgd(work: Fit, flat: Tensor, start: Tensor, weights: list[Tensor]) -> Stepper:
+    """The formulas of sgd_step.py, with all terms but the gradient on the flat vector."""
+    spec, lr, layout, memory = work.spec, work.lr, work.model.layout, work.memory
+    size, pull = layout.trainable_numel, spec.weight_decay + spec.proximal
+    vector, anchor, drift = flat[:size], start[:size], None if work.drift is None else work.drift[:size]
+    weights = [weight.detach() for weight in weights]
+    # The terms go into the velocity as they are. Without momentum, they go into the weights, times -lr.
+    target, keep, scale = flat, 1.0 - lr * pull, -lr
+    if spec.momentum:
+        target = torch.zeros_like(flat) if memory is None or not len(memory) else duplicate(memory)
+        keep, scale = spec.momentum, 1.0
+    total, targets = target[:size], layout.views(target)[: len(weights)] if spec.momentum else weights
 
     def step(gradients: Gradients, idle: Collection[int]) -> None:
-        with _unmoved([weights[at] for at in idle]):
-            if shrink != 1.0:
-                vector.mul_(shrink)
+        with _unmoved([each[at] for at in idle for each in ((weights, targets) if spec.momentum else (weights,))]):
+            if keep != 1.0:
+                total.mul_(keep)
+            if spec.momentum and pull:
+                total.add_(vector, alpha=pull)
             if spec.proximal:
-                vector.add_(start, alpha=lr * spec.proximal)
+                total.add_(anchor, alpha=-scale * spec.proximal)
             if drift is not None:
-                vector.add_(drift, alpha=-lr)
-            torch._foreach_add_(weights, gradients, alpha=-lr)
+                total.add_(drift, alpha=scale)
+            torch._foreach_add_(targets, gradients, alpha=scale)
+            if spec.momentum:
+                vector.add_(total, alpha=-lr)
 
-    return Stepper(step, lambda: run.memory if run.memory is None or not spec.follow else run.start)
-
-
-def _momentum_sgd(run: _Run, spec: TrainSpec, lr: float) -> Stepper:
-    """v <- m v + (decay + mu) w - mu w0 + drift + g; w <- w - lr v."""
-    size = run.model.layout.trainable_numel
-    vector, start = run.flat[:size], run.start[:size]
-    memory = run.memory
-    velocity = torch.zeros_like(run.flat) if memory is None or not len(memory) else duplicate(memory)
-    velocities = run.model.layout.views(velocity)[: len(run.weights)]
-    drift = None if run.drift is None else run.drift[:size]
-    weights = [weight.detach() for weight in run.weights]
-    pull = spec.weight_decay + spec.proximal
-    moving = velocity[:size]
-
-    def step(gradients: Gradients, idle: Collection[int]) -> None:
-        with _unmoved([each[at] for at in idle for each in (weights, velocities)]):
-            moving.mul_(spec.momentum)
-            if pull:
-                moving.add_(vector, alpha=pull)
-            if spec.proximal:
-                moving.add_(start, alpha=-spec.proximal)
-            if drift is not None:
-                moving.add_(drift)
-            torch._foreach_add_(velocities, gradients)
-            vector.add_(moving, alpha=-lr)
-
-    return Stepper(step, lambda: None if memory is None else velocity, {"velocity": velocity})
+    if spec.momentum:
+        return Stepper(step, lambda: None if memory is None else target, {"velocity": target})
+    return Stepper(step, lambda: start if memory is not None and spec.follow else memory)
 
 
 @contextmanager
@@ -388,23 +356,22 @@ def _unmoved(tensors: Sequence[Tensor]) -> Iterator[None]:
         tensor.copy_(before)
 
 
-def _torch_optim(run: _Run, spec: TrainSpec, lr: float) -> Stepper:
-    layout, count = run.model.layout, len(run.weights)
-    optimizer = optimizer_of(spec, run.weights, lr)
-    slots = None if run.memory is None else slots_of(spec)
-    if slots is not None and run.memory is not None:
-        slots.recall(run.memory, optimizer, run.weights, layout)
-    starts = layout.views(run.start)[:count]
-    drifts = None if run.drift is None else layout.views(run.drift)[:count]
+def _torch_optim(work: Fit, start: Tensor, weights: list[Tensor]) -> Stepper:
+    spec, layout = work.spec, work.model.layout
+    optimizer = optimizer_of(spec, weights, work.lr)
+    slots = None
+    if work.memory is not None:
+        slots = slots_of(spec)
+        slots.recall(work.memory, optimizer, weights, layout)
+    starts = layout.views(start)[: len(weights)]
+    drifts = None if work.drift is None else layout.views(work.drift)[: len(weights)]
 
     def step(gradients: Gradients, idle: Collection[int]) -> None:
         with torch.no_grad():
             if spec.proximal:
-                gradients = torch._foreach_add(gradients, torch._foreach_sub(run.weights, starts), alpha=spec.proximal)
+                gradients = torch._foreach_add(gradients, torch._foreach_sub(weights, starts), alpha=spec.proximal)
             if drifts is not None:
                 gradients = torch._foreach_add(gradients, drifts)
         take_step(optimizer, [None if at in idle else gradient for at, gradient in enumerate(gradients)])
 
-    return Stepper(
-        step, lambda: None if slots is None else slots.noted(optimizer, run.weights, layout), optimizer=optimizer
-    )
+    return Stepper(step, lambda: None if slots is None else slots.noted(optimizer, weights, layout), {}, optimizer)

@@ -196,30 +196,23 @@ class History:
                 Opened(_seat_of(link.local), seeds["session"], frozenset(seeds["own"]), frozenset(seeds["mask"]))
             )
         sent = Sent(link.remote, kind, content.tag, number, round if isinstance(round, int) else None, hashes)
-        self._add(_seat_of(link.local), sent)
-
-    def wrote(self, seat: int, name: str, *, synced: bool) -> None:
-        """Record a write. WatchedDisk calls this."""
-        self._add(seat, Wrote(name, synced))
-
-    def charged(self, seat: int, charged: Charged) -> None:
-        """Record a charge. WatchedLedger calls this."""
-        self._add(seat, charged)
+        self.add(_seat_of(link.local), sent)
 
     def trains(self, seat: int, job: FitJob) -> None:
         """Record a training. A Tracer calls this."""
-        self._add(seat, TrainingBegun(job.round, job.private is not None))
+        self.add(seat, TrainingBegun(job.round, job.private is not None))
 
     def fault(self, fault: Fault, begins: bool) -> None:
         """Record the begin or the end of a fault. `haunt` calls this."""
-        self._add(NOBODY, Injected(fault, begins))
+        self.add(NOBODY, Injected(fault, begins))
 
     def unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Record an unhandled exception. Use this as the exception handler of the loop."""
         error = context.get("exception")
         self.leftovers.append(f"{context['message']}{'' if error is None else f': {error!r}'}")
 
-    def _add(self, seat: int, what: Sent | Wrote | Charged | TrainingBegun | Injected) -> None:
+    def add(self, seat: int, what: Sent | Wrote | Charged | TrainingBegun | Injected) -> None:
+        """Record something that happens now."""
         self.entries.append(HistoryEntry(asyncio.get_running_loop().time(), seat, what))
 
     def _note(self, vector: Tensor) -> str:
@@ -269,9 +262,9 @@ class WatchedDisk:
         """See Disk."""
         if self._process is not None and self._process.killed:
             raise JournalError(f"{name} cannot be written: the process was killed")
-        self._history.wrote(self._seat, name, synced=False)
+        self._history.add(self._seat, Wrote(name, synced=False))
         await self._disk.write(name, *content)
-        self._history.wrote(self._seat, name, synced=True)
+        self._history.add(self._seat, Wrote(name, synced=True))
 
     def read(self, name: str) -> bytes | memoryview | None:
         """See Disk."""
@@ -301,7 +294,7 @@ class WatchedLedger(PrivacyLedger):
         """See PrivacyLedger."""
         before = self.spent.epsilon(delta)
         super().charge(run, round, cost, most, delta, person)
-        self._history.charged(self._seat, Charged(round, before, self.spent.epsilon(delta), most))
+        self._history.add(self._seat, Charged(round, before, self.spent.epsilon(delta), most))
 
 
 def _seat_of(peer_id: str) -> int:

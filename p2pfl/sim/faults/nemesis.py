@@ -13,6 +13,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
 from p2pfl.errors import ConfigError
@@ -124,29 +125,35 @@ class Clog(Partition):
 
 
 @dataclass(frozen=True, slots=True)
-class Mute(Fault):
-    """A one-way partition: packets from `source` to `destination` are held back, the other direction works."""
+class _OneWay(Fault):
+    """A fault of the packets from one seat to another."""
 
     source: int
     destination: int
+
+    def _ends(self, world: World) -> tuple[str, str]:
+        return world.peer_id(self.source), world.peer_id(self.destination)
+
+
+@dataclass(frozen=True, slots=True)
+class Mute(_OneWay):
+    """A one-way partition: packets from `source` to `destination` are held back, the other direction works."""
 
     @property
     def what(self) -> str:
         return f"nothing passes from seat {self.source} to seat {self.destination}"
 
     async def begin(self, world: World) -> None:
-        world.memory.mute(world.peer_id(self.source), world.peer_id(self.destination))
+        world.memory.mute(*self._ends(world))
 
     async def end(self, world: World) -> None:
-        world.memory.unmute(world.peer_id(self.source), world.peer_id(self.destination))
+        world.memory.unmute(*self._ends(world))
 
 
 @dataclass(frozen=True, slots=True)
-class Lag(Fault):
+class Lag(_OneWay):
     """Packets from one seat to another have an extra delay, so that packets of other links overtake them."""
 
-    source: int
-    destination: int
     seconds: float
 
     @property
@@ -154,43 +161,37 @@ class Lag(Fault):
         return f"packets from seat {self.source} to seat {self.destination} are late by {self.seconds:.3f} s"
 
     async def begin(self, world: World) -> None:
-        world.memory.lag(world.peer_id(self.source), world.peer_id(self.destination), self.seconds)
+        world.memory.lag(*self._ends(world), self.seconds)
 
     async def end(self, world: World) -> None:
-        world.memory.lag(world.peer_id(self.source), world.peer_id(self.destination), -self.seconds)
+        world.memory.lag(*self._ends(world), -self.seconds)
 
 
 @dataclass(frozen=True, slots=True)
-class Corrupt(Fault):
+class Corrupt(_OneWay):
     """The next packet from one seat to another arrives with a flipped bit."""
-
-    source: int
-    destination: int
 
     @property
     def what(self) -> str:
         return f"a bit of a packet from seat {self.source} to seat {self.destination} flips"
 
     async def begin(self, world: World) -> None:
-        world.memory.corrupt(world.peer_id(self.source), world.peer_id(self.destination))
+        world.memory.corrupt(*self._ends(world))
 
 
 @dataclass(frozen=True, slots=True)
-class Repeat(Fault):
+class Repeat(_OneWay):
     """The next packet from one seat to another arrives twice.
 
     The receiver accepts the first one. The second one ends the link, so the sender repeats the message over a new link.
     """
-
-    source: int
-    destination: int
 
     @property
     def what(self) -> str:
         return f"a packet from seat {self.source} to seat {self.destination} arrives twice"
 
     async def begin(self, world: World) -> None:
-        world.memory.corrupt(world.peer_id(self.source), world.peer_id(self.destination), "repeated")
+        world.memory.corrupt(*self._ends(world), "repeated")
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,9 +295,9 @@ def _vanish(rng: Random, ground: Ground) -> list[Fault]:
     return [Crash(*ground.period(rng), rng.randrange(ground.n), silently=True)]
 
 
-def _cut(rng: Random, ground: Ground) -> list[Fault]:
+def _on_link(kind: Callable[[float, float, int, int], Fault], rng: Random, ground: Ground) -> list[Fault]:
     at = ground.moment(rng)
-    return [Cut(at, at, *rng.choice(ground.links))]
+    return [kind(at, at, *rng.choice(ground.links))]
 
 
 def _partition(rng: Random, ground: Ground) -> list[Fault]:
@@ -310,16 +311,6 @@ def _oneway(rng: Random, ground: Ground) -> list[Fault]:
 
 def _delay(rng: Random, ground: Ground) -> list[Fault]:
     return [Lag(*ground.period(rng), *rng.choice(ground.links), 0.01 * 300 ** rng.random())]
-
-
-def _flip(rng: Random, ground: Ground) -> list[Fault]:
-    at = ground.moment(rng)
-    return [Corrupt(at, at, *rng.choice(ground.links))]
-
-
-def _repeat(rng: Random, ground: Ground) -> list[Fault]:
-    at = ground.moment(rng)
-    return [Repeat(at, at, *rng.choice(ground.links))]
 
 
 def _disk(rng: Random, ground: Ground) -> list[Fault]:
@@ -353,12 +344,12 @@ Draw = Callable[[Random, Ground], list[Fault]]
 FAULTS: Mapping[str, tuple[float, Draw]] = {  # for each kind: its relative frequency, and the function that draws it
     "crash": (3, _crash),
     "vanish": (1, _vanish),
-    "cut": (3, _cut),
+    "cut": (3, partial(_on_link, Cut)),
     "partition": (2, _partition),
     "oneway": (1, _oneway),
     "delay": (2, _delay),
-    "flip": (1, _flip),
-    "repeat": (1, _repeat),
+    "flip": (1, partial(_on_link, Corrupt)),
+    "repeat": (1, partial(_on_link, Repeat)),
     "disk": (1, _disk),
     "rot": (1, _rot),
     "clock": (1, _clock),

@@ -23,9 +23,8 @@ def test_steps(momentum: float, pull: float, proximal: float, drifts: bool) -> N
         expected_v -= momentum * v
     expected = w - 0.1 * expected_v
     for gradient in (False, True):
-        (part,) = parts_of(
-            [w.clone()], [v.clone()] if momentum else None, [w0] if proximal else None, [h] if drifts else None
-        )
+        others = v.clone() if momentum else None, w0 if proximal else None, h if drifts else None
+        (part,) = parts_of(lambda whole: [whole], w.clone(), *others)
         if gradient:
             descent.by_gradient(part, g)
         else:

@@ -302,7 +302,7 @@ def _watched(charge: Callable[..., None]) -> Callable[..., None]:
         charge(ledger, run, round, cost, most, delta)
         after = ledger.spent.epsilon(delta)
         before = Spent(ledger.spent.mu_squared - ledger.charges[-1].mu_squared).epsilon(delta)
-        ledger._history.charged(ledger._seat, Charged(round, before, after, most))
+        ledger._history.add(ledger._seat, Charged(round, before, after, most))
 
     return told
 

@@ -41,7 +41,4 @@ class Tree:
         return self._total() - before
 
     def _total(self) -> Tensor:
-        total = torch.zeros(self._numel, dtype=torch.float64)
-        for draw in self._levels.values():
-            total += draw
-        return total
+        return sum(self._levels.values(), torch.zeros(self._numel, dtype=torch.float64))

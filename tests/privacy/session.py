@@ -14,7 +14,7 @@ from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_client import Client
-from p2pfl.privacy.protocols.secagg_masks import add_masks
+from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AggregationSession, SessionTerms
 from p2pfl.privacy.thresholds import Resilience
@@ -107,7 +107,7 @@ class Play:
     def masked(self, client: Client) -> tuple[Words, str]:
         masks = client.receive(self.sharers, self.server.sealed_for(client.me))
         words = self.vectors[client.me].copy()
-        add_masks(words, masks, client.roster.binding)
+        list(masking(words, masks, client.roster.binding))
         return words, client.sign_masked(digest(words))
 
     def confirm(self) -> None:

@@ -29,7 +29,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import require
 
-__all__ = ["AttackResult", "Audit", "Likenesses"]
+__all__ = ["AttackResult", "Audit", "Likenesses", "by_luck"]
 
 _NEARER = 0.5  # a recovered example has less than this share of the relative error of the luckiest guess
 _RARE = 0.01  # how often guessing reaches a score that is called a success
@@ -277,7 +277,7 @@ class Audit:
             raise _Inapplicable("it draws images with values from 0 to 1")
         present, counts = torch.unique(y, return_counts=True)
         classes = present[counts.argsort(descending=True, stable=True)[:_CLASSES]].sort().values.tolist()
-        if _by_luck(len(classes), len(classes)) > _RARE:
+        if len(classes) ** -len(classes) > _RARE:
             raise _Inapplicable(f"with {len(classes)} classes at the seat, success cannot be told from luck")
         drawn = []
         with self._timed():
@@ -294,9 +294,8 @@ class Audit:
         low, high = found.amin((1, 2, 3), keepdim=True), found.amax((1, 2, 3), keepdim=True)
         stretched = ((found - low) / (high - low)).nan_to_num()  # the generator's images are pale
         pairs = Likenesses(means, stretched, [f"mean of class {own.dataset.classes[label]}" for label in classes])
-        return AttackResult(
-            name, "succeeded" if _by_luck(hits, len(classes)) <= _RARE else "failed", sentence, hits, 1, pairs
-        )
+        is_real = by_luck(hits, len(classes), 1 / len(classes)) <= _RARE
+        return AttackResult(name, "succeeded" if is_real else "failed", sentence, hits, 1, pairs)
 
 
 def _candidates(setup: Setup, glimpse: Glimpse, known: Tensor, batch: int) -> Tensor:
@@ -377,11 +376,13 @@ def _ranked(name: str, claim: str, found: float, side: Shard | Sequence[object])
     return AttackResult(name, "succeeded" if found > luck else "failed", sentence, found, 0.5)
 
 
-def _by_luck(hits: int, classes: int) -> float:
-    """The probability that guessing gets at least so many of the classes right.
+def by_luck(hits: int, trials: int, chance: float) -> float:
+    """The probability of at least so many hits, for a `chance` between 0 and 1.
 
-    >>> _by_luck(2, 2)
+    >>> round(by_luck(2, 2, 0.5), 6)
     0.25
     """
-    chance = 1 / classes
-    return sum(math.comb(classes, k) * chance**k * (1 - chance) ** (classes - k) for k in range(hits, classes + 1))
+    ways = (math.lgamma(trials + 1) - math.lgamma(k + 1) - math.lgamma(trials - k + 1) for k in range(hits, trials + 1))
+    return sum(
+        math.exp(log + k * math.log(chance) + (trials - k) * math.log1p(-chance)) for k, log in enumerate(ways, hits)
+    )

@@ -12,7 +12,7 @@ from itertools import takewhile
 from typing import Any, ClassVar
 
 from p2pfl.app.audit.eavesdropping import OutOfTime
-from p2pfl.app.audit.findings import AttackResult
+from p2pfl.app.audit.findings import AttackResult, by_luck
 from p2pfl.app.course.build import Setup
 from p2pfl.attacks.tables.guesses import Guess, checked
 from p2pfl.attacks.tables.noisy import noisy_guesses
@@ -108,7 +108,7 @@ class TableAudit(RowAudit):
         right, *others = (each[self.attacks.index(name)] for each in self._found)
         rows, hits, luck = sum(map(len, self.setup.tables.values())), len(right), sum(map(len, others))
         if decoys:  # the sign test: by chance, a right guess is as likely to be one of each decoy
-            is_real = _tail(hits, hits + luck, 1 / (1 + len(decoys))) < _RARE
+            is_real = by_luck(hits, hits + luck, 1 / (1 + len(decoys))) < _RARE
             hits = is_real * round(hits - luck / len(decoys))
         what = (
             "every column that the method uses, as a value or a bin," if name == "whole rows" else "at least one value"
@@ -120,15 +120,3 @@ class TableAudit(RowAudit):
         sentence += "; it ran out of time, so raise --seconds" * self._is_late
         shown = ["; ".join(map(str, guess.spans)) for guess in list(right.values())[: min(hits, _SHOWN)]]
         return AttackResult(name, "succeeded" if hits else "failed", sentence, hits / rows, 0.0, rows=shown)
-
-
-def _tail(hits: int, trials: int, chance: float) -> float:
-    """The probability of at least so many hits.
-
-    >>> round(_tail(2, 2, 0.5), 6)
-    0.25
-    """
-    ways = (math.lgamma(trials + 1) - math.lgamma(k + 1) - math.lgamma(trials - k + 1) for k in range(hits, trials + 1))
-    return sum(
-        math.exp(log + k * math.log(chance) + (trials - k) * math.log1p(-chance)) for k, log in enumerate(ways, hits)
-    )

@@ -61,6 +61,11 @@ class Work:
             return rows[: min(left, self.per_pass) * self.size], rows[:0]
         return rows[: -self.size - 1], rows[-self.size - 1 :]
 
+    def cuts(self, rows: Tensor, generator: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
+        """The `cut` of `rows` in each pass. All orders are drawn before this returns."""
+        passes = enumerate(orders(len(rows), self.passes, generator))
+        return (self.cut(rows[order], self.steps - at * self.per_pass) for at, order in passes)
+
 
 def orders(examples: int, passes: int, generator: torch.Generator) -> list[Tensor]:
     """The order of the examples in each pass, as int64 positions."""
@@ -72,28 +77,22 @@ def batches(shard: Shard, spec: TrainSpec, seed: int, least: int = 1) -> Iterato
     shard.dataset.require_plain("batches()", "take the rows from step_rows(), and make each batch by model.task.batch")
     shard = shard.shifted()
     work = Work.of(len(shard), spec, least)
-    left = work.steps
-    for order in orders(len(shard), work.passes, torch.Generator().manual_seed(seed)):
-        rows, last = work.cut(shard.indices[order], left)
+    for rows, last in work.cuts(shard.indices, torch.Generator().manual_seed(seed)):
         for some in torch.split(rows, work.size * max(1, GATHER // work.size)) if len(rows) else ():
             x, y = shard.dataset.batch(some)
             yield from zip(torch.split(x, work.size), torch.split(y, work.size), strict=True)
         if len(last):
             yield shard.dataset.batch(last)
-        left -= work.per_pass
 
 
 def step_rows(shard: Shard, spec: TrainSpec, seed: int, least: int = 1) -> Iterator[tuple[Tensor, int]]:
     """The rows of the same batches as those of `batches`, each with a seed of its own."""
     work = Work.of(len(shard), spec, least)
-    left = work.steps
     generator = torch.Generator().manual_seed(seed)
-    passes = orders(len(shard), work.passes, generator)
+    passes = work.cuts(shard.indices, generator)
     seeds = iter(torch.randint(2**62, (work.steps,), generator=generator).tolist())
-    for order in passes:
-        rows, last = work.cut(shard.indices[order], left)
+    for rows, last in passes:
         yield from ((some, next(seeds)) for some in (*torch.split(rows, work.size), last) if len(some))
-        left -= work.per_pass
 
 
 def repeated(items: Iterable[ItemT], times: int) -> Iterator[ItemT]:

@@ -45,10 +45,10 @@ class Stepper(NamedTuple):
     """An optimizer in the middle of a training."""
 
     step: Step
-    memory: Callable[[], Tensor | None] = lambda: None
+    memory: Callable[[], Tensor | None]
     """Returns the optimizer's current state, if it is wanted."""
     tensors: Mapping[str, Tensor] = {}
-    """Those that a step changes besides the weights."""
+    """Those that change during the training, besides the weights."""
     optimizer: Optimizer | None = None
 
 
@@ -149,8 +149,7 @@ def fit_plainly(work: Fit) -> FitResult:
             bool(model.graph.function) or accumulates(model.module), _takes_sparse(work),
         )  # fmt: skip
         stepper = _stepper(work, flat, start, weights)
-        tensors = {"weights": flat, **({"start": start} if spec.follow else {}), **stepper.tensors, **task.carried}
-        done = TrainingProgress(work, tensors, stepper.optimizer)
+        done = TrainingProgress(work, {"weights": flat, **stepper.tensors, **task.carried}, stepper.optimizer)
         for group in islice(repeated(_groups(work, task), spec.repeat), done.steps, None):
             gradients, found = slope.at(group)
             if spec.sam_rho > 0:
@@ -179,8 +178,7 @@ def _fit_privately(work: Fit, private: PrivateSteps) -> FitResult:
         clipper.at_once = math.ceil(min(clipper.at_once, 2 * spec.batch_size) / work.pieces)
         plan = Work.of(clipper.stated, spec)
         stepper = _stepper(work, flat, start, weights)
-        tensors = {"private weights": flat, **({"start": start} if spec.follow else {}), **stepper.tensors}
-        done = TrainingProgress(work, tensors, stepper.optimizer)
+        done = TrainingProgress(work, {"private weights": flat, **stepper.tensors}, stepper.optimizer)
         for step in range(done.steps, plan.steps):
             gradients = clipper.noisy_mean(plan.size, private.source(work.seed, step))
             stepper.step(_clipped(gradients, spec.clip) if spec.clip > 0 else gradients, ())
@@ -344,7 +342,9 @@ def _sgd(work: Fit, flat: Tensor, start: Tensor, weights: list[Tensor]) -> Stepp
 
     if spec.momentum:
         return Stepper(step, lambda: None if memory is None else target, {"velocity": target})
-    return Stepper(step, lambda: start if memory is not None and spec.follow else memory)
+    if spec.follow:
+        return Stepper(step, lambda: None if memory is None else start, {"start": start})
+    return Stepper(step, lambda: memory)
 
 
 @contextmanager

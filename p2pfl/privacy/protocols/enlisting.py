@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.minimums import SiteMinimums
-from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionRoster, Verifies
+from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionRoster, SessionStage, Verifies
 
 __all__ = ["ListKeeper", "ListedClient"]
 
@@ -21,6 +21,7 @@ class ListedClient(ABC):
     def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
         self.session = session
         self.me = signer.peer_id
+        self.stage = SessionStage.ADVERTISED
         self._signer = signer
         self._floors = floors
         self._roster: SessionRoster | None = None
@@ -36,6 +37,10 @@ class ListedClient(ABC):
     def wipe(self) -> None:
         """End the session and erase its secrets."""
 
+    def _expect(self, stage: SessionStage) -> None:
+        if self.stage != stage:
+            raise AggregationAborted(f"this request came in stage {self.stage.name}; it belongs after {stage.name}")
+
     def _advertise(self, keys: bytes) -> None:
         self.advert = AdvertisedKeys(self.me, keys, self._signer.sign(self.session.advertised(keys)))
 
@@ -47,6 +52,9 @@ class ListedClient(ABC):
         self._floors.check(roster)
         self._roster = roster
         return roster
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of session {self.session.nonce[:8]} {self.stage.name.lower()}>"
 
 
 class ListKeeper:
@@ -75,3 +83,8 @@ class ListKeeper:
         """The whole list, sorted by id. Raises AggregationAborted if it is not valid."""
         self._roster = SessionRoster(self.session, (self._adverts[peer] for peer in sorted(self._adverts)), None)
         return self._roster.adverts
+
+    def _enough(self, peers: Sized, what: str) -> None:
+        threshold = self.roster.plan.threshold
+        if len(peers) < threshold:
+            raise AggregationAborted(f"only {len(peers)} clients {what}; {threshold} are needed")

@@ -76,7 +76,7 @@ class Neighbour(Party):
         super().join(adverts)
 
     def masks(self) -> tuple[tuple[SeededMask, ...], Binding]:
-        """The masks for our vector, which is encoded with its weight: see `add_masks`. Deletes the key afterwards."""
+        """The masks for our vector, which is encoded with its weight: see `masking`. Deletes the key afterwards."""
         self._advance(SessionStage.SHARED, SessionStage.MASKED)
         masks = tuple(SeededMask(self._agreed(other), self.me < other) for other in self.others)
         self._key[:] = bytes(len(self._key))

@@ -14,16 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from p2pfl.crypto.masks import (
-    SCALAR_BYTES,
-    agree,
-    commitment,
-    field_element,
-    mask_key,
-    open_sealed,
-    public_of,
-    seal,
-)  # fmt: skip
+from p2pfl.crypto.masks import SCALAR_BYTES, agree, commitment, field_element, mask_key, open_sealed, public_of, seal
 from p2pfl.crypto.shares import split
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
@@ -44,7 +35,6 @@ class Client(ListedClient):
 
     def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
         super().__init__(session, signer, floors)
-        self.stage = SessionStage.ADVERTISED
         self._share_key = bytearray(signer.draw(KEY_BYTES))
         self._mask_seed = bytearray(_drawn(signer))
         self._own_seed = bytearray(_drawn(signer))
@@ -85,7 +75,7 @@ class Client(ListedClient):
     def receive(self, sharers: Sequence[int], sealed: Mapping[str, bytes]) -> tuple[SeededMask, ...]:
         """Accept the encrypted shares of those neighbours that have also shared. Returns the masks for our vector.
 
-        `add_masks` adds them, with `roster.binding`. Raises AggregationAborted, with the client whose shares are
+        `masking` adds them, with `roster.binding`. Raises AggregationAborted, with the client whose shares are
         invalid.
         """
         asked = msgspec.json.encode([list(sharers), sorted(sealed.items())])
@@ -193,10 +183,6 @@ class Client(ListedClient):
     def _before_deciding(self) -> SessionStage:
         return SessionStage.CONFIRMED if self.session.terms.resilience.active else SessionStage.MASKED
 
-    def _expect(self, stage: SessionStage) -> None:
-        if self.stage != stage:
-            raise AggregationAborted(f"this request came in stage {self.stage.name}; it belongs after {stage.name}")
-
     def _checked(self, survivors: Sequence[int]) -> frozenset[str]:
         """The clients that are reported to have sent a vector, after checking that this is possible."""
         chosen = self.roster.chosen(survivors)
@@ -228,9 +214,6 @@ class Client(ListedClient):
         self._answers.pop(SessionStage.MASKED, None)  # the secrets of our masks
         self._agreed.clear()
         self._held.clear()
-
-    def __repr__(self) -> str:
-        return f"<Client of session {self.session.nonce[:8]} {self.stage.name.lower()}>"
 
 
 def _drawn(signer: Signer) -> bytes:

@@ -10,7 +10,7 @@ import numpy as np
 from p2pfl.crypto.masks import CHUNK_ENTRIES, Binding, draw
 from p2pfl.privacy.encoding import Words
 
-__all__ = ["SeededMask", "add_masks", "masking"]
+__all__ = ["SeededMask", "masking"]
 
 _STEP_BYTES = 1 << 21  # of masks in a step
 
@@ -22,14 +22,8 @@ class SeededMask(NamedTuple):
     added: bool
 
 
-def add_masks(words: Words, masks: Iterable[SeededMask], binding: Binding) -> None:
-    """Add masks to `words`, in place, modulo 2^32 or 2^64."""
-    for _ in masking(words, masks, binding):
-        pass
-
-
 def masking(words: Words, masks: Iterable[SeededMask], binding: Binding) -> Iterator[None]:
-    """`add_masks` in steps of a millisecond or two.
+    """Add masks to `words`, in place, modulo 2^32 or 2^64, in steps of a millisecond or two.
 
     A chunk gets all its masks at once, so that it stays in the cache.
     """

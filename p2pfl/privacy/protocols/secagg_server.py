@@ -36,16 +36,14 @@ class Aggregator(ListKeeper):
         self._dealt: dict[str, Dealt] = {}
         self._sharers: frozenset[str] = frozenset()
         self._sum: Words = np.zeros(session.terms.encoding.size(size), dtype=session.terms.ring.dtype)
-        self._masked: dict[str, bytes] = {}  # hashes of the vectors in the sum, by sender
-        self._survivors: frozenset[str] = frozenset()
-        self._confirmation = b""  # the statement about the survivors that clients sign
-        self._confirmed: dict[str, str] = {}
-        self._revealed: dict[str, Revealed] = {}
-
-    @property
-    def survivors(self) -> frozenset[str]:
+        self.masked: dict[str, bytes] = {}
+        """The hashes of the masked vectors in the sum, by sender."""
+        self.survivors: frozenset[str] = frozenset()
         """The clients whose vectors are in the sum. Empty before `close_sum`."""
-        return self._survivors
+        self._confirmation = b""  # the statement about the survivors that clients sign
+        self.confirmations: dict[str, str] = {}
+        """The signatures on the set of survivors, by peer. A client reveals only after it has seen its neighbours'."""
+        self._revealed: dict[str, Revealed] = {}
 
     # -- advertise -------------------------------------------------------------------------------------------------
 
@@ -90,51 +88,38 @@ class Aggregator(ListKeeper):
         """Add a masked vector to the sum, and keep its hash. Rejected after the sum is closed."""
         self._expect(SessionStage.MASKED)
         self._signed(peer, "mask", (self.roster.sid, digest), signature)
-        if peer not in self._sharers or peer in self._masked:
+        if peer not in self._sharers or peer in self.masked:
             raise AggregationAborted("has sent a vector that was not asked for", culprits=(peer,))
         if words.shape != self._sum.shape or words.dtype != self._sum.dtype:
             raise AggregationAborted("has sent a vector of the wrong size", culprits=(peer,))
         np.add(self._sum, words, out=self._sum)
-        self._masked[peer] = digest
+        self.masked[peer] = digest
 
     def close_sum(self) -> list[int]:
         """The clients whose vectors are in the sum, by number in the list."""
         self._expect(SessionStage.MASKED)
-        self._survivors = frozenset(self._masked)
-        self._enough(self._survivors, "have sent a vector")
-        self.roster.check_sum(self._survivors)
-        self._confirmation = self.roster.confirmation(self._survivors)
+        self.survivors = frozenset(self.masked)
+        self._enough(self.survivors, "have sent a vector")
+        self.roster.check_sum(self.survivors)
+        self._confirmation = self.roster.confirmation(self.survivors)
         self._stage = SessionStage.CONFIRMED
-        return self.roster.indices(self._survivors)
-
-    @property
-    def masked(self) -> Mapping[str, bytes]:
-        """The hashes of the masked vectors in the sum, by sender."""
-        return self._masked
+        return self.roster.indices(self.survivors)
 
     # -- confirm ---------------------------------------------------------------------------------------------------
 
     def confirm(self, peer: str, signature: str) -> None:
         """Accept a client's signature on the set of clients that sent a vector."""
         self._expect(SessionStage.CONFIRMED)
-        if peer not in self._survivors or not self._verifies(peer, self._confirmation, signature):
+        if peer not in self.survivors or not self._verifies(peer, self._confirmation, signature):
             raise AggregationAborted("has not signed the set of clients that sent a vector", culprits=(peer,))
-        self._confirmed[peer] = signature
-
-    @property
-    def confirmations(self) -> Mapping[str, str]:
-        """The signatures on the set of survivors, by peer.
-
-        A client reveals only after it has seen its neighbours' ones.
-        """
-        return self._confirmed
+        self.confirmations[peer] = signature
 
     def close_confirmations(self) -> frozenset[str]:
         """The clients that may be asked to reveal: those that confirmed, or without consistency all in the sum."""
         self._expect(SessionStage.CONFIRMED)
         self._stage = SessionStage.DECIDED
         active = self.session.terms.resilience.active
-        return frozenset(self._confirmed) if active else self._survivors
+        return frozenset(self.confirmations) if active else self.survivors
 
     # -- reveal ----------------------------------------------------------------------------------------------------
 
@@ -147,9 +132,9 @@ class Aggregator(ListKeeper):
         fits = all(len(share) == SCALAR_BYTES and _number(share) < PRIME for share in shares)
         if (
             not fits
-            or peer not in self._survivors
-            or set(revealed.own) != {peer, *(others & self._survivors)}
-            or set(revealed.mask) != others - self._survivors
+            or peer not in self.survivors
+            or set(revealed.own) != {peer, *(others & self.survivors)}
+            or set(revealed.mask) != others - self.survivors
         ):
             raise AggregationAborted("has not revealed exactly the shares that were asked for", culprits=(peer,))
         self._revealed[peer] = revealed
@@ -177,16 +162,16 @@ class Aggregator(ListKeeper):
 
     def _left_over(self) -> Iterator[SeededMask]:
         """The masks that are still in the sum, to be removed."""
-        for owner in sorted(self._survivors):
+        for owner in sorted(self.survivors):
             shares = {peer: each.own[owner] for peer, each in self._revealed.items() if owner in each.own}
             seed = self._seed(owner, shares, commitment, self._dealt[owner].commitment)
             yield SeededMask(seed.to_bytes(SCALAR_BYTES, "little"), added=False)
-        for owner in sorted(self._sharers - self._survivors):
+        for owner in sorted(self._sharers - self.survivors):
             shares = {peer: each.mask[owner] for peer, each in self._revealed.items() if owner in each.mask}
             seed = self._seed(owner, shares, lambda seed: public_of(mask_key(seed)), self.roster[owner].parts[1])
             private = mask_key(seed)
             for peer in self.roster.neighbours(owner):
-                if peer in self._survivors:
+                if peer in self.survivors:
                     yield SeededMask(agree(private, self.roster[peer].parts[1]), added=peer > owner)
 
     def _seed(self, owner: str, shares: Mapping[str, bytes], told_of: Callable[[int], bytes], told: bytes) -> int:
@@ -217,11 +202,6 @@ class Aggregator(ListKeeper):
     def _signed(self, peer: str, stage: str, body: tuple[object, ...], signature: str) -> None:
         if peer not in self.roster or not self._verifies(peer, self.session.statement(stage, *body), signature):
             raise AggregationAborted(f"has not signed its message in stage {stage}", culprits=(peer,))
-
-    def _enough(self, peers: frozenset[str], what: str) -> None:
-        threshold = self.roster.plan.threshold
-        if len(peers) < threshold:
-            raise AggregationAborted(f"only {len(peers)} clients {what}; {threshold} are needed")
 
 
 def _number(share: bytes) -> int:

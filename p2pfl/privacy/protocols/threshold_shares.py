@@ -75,7 +75,7 @@ class Interpolator(Adder):
         self._sums: dict[str, Words] = {}
 
     def close_shares(self) -> list[int]:
-        self._enough(len(self._dealt), "have shared")
+        self._enough(self._dealt, "have shared")
         return self.roster.indices(self._dealt)
 
     def _take(self, peer: str, words: Words) -> None:
@@ -86,7 +86,7 @@ class Interpolator(Adder):
 
         Raises AggregationAborted if shares contradict each other.
         """
-        self._enough(len(self._sums), "have added up")
+        self._enough(self._sums, "have added up")
         threshold, peers = self.roster.plan.threshold, sorted(self._sums)
         for start in range(0, self.size, _CHUNK):
             part = slice(start, start + _CHUNK)
@@ -108,11 +108,6 @@ class Interpolator(Adder):
             weight = combine({each: int(each == place) for each in places}, FIELD)
             total = total + self._sums[peer][part].astype(np.uint64) * np.uint64(weight) % np.uint64(FIELD)
         return total % np.uint64(FIELD)
-
-    def _enough(self, count: int, what: str) -> None:
-        threshold = self.roster.plan.threshold
-        if count < threshold:
-            raise AggregationAborted(f"only {count} clients {what}; {threshold} are needed")
 
 
 def uniform(draw: Callable[[int], bytes], count: int) -> Words:

@@ -7,7 +7,7 @@ parameters. Each stage happens once. If a client is lost after the list is close
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 
 import numpy as np
 
@@ -27,7 +27,6 @@ class Party(ListedClient):
 
     def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
         super().__init__(session, signer, floors)
-        self._stage = SessionStage.ADVERTISED
         self._key = bytearray(signer.draw(KEY_BYTES))
         keys = public_of(self._key) + signer.draw(2 * KEY_BYTES)  # one key is enough: the rest is random
         self._advertise(keys)
@@ -49,21 +48,17 @@ class Party(ListedClient):
     def wipe(self) -> None:
         """End the session, and overwrite our key."""
         self._key[:] = bytes(len(self._key))
-        self._stage = SessionStage.OVER
+        self.stage = SessionStage.OVER
 
     def _agreed(self, other: str) -> bytes:
         """The secret that we share with another client."""
-        if self._stage == SessionStage.OVER:
+        if self.stage == SessionStage.OVER:
             raise AggregationAborted("the session is over, and its key has been deleted")
         return agree(self._key, self.roster[other].parts[0])
 
     def _advance(self, before: SessionStage, after: SessionStage) -> None:
-        if self._stage != before:
-            raise AggregationAborted(f"this request came in stage {self._stage.name}; it belongs after {before.name}")
-        self._stage = after
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} of session {self.session.nonce[:8]} {self._stage.name.lower()}>"
+        self._expect(before)
+        self.stage = after
 
 
 class Collector(ListKeeper):
@@ -74,29 +69,25 @@ class Collector(ListKeeper):
         super().__init__(session, verifies)
         self.size = size
         self._sum: Words = np.zeros(size, dtype=session.terms.ring.dtype)
-        self._added: dict[str, bytes] = {}
-
-    @property
-    def added(self) -> Mapping[str, bytes]:
+        self.added: dict[str, bytes] = {}
         """The hashes of the contributions in the sum, by sender."""
-        return self._added
 
     def add(self, peer: str, words: Words, digest: bytes, signature: str) -> None:
         """Add a client's contribution to the sum, and keep its hash."""
         statement = self.session.statement("sum", self.roster.sid, digest)
-        if peer not in self.roster or peer in self._added or not self._verifies(peer, statement, signature):
+        if peer not in self.roster or peer in self.added or not self._verifies(peer, statement, signature):
             raise AggregationAborted("has not signed a contribution that was asked for", culprits=(peer,))
         if words.shape != self._sum.shape or words.dtype != self._sum.dtype:
             raise AggregationAborted("has sent a contribution of the wrong size", culprits=(peer,))
         self._take(peer, words)
-        self._added[peer] = digest
+        self.added[peer] = digest
 
     def _take(self, peer: str, words: Words) -> None:
         np.add(self._sum, words, out=self._sum)
 
     def total(self) -> Words:
         """The sum of all vectors. Raises AggregationAborted with the clients that have not contributed."""
-        self._complete(self._added, "has not sent its contribution to the sum")
+        self._complete(self.added, "has not sent its contribution to the sum")
         return self._sum
 
     def _complete(self, there: Collection[str], what: str) -> None:
@@ -106,4 +97,4 @@ class Collector(ListKeeper):
 
     def __repr__(self) -> str:
         kind, count = type(self).__name__, len(self._adverts)
-        return f"<{kind} of session {self.session.nonce[:8]}, {len(self._added)} of {count} added>"
+        return f"<{kind} of session {self.session.nonce[:8]}, {len(self.added)} of {count} added>"

@@ -253,6 +253,7 @@ class WatchedDisk:
     """
 
     def __init__(self, disk: Disk, seat: int, history: History) -> None:
+        self.read, self.names, self.delete = disk.read, disk.names, disk.delete
         self._disk = disk
         self._seat = seat
         self._history = history
@@ -265,18 +266,6 @@ class WatchedDisk:
         self._history.add(self._seat, Wrote(name, synced=False))
         await self._disk.write(name, *content)
         self._history.add(self._seat, Wrote(name, synced=True))
-
-    def read(self, name: str) -> bytes | memoryview | None:
-        """See Disk."""
-        return self._disk.read(name)
-
-    def names(self) -> Iterable[str]:
-        """See Disk."""
-        return self._disk.names()
-
-    async def delete(self, name: str) -> None:
-        """See Disk."""
-        await self._disk.delete(name)
 
     def __repr__(self) -> str:
         return f"<WatchedDisk of seat {self._seat}: {self._disk!r}>"

@@ -14,7 +14,7 @@ from p2pfl.errors import AggregationAborted
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.neighbourhood import Neighbour, neighbourhood_session
-from p2pfl.privacy.protocols.secagg_masks import add_masks
+from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.protocols.unanimous import Collector
 from p2pfl.topology.families import build
 from p2pfl.topology.weights import topology_weights
@@ -62,7 +62,7 @@ class Hood:
     def give(self, peer: str, words: Words) -> None:
         neighbour = self.neighbours[peer]
         masked = words.copy()
-        add_masks(masked, *neighbour.masks())
+        list(masking(masked, *neighbour.masks()))
         self.sent[peer] = masked
         digest = hashlib.sha256(masked.tobytes()).digest()
         self.receiver.add(peer, masked, digest, neighbour.sign(digest))

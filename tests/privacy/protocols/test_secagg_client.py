@@ -10,7 +10,7 @@ from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.privacy.distributed import Distributed
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.secagg_client import Client
-from p2pfl.privacy.protocols.secagg_masks import add_masks
+from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionStage
 from p2pfl.privacy.thresholds import Resilience
 from tests.privacy.session import SIZE, Play, digest, play, signer, terms
@@ -337,7 +337,7 @@ def test_a_vector_leaves_under_masks_that_hide_it() -> None:
     assert len(masks) == 5 and len({mask.secret for mask in masks}) == 5
     for size in (1 << 16, 1):
         words = np.zeros(size, dtype="<u4")
-        add_masks(words, masks, client.roster.binding)
+        list(masking(words, masks, client.roster.binding))
         assert (words > session.session.terms.encoding.top).mean() > 0.99
 
 

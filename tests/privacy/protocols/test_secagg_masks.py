@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from p2pfl.crypto.masks import CHUNK_ENTRIES, Binding, draw
-from p2pfl.privacy.protocols.secagg_masks import SeededMask, add_masks
+from p2pfl.privacy.protocols.secagg_masks import SeededMask, masking
 
 BINDING = Binding(b"s" * 32, "model", "schema")
 
@@ -12,16 +12,16 @@ BINDING = Binding(b"s" * 32, "model", "schema")
 def test_what_is_added_and_taken_away_is_gone(dtype: str, size: int) -> None:
     before = np.arange(size, dtype=dtype)
     words = before.copy()
-    add_masks(words, [SeededMask(b"a" * 32, added=True), SeededMask(b"b" * 32, added=False)], BINDING)
+    list(masking(words, [SeededMask(b"a" * 32, added=True), SeededMask(b"b" * 32, added=False)], BINDING))
     assert (words != before).mean() > 0.99
-    add_masks(words, [SeededMask(b"b" * 32, added=True)], BINDING)
-    add_masks(words, [SeededMask(b"a" * 32, added=False)], BINDING)
+    list(masking(words, [SeededMask(b"b" * 32, added=True)], BINDING))
+    list(masking(words, [SeededMask(b"a" * 32, added=False)], BINDING))
     assert np.array_equal(words, before)
 
 
 def test_each_chunk_has_a_stream_of_its_own() -> None:
     words = np.zeros(2 * CHUNK_ENTRIES, dtype="<u4")
-    add_masks(words, [SeededMask(b"a" * 32, added=True)], BINDING)
+    list(masking(words, [SeededMask(b"a" * 32, added=True)], BINDING))
     expected = np.empty_like(words)
     for number, chunk in enumerate(np.split(expected, 2)):
         draw(b"a" * 32, BINDING, number, chunk.data)
@@ -32,7 +32,7 @@ def test_masked_entries_look_like_noise() -> None:
     """A chi-squared test over 256 buckets, and no correlation with the hidden vector."""
     plain = np.arange(CHUNK_ENTRIES, dtype="<u4")
     words = plain.copy()
-    add_masks(words, [SeededMask(b"a" * 32, added=True)], BINDING)
+    list(masking(words, [SeededMask(b"a" * 32, added=True)], BINDING))
     for shift in (0, 8, 16, 24):
         counts = np.bincount((words >> shift) & 255, minlength=256)
         chi_squared = ((counts - plain.size / 256) ** 2 / (plain.size / 256)).sum()

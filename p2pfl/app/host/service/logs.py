@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from types import TracebackType
 from typing import Literal, Self
 
 import orjson
@@ -103,9 +102,7 @@ class StderrLog:
         logging.captureWarnings(self._json is not None)
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         logging.captureWarnings(False)
         self._ours.setLevel(self._before)
         self._root.removeHandler(self._handler)

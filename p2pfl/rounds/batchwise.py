@@ -8,7 +8,7 @@ from dataclasses import replace
 import torch
 
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.learn.training.batches import Work, orders
+from p2pfl.learn.training.batches import Work
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.requirement import Requirement, only
 
@@ -25,14 +25,11 @@ def by_batch(learner: Learner, round: int, *, use: str = "fit") -> Iterator[Lear
     """Yield one learner per batch of a round, in training order. Each holds only the examples of its batch."""
     shard = learner.training_shard.shifted()
     work = Work.of(len(shard), learner.train, learner.model.least)
-    left = work.steps
     draw = torch.Generator().manual_seed(seed_of(learner.seed, use, round, learner.seat))
-    for order in orders(len(shard), work.passes, draw):
-        rows, last = work.cut(shard.indices[order], left)
+    for rows, last in work.cuts(shard.indices, draw):
         for some in (*torch.split(rows, max(1, work.size)), last):
             if len(some):
                 yield replace(learner, shard=replace(shard, indices=some))
-        left -= work.per_pass
 
 
 def step_on_a_batch(train: TrainSpec) -> TrainSpec:

@@ -42,7 +42,7 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import Event, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
-from p2pfl.privacy.protocols.secagg_masks import SeededMask, add_masks
+from p2pfl.privacy.protocols.secagg_masks import SeededMask, masking
 from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
@@ -80,7 +80,7 @@ def masked(words: np.ndarray, own: bytes, others: list[bytes]) -> None:
         SeededMask(own, True),
         *(SeededMask(agree(own, other), bool(index % 2)) for index, other in enumerate(others)),
     ]
-    add_masks(words, masks, Binding(own, "model", "schema"))
+    list(masking(words, masks, Binding(own, "model", "schema")))
 
 
 def of_masks(entries: int, repeats: int) -> list[tuple[str, str]]:

@@ -53,7 +53,7 @@ class Work:
         """Number of passes that are started."""
         return math.ceil(self.steps / self.per_pass) if self.steps else 0
 
-    def cut(self, rows: Tensor, left: int) -> tuple[Tensor, Tensor]:
+    def _cut(self, rows: Tensor, left: int) -> tuple[Tensor, Tensor]:
         """Split `rows`, one pass, for `left` remaining steps: rows for full batches and a short one, and rows for a
         last batch with one example more than a full one.
         """
@@ -62,9 +62,9 @@ class Work:
         return rows[: -self.size - 1], rows[-self.size - 1 :]
 
     def cuts(self, rows: Tensor, generator: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
-        """The `cut` of `rows` in each pass. All orders are drawn before this returns."""
+        """`rows` for each pass, shuffled and split by `_cut`. All orders are drawn before this returns."""
         passes = enumerate(orders(len(rows), self.passes, generator))
-        return (self.cut(rows[order], self.steps - at * self.per_pass) for at, order in passes)
+        return (self._cut(rows[order], self.steps - at * self.per_pass) for at, order in passes)
 
 
 def orders(examples: int, passes: int, generator: torch.Generator) -> list[Tensor]:

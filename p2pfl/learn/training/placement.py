@@ -103,16 +103,10 @@ def fit_there(train: Callable[[Fit], FitResult], work: Fit) -> FitResult:
 
 
 def _attempt(train: Callable[[Fit], FitResult], work: Fit, accelerator: Accelerator, pieces: int) -> FitResult:
-    """One try at a training. Its vectors on the device end with it."""
+    """One try at a training. Its vectors on the device end with it: those of the result are in host memory."""
     (there,) = _placed((work,), accelerator)
-    return _returned(work, train(there) if pieces == 1 else fit_plainly(replace(there, pieces=pieces)))
-
-
-def _returned(work: Fit, found: FitResult) -> FitResult:
-    """A result with its vectors in host memory."""
-    params = found.params
-    if params.device.type != "cpu":
-        params = work.room().copy_(params)
+    found = train(there) if pieces == 1 else fit_plainly(replace(there, pieces=pieces))
+    params = found.params if found.params.device.type == "cpu" else work.room().copy_(found.params)
     return replace(found, params=params, memory=None if found.memory is None else found.memory.cpu())
 
 

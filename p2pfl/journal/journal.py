@@ -71,8 +71,7 @@ class Journal:
 
         Raises JournalError, and then the previous commit stays valid, unless only the ledger cannot be written.
         """
-        certificate = None if commit.certificate is None else commit.certificate.plain()
-        about = {"certificate": certificate, "metrics": dict(commit.metrics), "final": commit.final}
+        about = {"certificate": commit.certificate, "metrics": dict(commit.metrics), "final": commit.final}
         async with self._turn:
             unrecorded = None
             if self._ledger is not None:  # first: after a crash in between, the round is repeated and recorded again

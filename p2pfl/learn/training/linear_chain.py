@@ -470,9 +470,9 @@ def _dropout(x: _Symbol, p: float = 0.5, training: bool = True, inplace: bool = 
     return x
 
 
-def _elementwise(make: Callable[..., Activation]) -> Callable[..., _Symbol]:
-    """The operation that adds an activation. `make` has the parameters of torch's function, except for `inplace`."""
-    return lambda x, *, inplace=False, **parameters: x.then(make(**parameters))
+def _activated(make: Callable[..., Activation], x: _Symbol, *, inplace: bool = False, **parameters: float) -> _Symbol:
+    """Add an activation. `make` has the parameters of torch's function, except for `inplace`."""
+    return x.then(make(**parameters))
 
 
 def _gelu(x: _Symbol, approximate: str = "none") -> _Symbol:
@@ -489,7 +489,9 @@ def _log_softmax(x: _Symbol, dim: int | None = None, dtype: object = None, _stac
     return x.then(activations.log_softmax())
 
 
-_relu, _tanh, _sigmoid = map(_elementwise, (activations.relu, activations.tanh, activations.sigmoid))
+_relu = partial(_activated, activations.relu)
+_tanh = partial(_activated, activations.tanh)
+_sigmoid = partial(_activated, activations.sigmoid)
 _METHODS: Mapping[str, Callable[..., Any]] = {
     "flatten": _flatten,
     "view": _reshape,
@@ -517,10 +519,10 @@ _FUNCTIONS: Mapping[Any, Callable[..., _Symbol]] = {
     functional.tanh: _tanh,
     torch.sigmoid: _sigmoid,
     functional.sigmoid: _sigmoid,
-    functional.silu: _elementwise(activations.silu),
+    functional.silu: partial(_activated, activations.silu),
     functional.gelu: _gelu,
-    functional.elu: _elementwise(activations.elu),
-    functional.leaky_relu: _elementwise(activations.leaky_relu),
+    functional.elu: partial(_activated, activations.elu),
+    functional.leaky_relu: partial(_activated, activations.leaky_relu),
     torch.log_softmax: _log_softmax,
     functional.log_softmax: _log_softmax,
 }

@@ -57,19 +57,27 @@ class Checkpoints:
         return Path(self.folder) / training_name(work.round, work.seed)
 
 
-@dataclass(frozen=True)  # read-only, as in `Fit`
 class TrainingArguments(Protocol):
     """The arguments of a training, which determine its result; see `Fit`."""
 
-    params: Tensor
-    model: Model
-    shard: Shard
-    spec: TrainSpec
-    seed: int
-    round: int
-    drift: Tensor | None
-    memory: Tensor | None
-    checkpoints: Checkpoints | None
+    @property
+    def params(self) -> Tensor: ...
+    @property
+    def model(self) -> Model: ...
+    @property
+    def shard(self) -> Shard: ...
+    @property
+    def spec(self) -> TrainSpec: ...
+    @property
+    def seed(self) -> int: ...
+    @property
+    def round(self) -> int: ...
+    @property
+    def drift(self) -> Tensor | None: ...
+    @property
+    def memory(self) -> Tensor | None: ...
+    @property
+    def checkpoints(self) -> Checkpoints | None: ...
 
 
 class TrainingProgress:

@@ -111,7 +111,7 @@ def _offered(work: Fit, vector: Tensor, names: tuple[str, ...]) -> dict[str, Any
         offered["spec"] = replace(offered["spec"], drop_last=True)
     offered["params"] = vector
     if "weights" in names:
-        offered["weights"] = _arrays(work).views(vector.numpy())
+        offered["weights"] = ArrayLayout(work.model.layout.schema).views(vector.numpy())
     if "x" in names or "y" in names:
         shard = work.shard.shifted()
         x, y = shard.dataset.batch(shard.indices)
@@ -119,16 +119,12 @@ def _offered(work: Fit, vector: Tensor, names: tuple[str, ...]) -> dict[str, Any
     return offered
 
 
-def _arrays(work: Fit) -> ArrayLayout:
-    return ArrayLayout(work.model.layout.schema)
-
-
 def _result(path: str, found: Any, work: Fit, vector: Tensor) -> FitResult:
     steps = Work.of(len(work.shard), work.spec, work.model.least).steps
     match found:
         case (Mapping() | np.ndarray() as trained, num_examples, loss) if operator.index(num_examples) >= 0:
             vector = vector.cpu()
-            _arrays(work).write(vector.numpy(), trained)
+            ArrayLayout(work.model.layout.schema).write(vector.numpy(), trained)
             return FitResult(vector, operator.index(num_examples), float(loss), steps)
         case (Tensor() as params, int(num_examples), int() | float() | Tensor() as loss) if num_examples >= 0:
             return FitResult(params, num_examples, float(loss), steps)

@@ -296,12 +296,12 @@ def unharmed(evidence: Evidence) -> Iterator[Violation]:
     history, plain = evidence.history, evidence.plain
     if plain is None or _participants(history) != _participants(plain):
         return
-    if any(True for _ in history.of(UpdateMissing)):
+    if any(history.of(UpdateMissing)):
         return
-    there, all_there = (_support(models, evidence) for models in (history.models, plain.models))
     for seat in sorted(history.models.keys() & plain.models.keys()):
-        same = torch.equal(history.models[seat], plain.models[seat])
-        if not same and torch.equal(there[seat], all_there[seat]):
+        models = history.models[seat], plain.models[seat]
+        there, all_there = (traces(model, evidence.initial, history.n) > _TOLERANCE for model in models)
+        if not torch.equal(*models) and torch.equal(there, all_there):
             yield Violation(
                 "I10", f"no update was missing, but the model of seat {seat} differs from the run without faults"
             )
@@ -316,13 +316,12 @@ def progress(evidence: Evidence) -> Iterator[Violation]:
         yield Violation("I11", f"the run does not end; nodes wait: {'; '.join(history.waits)}")
     else:
         ended = {entry.seat for entry, _ in history.of(CourseEnded)}
-        killed = {fault.fault.seat for _, fault in history.of(Injected) if isinstance(fault.fault, Crash)}
         due = set(range(history.n))
         if evidence.is_open:  # a node that finds nobody never begins
             due = {entry.seat for entry, _ in history.of(RoundStarted)} - {
                 entry.seat for entry, _ in history.of(Departed)
             }
-        for seat in evidence.leading or sorted(due - killed):
+        for seat in evidence.leading or sorted(due - _killed(history)):
             if seat not in ended:
                 yield Violation("I11", f"seat {seat} stopped before the course was over")
 
@@ -343,9 +342,7 @@ def unit_mass(evidence: Evidence) -> Iterator[Violation]:
 def total_mass(evidence: Evidence) -> Iterator[Violation]:
     """I12: if no exchange failed, the weights in all models together add up to the number of trained rounds."""
     history = evidence.history
-    harmed = any(True for _ in history.of(UpdateMissing)) or any(
-        isinstance(fault.fault, Crash) for _, fault in history.of(Injected)
-    )
+    harmed = any(history.of(UpdateMissing)) or _killed(history)
     if harmed or not evidence.keeps_mean or len(history.models) < history.n:
         return
     total = sum(float(shares.sum()) for _, shares in _shares(evidence))
@@ -359,7 +356,7 @@ def total_mass(evidence: Evidence) -> Iterator[Violation]:
 def weight_of_all(evidence: Evidence) -> Iterator[Violation]:
     """I12: the total push-sum weight, including messages under way, equals the weight that the nodes have recorded."""
     purses = evidence.history.purses
-    if any(isinstance(fault.fault, Crash) for _, fault in evidence.history.of(Injected)):
+    if _killed(evidence.history):
         return  # a killed node loses its weight, and reports it
     there, due = whole(purses)[0] if purses else 0.0, owed(purses)
     if abs(there - due) > _TOLERANCE:
@@ -410,10 +407,8 @@ def _shares(evidence: Evidence) -> Iterator[tuple[int, Tensor]]:
         yield seat, traces(model, evidence.initial, evidence.history.n)
 
 
-def _support(models: Mapping[int, Tensor], evidence: Evidence) -> dict[int, Tensor]:
-    """The seats whose updates are in each model, by round."""
-    n = evidence.history.n
-    return {seat: traces(model, evidence.initial, n) > _TOLERANCE for seat, model in models.items()}
+def _killed(history: History) -> set[int]:
+    return {injected.fault.seat for _, injected in history.of(Injected) if isinstance(injected.fault, Crash)}
 
 
 def _participants(history: History) -> dict[tuple[int, int], int]:

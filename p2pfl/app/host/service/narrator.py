@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
 from p2pfl.app.host.service.logs import Patience
+from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.round_counts import only_counts_round
@@ -36,25 +37,13 @@ _LINE_SECONDS = 1.0  # between the lines of two rounds in an endless course
 
 
 class Narrator:
-    """An observer of a node. `rounds` returns the number of rounds of its course.
+    """An observer of a node. `facts` returns those of its course. `stored`: its addresses from before a restart."""
 
-    `endless` returns whether that course has no end. `stored`: the addresses that the node has from before a restart.
-    """
-
-    def __init__(
-        self,
-        node: Node,
-        display: Display,
-        rounds: Callable[[], int],
-        endless: Callable[[], bool] = lambda: False,
-        stored: Collection[str] = (),
-        of_tables: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self._endless, self._stored, self._of_tables = endless, stored, of_tables
+    def __init__(self, node: Node, display: Display, facts: Callable[[], CourseFacts], stored: Collection[str]) -> None:
+        self._node, self._display, self._facts, self._stored = node, display, facts, stored
         self._unreached: set[str] = set()  # stored addresses that were reported
         self._printed = -math.inf  # the time of the last line of a round, on the loop's clock
         self._began: float | None = None  # that of the first round
-        self._node, self._display, self._rounds = node, display, rounds
         self._patience = Patience()
         self._nameless: list[str] = []  # peers that have joined, and have neither a name nor a seat yet
         self._goodbyes: list[str] = []  # peers also leave just before a run ends, so these lines wait until it goes on
@@ -70,7 +59,7 @@ class Narrator:
         if self._spent and isinstance(event, events.RoundAsked):
             self._active = time.monotonic()
             return
-        if not (only_counts := only_counts_round(event, of_tables=self._of_tables())) or display.verbose:
+        if not (only_counts := only_counts_round(event, of_tables=self._facts().of_tables)) or display.verbose:
             display.log(line)
         if isinstance(event, (events.Trouble, events.Waiting)) and not self._over:
             self._tell_goodbyes()
@@ -164,14 +153,14 @@ class Narrator:
 
     def _round(self, round: int, verb: str, metrics: dict[str, float], line: str = "") -> None:
         """Show a round. Without a `line`, it gets one only after a long silence."""
-        total, self._active = self._rounds(), time.monotonic()
+        total, self._active = self._facts().rounds, time.monotonic()
         if verb or round < total or not total:
             self._tell_goodbyes()
         now = asyncio.get_running_loop().time()
         began = self._began = now if self._began is None else self._began
         if not line and now >= max(began, self._printed) + _QUIET_SECONDS:
             line = f"{verb}round {round_of(round, total)}, after {span(now - began)}"
-        if line and (now >= self._printed + _LINE_SECONDS or not self._endless()):
+        if line and (now >= self._printed + _LINE_SECONDS or not self._facts().shape.is_endless):
             self._printed = now
             self._display.progress(f"{line}  {measured(metrics)}".rstrip())
         self._display.step(round, f"{verb}round {round}  {measured(metrics, 2)}".rstrip(), total)

@@ -103,14 +103,7 @@ class NodeProcess:
         """Run the node during the block. Raises PeersLost in the block after too long without any peer."""
         with self._held, self.display, showing_long_rounds(self.display), self.node.events() as events:
             stored = self._remembered.keys() - set(self._options.peers)
-            narrator = Narrator(
-                self.node,
-                self.display,
-                lambda: self.board.tracker.facts.rounds,
-                self._endless,
-                stored,
-                lambda: self.board.tracker.facts.of_tables,
-            )
+            narrator = Narrator(self.node, self.display, lambda: self.board.tracker.facts, stored)
             self.node.observe(narrator)
             watching = asyncio.create_task(self._watch(events))
             try:
@@ -127,7 +120,8 @@ class NodeProcess:
                     if not self._previews:
                         self._access.finish()
             except asyncio.CancelledError:
-                if self._resumes and not self._endless():  # an endless course reports its newest model instead
+                # An endless course reports its newest model instead.
+                if self._resumes and not self.board.tracker.facts.shape.is_endless:
                     self.display.line("stopped; the same command resumes")
                 raise
             finally:
@@ -138,9 +132,6 @@ class NodeProcess:
         alone = partial(isolated, node, self._options.patience_seconds, resuming=bool(self._remembered))
         dialled = partial(self._twins.dialled, node, self._options.peers)
         return interrupted_by(alone, self._twins.proven, dialled, self._access.watch)
-
-    def _endless(self) -> bool:
-        return self.board.tracker.facts.shape.is_endless
 
     async def _watch(self, events: Any) -> None:
         patience = Patience()

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from p2pfl.app.host.service.narrator import Narrator
+from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import CourseError, LinkTruncated
 from p2pfl.link.memory import MemoryNetwork
@@ -16,6 +17,7 @@ from p2pfl.node import events
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.durable import RoundCommitted
+from p2pfl.rounds.endless import ENDLESS
 from tests.node.kit import QUIET
 
 ID = "abcdefghijklmnop"
@@ -29,7 +31,9 @@ async def linked(
     network, log = MemoryNetwork(), list[str]()
     hub = Node(transport=network.transport("hub"), listen="hub", name="hub", settings=QUIET)
     display = Display(as_json=False, total=0, verbose=verbose)
-    hub.observe(narrator := Narrator(hub, display, lambda: 3, lambda: endless, ["old:1"], lambda: of_tables))
+    course = {"name": "glm" if of_tables else "fedavg", "rounds": ENDLESS if endless else 3}
+    facts = CourseFacts(tables={"course": course}, rounds=3)
+    hub.observe(narrator := Narrator(hub, display, lambda: facts, ["old:1"]))
     peer = Node(transport=network.transport(ID), peers="hub", name=name, settings=QUIET)
     async with hub, peer, narrator.telling():
         await asyncio.sleep(1)

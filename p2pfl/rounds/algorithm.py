@@ -117,7 +117,7 @@ def below(prefix: str, state: RoleState) -> RoleState:
 
 
 class Remembering:
-    """A part of a role whose state is some of its tensors. One with another kind of state overrides both methods."""
+    """A part of a role whose state is some of its tensors and numbers. Any other one overrides both methods."""
 
     _remembered: ClassVar[tuple[str, ...]] = ()
     """The attributes; the state names them without underscore. One that its class sets to None may be missing."""
@@ -130,7 +130,8 @@ class Remembering:
         """Restore a state."""
         for name in self._remembered:
             is_unset = name.lstrip("_") not in state and hasattr(type(self), name)
-            setattr(self, name, None if is_unset else as_tensor(state[name.lstrip("_")]))
+            read: Any = kind if (kind := type(getattr(self, name))) in (int, float) else as_tensor
+            setattr(self, name, None if is_unset else read(state[name.lstrip("_")]))
 
 
 @runtime_checkable

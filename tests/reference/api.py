@@ -13,7 +13,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from p2pfl.rounds.server.strategy import ClientSide, ServerSide
 from tests.reference.fields import BLOCK, ROOT, cell
 
 WHOLE = ("p2pfl", "p2pfl.algorithms")
@@ -32,8 +31,6 @@ MEMBERS = {
     "Setup": "algorithm",
 }
 """The methods and properties that the page shows, by class."""
-PROTOCOLS = {"Averaging": ServerSide, "Training": ClientSide}
-"""The protocols that have the docstrings of a class's methods."""
 
 
 def public() -> dict[str, list[str]]:
@@ -77,7 +74,7 @@ def _entries(module: str, name: str) -> Iterator[tuple[str, str]]:
             shown = f"{name}.{member}"
             if not isinstance(found, property):
                 shown = _function(shown, getattr(value, member))
-            yield shown, _summary(inspect.getdoc(getattr(PROTOCOLS.get(name, value), member)))
+            yield shown, _summary(inspect.getdoc(getattr(value, member)))
     else:
         yield name, _summary(_constant(module, name))
 

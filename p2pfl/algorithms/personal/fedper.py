@@ -18,7 +18,8 @@ by itself, so clients evaluate. A client that has never trained first fine-tunes
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import nn
@@ -26,7 +27,7 @@ from torch import nn
 from p2pfl.bounds import bounded
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
-from p2pfl.rounds.algorithm import Traits
+from p2pfl.rounds.algorithm import Algorithm, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
@@ -66,23 +67,15 @@ class LgFedAvgSettings(FedPerSettings):
     """The number of first layers that stay at the clients."""
 
 
-def _normalisation(model: Model) -> frozenset[str]:
-    layers = [name for name, module in model.module.named_modules() if isinstance(module, _NORMALISATION)]
-    return frozenset(entry.name for entry in model.layout.entries if entry.name.rpartition(".")[0] in layers)
-
-
 def last_layers(model: Model, count: int) -> frozenset[str]:
     """The names of all entries in the last `count` layers."""
     return frozenset().union(*list(layers_of(model.layout).values())[-count:])
 
 
-def first_layers(model: Model, count: int) -> frozenset[str]:
-    """The names of all entries in the first `count` layers."""
-    return frozenset().union(*list(layers_of(model.layout).values())[:count])
-
-
 def _normalising(model: Model, settings: FedBnSettings) -> frozenset[str]:
-    return private_of(model, settings.name, settings.private, _normalisation(model))
+    layers = [name for name, module in model.module.named_modules() if isinstance(module, _NORMALISATION)]
+    names = [entry.name for entry in model.layout.entries if entry.name.rpartition(".")[0] in layers]
+    return private_of(model, settings.name, settings.private, names)
 
 
 def head_of(model: Model, settings: Any) -> frozenset[str]:
@@ -91,39 +84,25 @@ def head_of(model: Model, settings: Any) -> frozenset[str]:
 
 
 def _first(model: Model, settings: LgFedAvgSettings) -> frozenset[str]:
-    return private_of(model, settings.name, settings.private, first_layers(model, settings.layers))
+    names = frozenset[str]().union(*list(layers_of(model.layout).values())[: settings.layers])
+    return private_of(model, settings.name, settings.private, names)
 
 
-def _fedbn(learner: Learner, settings: FedBnSettings) -> Strategy:
-    return shared(learner.model, _normalising(learner.model, settings))
+def _keeping(
+    name: str, settings: type[PartialSettings], kept: Callable[[Model, Any], frozenset[str]], traits: Traits
+) -> Algorithm:
+    """Declare an algorithm whose clients keep the tensors that `kept` names."""
 
+    def strategy(learner: Learner, chosen: PartialSettings) -> Strategy:
+        return shared(learner.model, kept(learner.model, chosen))
 
-def _fedper(learner: Learner, settings: FedPerSettings) -> Strategy:
-    return shared(learner.model, head_of(learner.model, settings))
-
-
-def _lgfedavg(learner: Learner, settings: LgFedAvgSettings) -> Strategy:
-    return shared(learner.model, _first(learner.model, settings))
+    return server_algorithm(name, settings, strategy, remembers=True, traits=replace(traits, whole=False, kept=kept))
 
 
 _HOLD = ("I1", "I2", "I10", "I12")  # I12 is about the shared part
-FEDBN = server_algorithm(
-    "fedbn",
-    FedBnSettings,
-    _fedbn,
-    remembers=True,
-    traits=Traits(whole=False, kept=_normalising, invariants=_HOLD),
-)
+FEDBN = _keeping("fedbn", FedBnSettings, _normalising, Traits(invariants=_HOLD))
 """Normalisation layers stay at the client. Helps if features have different scales. https://arxiv.org/abs/2102.07623"""
-FEDPER = server_algorithm(
-    "fedper",
-    FedPerSettings,
-    _fedper,
-    remembers=True,
-    traits=Traits(only_fits=True, whole=False, kept=head_of, invariants=_HOLD),
-)
+FEDPER = _keeping("fedper", FedPerSettings, head_of, Traits(only_fits=True, invariants=_HOLD))
 """The last layers stay at the client. https://arxiv.org/abs/1912.00818"""
-LGFEDAVG = server_algorithm(
-    "lgfedavg", LgFedAvgSettings, _lgfedavg, remembers=True, traits=Traits(only_fits=True, whole=False, kept=_first)
-)
+LGFEDAVG = _keeping("lgfedavg", LgFedAvgSettings, _first, Traits(only_fits=True))
 """The first layers stay at the client. https://arxiv.org/abs/2001.01523"""

@@ -34,7 +34,7 @@ from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, Requirement, only
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Averaging, ClientSide, Strategy, Training
+from p2pfl.rounds.server.strategy import Averaging, Strategy, Training
 from p2pfl.rounds.server.wrappers.partial import shared
 
 __all__ = [
@@ -215,7 +215,7 @@ def _fedavgm(learner: Learner, settings: FedAvgMSettings) -> Strategy:
 
 
 def descending(
-    learner: Learner, settings: FedAvgMSettings, optimizer: Optimizer, local: Callable[[], ClientSide] = Training
+    learner: Learner, settings: FedAvgMSettings, optimizer: Optimizer, local: Callable[[], Training] = Training
 ) -> Strategy:
     """A strategy whose server applies `optimizer` and whose clients use `local`.
 

@@ -47,7 +47,7 @@ from p2pfl.rounds.vertical.tree_active import TreeActiveParty
 from p2pfl.rounds.vertical.tree_passive import BoostPassiveParty
 from p2pfl.rounds.vertical.tree_settings import VerticalTreeSettings, trees_part
 
-__all__ = ["VERTICAL_BOOST", "BoostActiveParty", "BoostPassiveParty", "BoostSettings"]
+__all__ = ["VERTICAL_BOOST", "BoostActiveParty", "BoostSettings"]
 
 
 @dataclass(frozen=True, slots=True)

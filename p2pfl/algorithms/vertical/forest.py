@@ -10,6 +10,7 @@ The protocol, and what the parties learn, are those of boosting.py.
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -20,7 +21,6 @@ from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Integers, linked
 from p2pfl.learn.columns.tree_growing import SplitRules, drawn_columns, forest_share
 from p2pfl.learn.columns.tree_objectives import TreeObjective, fixed
-from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.vertical.parties import vertical_algorithm
@@ -84,11 +84,7 @@ class ForestActiveParty(TreeActiveParty):
         return self.metrics(linked(means, len(self.table.classes), averaged=True).numpy())
 
 
-def _part(settings: VerticalForestSettings) -> ModelSpec:
-    return trees_part(settings, averaged=True)
-
-
 VERTICAL_FOREST = vertical_algorithm(
-    "vertical-forest", VerticalForestSettings, ForestActiveParty, BoostPassiveParty, _part
+    "vertical-forest", VerticalForestSettings, ForestActiveParty, BoostPassiveParty, partial(trees_part, averaged=True)
 )
 """A random forest. https://doi.org/10.1023/A:1010933404324"""

@@ -25,7 +25,7 @@ from p2pfl.node.node import Node
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.gossip.strategy import MixedModel, Stepping
 from p2pfl.rounds.messages import Train, Update
-from p2pfl.rounds.server.clients import Collected
+from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.server import Server
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World

@@ -18,7 +18,6 @@ from p2pfl.rounds.secure_settings import ADDITIVE, CONSISTENT, SECAGG, THRESHOLD
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.roll_call import Opening
-from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy
@@ -51,16 +50,9 @@ class SummingServer(Server):
         assert self._member is not None, "a server that trains is given its client"
         return self._member
 
-    def _clients_of(
-        self,
-        seats: Iterable[int] | Opening,
-        learner: Learner,
-        rules: RoundRules,
-        strategy: Strategy | None,
-        *,
-        certify: bool,
-    ) -> Clients:
-        return self.clients_type(seats, rules, learner, self._secrecy, self._member, certify=certify)
+    def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
+        rules, certify = self._settings.rules, self._durable.journal is not None
+        return self.clients_type(seats, rules, self._learner, self._secrecy, self._member, certify=certify)
 
 
 class SecretServer(SummingServer):

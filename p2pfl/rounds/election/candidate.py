@@ -7,7 +7,7 @@ council.py explains the election, and why two servers cannot both commit a round
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -19,15 +19,16 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.events import CourseEnded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
+from p2pfl.rounds.algorithm import Remembering, RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election.council import Council, Deposed
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
-from p2pfl.rounds.server.client import Outbox, duties_of, score
-from p2pfl.rounds.server.clients import Clients, Collected
+from p2pfl.rounds.server.client import Trainer, duties_of
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.server import Leader
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import averaging
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -68,15 +69,16 @@ class Elected(Leader):
     """Coordinates the rounds of one term."""
 
     def __init__(self, member: Candidate, term: int) -> None:
-        settings: FedAvgSettings = member.settings
-        others = [seat for seat in member.clients if seat != member.learner.seat]
-        own = member if member.trains else None
-        clients = Clients(others, settings.rules, member.learner, own, certify=True)
-        super().__init__(member.learner, settings, clients, member.durable)
         self._member = member
         self._term = term
+        others = [seat for seat in member.clients if seat != member.learner.seat]
+        super().__init__(member.learner, member.settings, others, member.durable)
         self.params, self._round = member.params, member.rounds
         self._reason = self._ended()
+
+    def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
+        own = self._member.trainer if self._learner.seat in self._member.clients else None
+        return Clients(seats, self._settings.rules, self._learner, own, certify=True)
 
     async def lead(self, node: Node) -> str:
         if not self._round:
@@ -93,8 +95,10 @@ class Elected(Leader):
         return await self._member.certify(node, proposed, self.params)
 
 
-class Candidate:
+class Candidate(Remembering):
     """Votes, trains when the server asks, and coordinates while it is elected."""
+
+    _remembered = ("params", "rounds")
 
     def __init__(self, context: SeatContext, clients: Collection[int]) -> None:
         """`clients`: the seats that train."""
@@ -103,9 +107,9 @@ class Candidate:
         self.learner = context.learner
         self.clients = tuple(clients)
         self.durable = RoundStore(context.journal)
-        self.settings = context.settings
+        self.settings: FedAvgSettings = context.settings
         self._duties = duties_of(context)
-        self._outbox = Outbox(self.learner, averaging(self.learner), self.durable)
+        self.trainer = Trainer(self.learner, self.learner.seat, context.journal)  # no role: no peer can reach it
         self._models: dict[str, Tensor] = {}  # by hash, the newest last
         self.voters = range(context.topology.n)
         self._over = asyncio.Event()
@@ -131,11 +135,6 @@ class Candidate:
                 "run again; start another run, or take part with another identity"
             ) from error
 
-    @property
-    def trains(self) -> bool:
-        """Whether this seat has examples to train on."""
-        return self.learner.seat in self.clients
-
     async def run(self, node: Node) -> None:
         node.agree(self.learner.schema)
         self._began = asyncio.get_running_loop().time()
@@ -151,15 +150,9 @@ class Candidate:
                 elif not self._over.is_set():
                     await node.change(looked)
         finally:
-            self._outbox.close()
+            self.trainer.close()
         node.emit(CourseEnded(self.rounds, self._reason))
         self.council.adjourn()
-
-    def state(self) -> RoleState:
-        return {"params": self.params, "rounds": self.rounds}
-
-    def resume(self, state: RoleState) -> None:
-        self.params, self.rounds = as_tensor(state["params"]), int(state["rounds"])
 
     async def _catch_up(self, node: Node) -> None:
         """Adopt the last committed round."""
@@ -174,13 +167,12 @@ class Candidate:
     @property
     def _linger_seconds(self) -> float:
         """The time to wait for nodes that are away."""
-        rejoin_seconds: float = self.settings.rejoin_seconds
-        return max(_LINGER_SECONDS, rejoin_seconds)
+        return max(_LINGER_SECONDS, self.settings.rejoin_seconds)
 
     @property
     def _done(self) -> bool:
         """Whether all rounds are committed."""
-        return self.rounds >= int(self.settings.rounds)
+        return self.rounds >= self.settings.rounds
 
     def _end(self) -> None:
         self._reason = f"all {self.rounds} rounds are done"
@@ -256,14 +248,6 @@ class Candidate:
         self.params, self.rounds = params, certificate.round + 1
         return certified
 
-    async def own_update(self, node: Node, request: Train) -> Update:
-        """Train while we coordinate."""
-        return await self._outbox.update(node, request.round, request.params)
-
-    async def own_score(self, request: Evaluate) -> Score:
-        """Evaluate a model while we coordinate."""
-        return await score(self.learner, self._outbox.local, await self.learner.decoded(request.params), request.round)
-
     # -- saved for the council -------------------------------------------------------------------------------------
 
     async def _keep_vote(self, vote: Mapping[str, int | str]) -> None:
@@ -315,13 +299,13 @@ class Candidate:
         if self.council.committed is not None and request.round <= self.council.committed.round:
             raise CourseError(f"round {request.round + 1} is already committed")
         self._duties.check_training(request.round)
-        return await self._outbox.update(peer.node, request.round, request.params)
+        return await self.trainer.own_update(peer.node, request)
 
     @Evaluate.handler
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         await self._obey(peer)
         self._duties.check_evaluation(request.round)
-        return await score(self.learner, self._outbox.local, await self.learner.decoded(request.params), request.round)
+        return await self.trainer.own_score(request)
 
     @Fetch.handler
     async def fetch(self, request: Fetch, peer: Peer) -> Fetched:

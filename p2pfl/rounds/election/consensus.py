@@ -176,14 +176,6 @@ class Candidacy:
     promises: dict[int, Certificate | None] = field(default_factory=dict)
     refusals: dict[int, Refusal] = field(default_factory=dict)
 
-    def promised(self, seat: int, accepted: Certificate | None) -> None:
-        """Record a promise, and the last certificate that the voter has endorsed."""
-        self.promises[seat] = accepted
-
-    def refused(self, seat: int, refusal: Refusal) -> None:
-        """Record a refusal."""
-        self.refusals[seat] = refusal
-
     @property
     def lacks(self) -> int:
         """The number of promises that are still missing."""

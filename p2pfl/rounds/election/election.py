@@ -145,9 +145,9 @@ class Election:
             async with asyncio.timeout(_ANSWER_SECONDS), asking as answers:
                 async for peer, answer in answers:
                     if answer.refusal is not None:
-                        candidacy.refused(linked[peer], answer.refusal)
+                        candidacy.refusals[linked[peer]] = answer.refusal
                     else:
-                        candidacy.promised(linked[peer], answer.accepted)
+                        candidacy.promises[linked[peer]] = answer.accepted
                     if candidacy.lacks <= 1:
                         break
         self.highest_term = max(self.highest_term, candidacy.highest_term)
@@ -165,7 +165,7 @@ class Election:
             voter, refusal = self._voting.voter.stand(candidacy.term, self._voting.seat, candidacy.rounds)
             if self.lead is None and refusal is None:
                 await self._voting.record(voter)
-                candidacy.promised(self._voting.seat, voter.accepted)
+                candidacy.promises[self._voting.seat] = voter.accepted
                 self._begin_to_lead(candidacy.term, candidacy.proposal, candidacy.holders)
 
     def _begin_to_lead(self, term: int, pending: Certificate | None, holders: tuple[int, ...]) -> None:

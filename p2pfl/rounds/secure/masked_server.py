@@ -33,7 +33,8 @@ from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
 from p2pfl.rounds.secure.session import SecAggContext, digest, signer_of, unhurried
-from p2pfl.rounds.server.clients import Clients, Cohort, Collected, ReplyT, seat_of
+from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
+from p2pfl.rounds.server.collector import Collected, seat_of
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.update_similarity import Diagnosis
@@ -57,18 +58,11 @@ class SessionState(Generic[AggregatorT]):
     def __init__(self, node: Node, aggregator: AggregatorT, cohort: Cohort) -> None:
         self.node = node
         self.aggregator = aggregator
+        self.nonce, self.round = aggregator.session.nonce, aggregator.session.round
         self.own = Peer(node, node.id) if cohort.own else None
         """The server itself, if it is a member. It is never linked."""
         self.peers = {peer.id: peer for peer in (*cohort.peers, self.own) if peer is not None}
         self.survivors: list[int] = []
-
-    @property
-    def nonce(self) -> str:
-        return self.aggregator.session.nonce
-
-    @property
-    def round(self) -> int:
-        return self.aggregator.session.round
 
     def of(self, peer_ids: Iterable[str]) -> list[Peer]:
         """These peers, ordered by seat."""

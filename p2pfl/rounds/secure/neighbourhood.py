@@ -121,7 +121,8 @@ class SummingMixer(Stepping):
         self._record = self._floors.record or SumRecord()
         self._run = context.journal.run if context.journal is not None else ""
         self._numel = steps.parts.numel
-        self._terms = Encoding(spec.bits, spec.clip), f"{context.learner.model.layout.digest}/{self._numel}"
+        self._encoding = Encoding(spec.bits, spec.clip)
+        self._terms = self._encoding, f"{context.learner.model.layout.digest}/{self._numel}"
         self._packed = spec.packed
         self._cuts = CutWatch()
         self._whole = spec.colluders > 1 or spec.window > 1
@@ -306,10 +307,6 @@ class SummingMixer(Stepping):
         return words
 
     # -- shared parts ----------------------------------------------------------------------------------------------
-
-    @property
-    def _encoding(self) -> Encoding:
-        return self._terms[0]
 
     def _admitting(self, node: Node) -> SiteMinimums:
         """The conditions that every sum must meet, our own and those of others."""

@@ -16,7 +16,8 @@ from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_server import SessionState, SummedClients
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.session import digest, signer_of, unhurried
-from p2pfl.rounds.server.clients import Cohort, Collected
+from p2pfl.rounds.server.clients import Cohort
+from p2pfl.rounds.server.collector import Collected
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec

@@ -16,11 +16,11 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, number
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
-from p2pfl.rounds.server.strategy import ClientSide, PersonalModelTraining, Strategy, Training, averaging
+from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Outbox", "Trainer", "duties_of", "score"]
+__all__ = ["Outbox", "Trainer", "duties_of"]
 
 _LOCAL = "local."  # prefix for the state of the client's half
 _SERVED = "served"  # in the state of a client that has received the result
@@ -72,13 +72,6 @@ def duties_of(context: SeatContext, each: int = 1) -> AllowedRequests:
     """The requests that the course has for a client. `each`: its rounds in one round of the course."""
     settings = context.settings
     return AllowedRequests.of(settings.name, settings.rounds * each, settings.evaluate, noisy=not context.privacy.plain)
-
-
-async def score(learner: Learner, local: ClientSide, served: Tensor, round: int) -> Score:
-    """Evaluate the model that a client uses in this round, on its own examples."""
-    learner = learner.at(round)
-    found = await local.evaluate(learner, served, learner.measured)
-    return Score(Rating(found.figures, found.num_examples), {})
 
 
 class Trainer:
@@ -156,8 +149,11 @@ class Trainer:
         return await self._outbox.update(node, request.round, request.params)
 
     async def own_score(self, request: Evaluate) -> Score:
-        """Make the score for a request. A server that trains too calls this directly."""
-        return await score(self._learner, self._outbox.local, await self._read(request.params), request.round)
+        """Evaluate this client's model on its own examples. A server that trains too calls this directly."""
+        served = await self._read(request.params)
+        learner = self._learner.at(request.round)
+        found = await self._outbox.local.evaluate(learner, served, learner.measured)
+        return Score(Rating(found.figures, found.num_examples), {})
 
     def close(self) -> None:
         """Stop all work for the server."""

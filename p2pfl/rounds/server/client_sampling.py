@@ -130,9 +130,10 @@ class _Learning(Sampler):
 
     def state(self) -> RoleState:
         told = {_TOLD: msgspec.json.encode(self.told).decode()} if self.told else {}
-        return {_KEPT: msgspec.json.encode(self.seen).decode(), **told}
+        return {**super().state(), _KEPT: msgspec.json.encode(self.seen).decode(), **told}
 
     def resume(self, state: RoleState) -> None:
+        super().resume(state)
         self.seen = msgspec.json.decode(str(state[_KEPT]), type=dict[int, ClientRecord])
         self.told = msgspec.json.decode(str(state.get(_TOLD, "{}")), type=dict[int, ClientRecord])
 
@@ -245,6 +246,7 @@ class Oort(_Learning):
     _LEAST_EXPLORED, _DECAY = 0.2, 0.98
     _WINDOW = 20  # the pace is reviewed after so many draws
     _STEP = 0.05  # added to the percentile when the utility drawn at this pace falls
+    _remembered = ("_explore", "_draws", "_quantile", "_gain", "_gain_before")
 
     def __init__(self) -> None:
         super().__init__()
@@ -307,16 +309,6 @@ class Oort(_Learning):
             if self._gain < self._gain_before:
                 self._quantile = min(1.0, self._quantile + self._STEP)
             self._gain, self._gain_before = 0.0, self._gain
-
-    def state(self) -> RoleState:
-        own = {"explore": self._explore, "draws": self._draws, "quantile": self._quantile}
-        return {**super().state(), **own, "gain": self._gain, "gain_before": self._gain_before}
-
-    def resume(self, state: RoleState) -> None:
-        super().resume(state)
-        self._explore, self._draws = float(state["explore"]), int(state["draws"])
-        self._quantile = float(state["quantile"])
-        self._gain, self._gain_before = float(state["gain"]), float(state["gain_before"])
 
 
 class Own(_Learning):

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from random import Random
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from torch import Tensor
 
@@ -29,6 +29,7 @@ from p2pfl.rounds.learner import LARGE, Learner, seed_of
 from p2pfl.rounds.messages import Evaluate, Finish, Score, Train, Update, number
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
+from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.client_sampling import ClientRecord
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, seat_of
 from p2pfl.rounds.server.deadline import AdaptiveDeadline, DeadlineDoubled
@@ -41,9 +42,7 @@ from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 
-__all__ = [
-    "LATE", "ClientExcluded", "ClientReadmitted", "Clients", "Cohort", "Collected", "UpdateCollector", "seat_of",
-]  # fmt: skip
+__all__ = ["LATE", "Clients", "Cohort"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 LATE = "no answer before the deadline"
@@ -65,16 +64,6 @@ class Cohort:
         return len(self.peers) + self.own
 
 
-class OwnClient(Protocol):
-    """The client half of a server that also trains."""
-
-    async def own_update(self, node: Node, request: Train) -> Update:
-        """Train, as a client does."""
-
-    async def own_score(self, request: Evaluate) -> Score:
-        """Evaluate a model, as a client does."""
-
-
 class Clients:
     """The clients of one server, by seat."""
 
@@ -83,7 +72,7 @@ class Clients:
         seats: Iterable[int] | Opening,
         rules: RoundRules,
         learner: Learner,
-        own: OwnClient | None = None,
+        own: Trainer | None = None,
         *,
         strategy: Strategy | None = None,
         certify: bool = False,
@@ -446,7 +435,7 @@ class Clients:
                 async for _ in replies:
                     pass
 
-    async def _score_too(self, node: Node, own: OwnClient, request: Evaluate, scores: ClientScores) -> None:
+    async def _score_too(self, node: Node, own: Trainer, request: Evaluate, scores: ClientScores) -> None:
         """Evaluate on the server itself. If that fails, only its score is missing."""
         try:
             score = await own.own_score(request)

@@ -14,14 +14,13 @@ from p2pfl.aggregators.single import SingleUpdates
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking, Replies
-from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Train
 from p2pfl.rounds.offload import offload
-from p2pfl.rounds.server.clients import Clients, Collected, seat_of
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.collector import Collected, seat_of
 from p2pfl.rounds.server.roll_call import Opening
-from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.server import Server
-from p2pfl.rounds.server.strategy import Seatwise, Strategy
+from p2pfl.rounds.server.strategy import Seatwise
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 
@@ -56,16 +55,9 @@ class SeatwiseServer(Server):
         assert isinstance(self._central, Seatwise), "server_algorithm has checked the strategy"
         return self._central
 
-    def _clients_of(
-        self,
-        seats: Iterable[int] | Opening,
-        learner: Learner,
-        rules: RoundRules,
-        strategy: Strategy | None,
-        *,
-        certify: bool,
-    ) -> Clients:
-        clients = SeatwiseClients(seats, rules, learner, strategy=strategy, certify=certify)
+    def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
+        certify = self._durable.journal is not None
+        clients = SeatwiseClients(seats, self._settings.rules, self._learner, strategy=self._strategy, certify=certify)
         clients.address = self._address
         return clients
 

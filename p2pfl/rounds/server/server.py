@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 
 from torch import Tensor
@@ -17,11 +18,11 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Finish, Train, number
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.clients import Clients, Collected
+from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohort_share import Totals
+from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening
-from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, averaging, rescale
 from p2pfl.rounds.stopping import Goal
@@ -80,14 +81,14 @@ def _all_done(rounds: int) -> str:
     return f"all {rounds} rounds are done"
 
 
-class Leader:
+class Leader(ABC):
     """Runs the rounds of a course. A fixed server and an elected server both use it."""
 
     def __init__(
         self,
         learner: Learner,
         settings: FedAvgSettings,
-        clients: Clients,
+        clients: Iterable[int] | Opening,
         durable: RoundStore,
         stop: int | None = None,
         rule: Strategy | None = None,
@@ -104,11 +105,15 @@ class Leader:
         self._learner = learner
         self._settings = settings
         self._durable = durable
-        self._clients = clients
+        self._clients = self._clients_of(clients)
         self._goal = settings.aim
         self._best = Best(self._goal)
         self._latest: Tensor | None = None  # the model of the last round, if the course ends with an earlier one
         self._totals = Totals()
+
+    @abstractmethod
+    def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
+        """Create the clients in these seats, which decide how updates are asked for and combined."""
 
     @property
     def strategy(self) -> Strategy:
@@ -247,8 +252,7 @@ class Server(Leader):
     ) -> None:
         """`clients`: the other seats that train, or an Opening; `stop`: pause before this round (from 0)."""
         self._own = self._own_client(learner, journal, rule) if settings.server_trains else None
-        asked = self._clients_of(clients, learner, settings.rules, rule, certify=journal is not None)
-        super().__init__(learner, settings, asked, RoundStore(journal), stop, rule)
+        super().__init__(learner, settings, clients, RoundStore(journal), stop, rule)
 
     def ask_clients(self, collector: ProfileCollector) -> None:
         """Let the sampler know the answers to `course.ask`. The clients need the role ProfileServer."""
@@ -258,16 +262,9 @@ class Server(Leader):
         """The client that trains on the server's own examples. No peer can reach it, because it is no role."""
         return Trainer(learner, learner.seat, journal, strategy)
 
-    def _clients_of(
-        self,
-        seats: Iterable[int] | Opening,
-        learner: Learner,
-        rules: RoundRules,
-        strategy: Strategy | None,
-        *,
-        certify: bool,
-    ) -> Clients:
-        return Clients(seats, rules, learner, self._own, strategy=strategy, certify=certify)
+    def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
+        certify = self._durable.journal is not None
+        return Clients(seats, self._settings.rules, self._learner, self._own, strategy=self._strategy, certify=certify)
 
     def state(self) -> RoleState:
         if self._own is None or self._durable.journal is not None:  # a journal has this state with the newest update

@@ -35,8 +35,8 @@ from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "Accumulates", "Averaging", "ClientSide", "PersistentOptimizerTraining", "PersonalModelTraining", "Seatwise",
-    "ServerSide", "SingleUpdate", "Strategy", "Trained", "Training", "averaging", "mean_of", "rescale",
+    "Accumulates", "Averaging", "PersistentOptimizerTraining", "PersonalModelTraining", "Seatwise", "SingleUpdate",
+    "Strategy", "Trained", "Training", "WrappedTraining", "averaging", "mean_of", "rescale",
 ]  # fmt: skip
 
 
@@ -48,36 +48,6 @@ class Trained(NamedTuple):
     loss: float
 
 
-class ServerSide(Protocol):
-    """The server's half of an algorithm.
-
-    Vectors are flat float32; `params` is the whole model, of shape (layout.numel,).
-    """
-
-    def broadcast(self, params: Tensor, round: int) -> Tensor:
-        """The vector that is sent to the clients of a round (from 0), made of the parts that go down."""
-
-    def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
-        """Make the next model.
-
-        `mean`: the mean of the updates; `share`: the weight of their senders, as a share of the weight of all clients.
-
-        Do not write to `params` or `mean`. The result is new memory, or `mean` itself.
-        """
-
-    def serve(self, params: Tensor) -> Tensor:
-        """The vector that clients evaluate with and end with, given the model `params`."""
-
-    def figures(self) -> dict[str, float]:
-        """Metrics to report for a round, after its updates were absorbed."""
-
-    def state(self) -> RoleState:
-        """The state to remember between rounds. The names must not contain slashes."""
-
-    def resume(self, state: RoleState) -> None:
-        """Restore a state."""
-
-
 @runtime_checkable
 class Accumulates(Protocol):
     """A server's half that adds up updates over the rounds, each multiplied by its share."""
@@ -86,35 +56,10 @@ class Accumulates(Protocol):
         """Multiply the sum so far by `factor`, because its shares were wrong by this factor."""
 
 
-def rescale(central: ServerSide, factor: float) -> None:
+def rescale(central: Averaging, factor: float) -> None:
     """Correct the shares that a server's half has used so far, if it adds up updates by share."""
     if isinstance(central, Accumulates):
         central.rescale(factor)
-
-
-class ClientSide(Protocol):
-    """The client's half of an algorithm."""
-
-    stateful: bool
-    """Whether it remembers something between rounds. A simulation must then keep its client in memory."""
-
-    async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
-        """Make the update of a round (from 0). Raises ComputeError."""
-
-    async def personal(self, learner: Learner, served: Tensor) -> Tensor:
-        """Make this client's own model from what the server has sent. The client ends with it.
-
-        This may include training, but the client does not remember anything of it. Raises ComputeError.
-        """
-
-    async def evaluate(self, learner: Learner, served: Tensor, shard: Shard) -> Evaluation:
-        """Evaluate this client's own model on its own examples. Raises ComputeError."""
-
-    def state(self) -> RoleState:
-        """The state to remember between rounds."""
-
-    def resume(self, state: RoleState) -> None:
-        """Restore a state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,8 +68,8 @@ class Strategy:
 
     down: Payload
     up: Payload
-    central: Callable[[], ServerSide]
-    local: Callable[[], ClientSide]
+    central: Callable[[], Averaging]
+    local: Callable[[], Training]
     served: Payload | None = None
     """The parts that the server sends for evaluations and at the end; None: the model."""
     relative: bool = False
@@ -155,18 +100,30 @@ class Strategy:
 
 
 class Averaging(Remembering):
-    """The server's half of federated averaging: the next model is the mean. Other algorithms override what differs."""
+    """The server's half of federated averaging: the next model is the mean. Other algorithms override what differs.
+
+    Vectors are flat float32; `params` is the whole model, of shape (layout.numel,).
+    """
 
     def broadcast(self, params: Tensor, round: int) -> Tensor:
+        """The vector that is sent to the clients of a round (from 0), made of the parts that go down."""
         return params
 
     def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
+        """Make the next model.
+
+        `mean`: the mean of the updates; `share`: the weight of their senders, as a share of the weight of all clients.
+
+        Do not write to `params` or `mean`. The result is new memory, or `mean` itself.
+        """
         return mean
 
     def serve(self, params: Tensor) -> Tensor:
+        """The vector that clients evaluate with and end with, given the model `params`."""
         return params
 
     def figures(self) -> dict[str, float]:
+        """Metrics to report for a round, after its updates were absorbed."""
         return {}
 
 
@@ -211,16 +168,46 @@ class Training(Remembering):
     """
 
     stateful = False
+    """Whether it remembers something between rounds. A simulation must then keep its client in memory."""
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
+        """Make the update of a round (from 0). Raises ComputeError."""
         found = await learner.fit(received, round)
         return Trained(found.params, found.num_examples, found.loss)
 
     async def personal(self, learner: Learner, served: Tensor) -> Tensor:
+        """Make this client's own model from what the server has sent. The client ends with it.
+
+        This may include training, but the client does not remember anything of it. Raises ComputeError.
+        """
         return served
 
     async def evaluate(self, learner: Learner, served: Tensor, shard: Shard) -> Evaluation:
+        """Evaluate this client's own model on its own examples. Raises ComputeError."""
         return await learner.evaluate(await self.personal(learner, served), shard)
+
+
+class WrappedTraining(Training):
+    """A client's half that leaves everything to another one. Subclasses override what they add."""
+
+    def __init__(self, inner: Training) -> None:
+        self._inner = inner
+        self.stateful = self.stateful or inner.stateful
+
+    async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
+        return await self._inner.train(learner, received, round)
+
+    async def personal(self, learner: Learner, served: Tensor) -> Tensor:
+        return await self._inner.personal(learner, served)
+
+    async def evaluate(self, learner: Learner, served: Tensor, shard: Shard) -> Evaluation:
+        return await self._inner.evaluate(learner, served, shard)
+
+    def state(self) -> RoleState:
+        return self._inner.state()
+
+    def resume(self, state: RoleState) -> None:
+        self._inner.resume(state)
 
 
 class PersistentOptimizerTraining(Training):

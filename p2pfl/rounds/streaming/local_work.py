@@ -8,7 +8,7 @@ from torch import Tensor
 from p2pfl.errors import ComputeError, RemoteProtocolError
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import RoleState, as_tensor
+from p2pfl.rounds.algorithm import Remembering
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.streaming.change_log import FragmentChange
@@ -18,8 +18,11 @@ from p2pfl.rounds.streaming.messages import MAX_WORK
 __all__ = ["LocalWork"]
 
 
-class LocalWork:
+class LocalWork(Remembering):
     """Trains, and makes changes with error feedback. Its tensors are replaced, and never written to."""
+
+    _remembered = ("_fresh", "_error", "_examples", "_memory")
+    _memory: Tensor | None = None  # the state of the optimizer, if it is carried
 
     def __init__(self, learner: Learner, fragments: Fragments, retain: float, *, carry: bool) -> None:
         """`retain`: the share of the compression error that stays in the node's weights.
@@ -65,13 +68,3 @@ class LocalWork:
         examples[round % fragments.count] = 0
         self._fresh, self._error, self._examples, self._memory = fresh, error, examples, fitted.memory
         return FragmentChange(work, packed)
-
-    def state(self) -> RoleState:
-        """The state to remember between rounds."""
-        inner = {} if self._memory is None else {"memory": self._memory}
-        return {"fresh": self._fresh, "error": self._error, "examples": self._examples, **inner}
-
-    def resume(self, state: RoleState) -> None:
-        """Restore its own part from the state of the whole role."""
-        self._fresh, self._error, self._examples = (as_tensor(state[name]) for name in ("fresh", "error", "examples"))
-        self._memory = as_tensor(state["memory"]) if "memory" in state else None

@@ -52,15 +52,12 @@ from p2pfl.rounds.vertical.cipher_work import CipherWork, KeyWork
 from p2pfl.rounds.vertical.columns import least_rows, persons_of, telling_columns, telling_labels
 from p2pfl.rounds.vertical.comparison import (
     CommonRows,
-    Compare,
-    Compared,
     ComparingParty,
     Integers,
     PassiveParties,
     array_of,
     compare,
     places_in,
-    rows_of,
     tensor_of,
 )
 from p2pfl.rounds.vertical.labels import flips
@@ -72,10 +69,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = [
-    "ActiveParty", "Compare", "Compared", "EndVertical", "Integers", "Match", "Noted", "PassiveParty",
-    "VerticalSettings", "array_of", "row_names", "rows_of", "tensor_of", "vertical_algorithm",
-]  # fmt: skip
+__all__ = ["ActiveParty", "EndVertical", "Match", "Noted", "PassiveParty", "row_names", "vertical_algorithm"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 _GUEST = 0
@@ -119,48 +113,50 @@ def row_names(table: Dataset) -> list[str]:
     return [table.group_names[number] for number in table.groups.tolist()]
 
 
-def _table(context: SeatContext) -> Dataset:
-    return context.learner.training_shard.dataset
-
-
 def _sealer(settings: VerticalSettings, draw: Draw, rows: int) -> Sealer:
     key = generate(settings.key_bits, draw, insecure=settings.insecure_keys)
     return Sealer(key, draw, uses=rows * settings.rounds, short=settings.short_noise)
 
 
-class PassiveParty(ComparingParty, ABC):
-    """A party without labels: it answers the active party until the course is over."""
-
-    server = _GUEST  # the seat whose run it follows
+class _Party:
+    """What each party knows of its table and of the course."""
 
     def __init__(self, context: SeatContext) -> None:
-        settings: VerticalSettings = context.settings
-        self.table = _table(context)
-        super().__init__(None if self.table.groups is None else row_names(self.table))
-        if self.table.groups is None:
-            self._order = np.arange(len(self.table.x))
-        self._settings = settings
-        if problem := self._telling(np.arange(len(self.table.x))):
-            raise ConfigError(f"data: seat {context.seat}: {problem}")
+        self.table = context.learner.training_shard.dataset
         self.rows: Integers = np.zeros(0, np.int64)  # the rows of the course, as places in the table
         self.training = 0  # the number of rows to train on; they come first
         self.used: Flags = np.ones(self.table.x.flatten(1).shape[1], np.bool_)
         """The features that `course.select` keeps. The algorithm treats the others as zeros."""
-        self._matched: Match | None = None
-        self.public = PublicKey(1)
-        self.work = CipherWork(context.learner.compute, settings.key_bits)
         self.round = 0  # the next round
+        self._settings: VerticalSettings = context.settings
         self._durable = RoundStore(context.journal)
-        self._over = asyncio.Event()
-
-    async def run(self, node: Node) -> None:
-        with node.waiting("the end of the course"):
-            await self._over.wait()
 
     @property
     def least(self) -> int:
         """`course.min_rows`; with data.person, the number of the course's rows that are surely of so many persons."""
         return least_rows(persons_of(self.table, self.rows), self._settings.min_rows)
+
+
+class PassiveParty(_Party, ComparingParty, ABC):
+    """A party without labels: it answers the active party until the course is over."""
+
+    server = _GUEST  # the seat whose run it follows
+
+    def __init__(self, context: SeatContext) -> None:
+        _Party.__init__(self, context)
+        ComparingParty.__init__(self, None if self.table.groups is None else row_names(self.table))
+        if self.table.groups is None:
+            self._order = np.arange(len(self.table.x))
+        if problem := self._telling(np.arange(len(self.table.x))):
+            raise ConfigError(f"data: seat {context.seat}: {problem}")
+        self._matched: Match | None = None
+        self.public = PublicKey(1)
+        self.work = CipherWork(context.learner.compute, self._settings.key_bits)
+        self._over = asyncio.Event()
+
+    async def run(self, node: Node) -> None:
+        with node.waiting("the end of the course"):
+            await self._over.wait()
 
     async def prepare(self, node: Node) -> None:
         """Do the slow work that `begin` needs; the rows and the used columns are known."""
@@ -278,27 +274,20 @@ class PassiveParty(ComparingParty, ABC):
         return Finished()
 
 
-class ActiveParty(ABC):
+class ActiveParty(_Party, ABC):
     """The party with the labels, which leads."""
 
     def __init__(self, context: SeatContext) -> None:
-        settings: VerticalSettings = context.settings
-        self.table = _table(context)
+        super().__init__(context)
         self.hosts = tuple(range(1, context.topology.n))
         self.present: set[int] = set()  # the passive parties that take part at the moment
-        self.rows: Integers = np.zeros(0, np.int64)  # the rows of the course; the rows to train on come first
-        self.training = 0
-        self.used: Flags = np.ones(self.table.x.flatten(1).shape[1], np.bool_)
-        """The features that `course.select` keeps. The algorithm treats the others as zeros."""
         self._passed: dict[int, tuple[bool, ...]] = {}  # by seat; see SelectColumns
         self.sealer: Sealer
         """Encrypts residuals. Its key pair is made in `run`, and passive parties get the public key."""
         self.work: KeyWork
         self._compute = context.learner.compute
-        self.round = 0
-        self._settings, self._seed = settings, context.learner.seed
-        self._stop = settings.rounds if context.stop is None else min(context.stop, settings.rounds)
-        self._durable = RoundStore(context.journal)
+        self._seed = context.learner.seed
+        self._stop = self._settings.rounds if context.stop is None else min(context.stop, self._settings.rounds)
         self._own_metrics = context.learner.metrics.own
         self._peers: dict[int, Peer] = {}
         # which labels are flipped, by their places in the table
@@ -389,11 +378,6 @@ class ActiveParty(ABC):
             self._failures[require_seat(peer, *self.hosts)] = _said(failure)
         self.present -= requests.keys() - found.keys()
         return dict(sorted(found.items()))
-
-    @property
-    def least(self) -> int:
-        """`course.min_rows`; with data.person, the number of the course's rows that are surely of so many persons."""
-        return least_rows(persons_of(self.table, self.rows), self._settings.min_rows)
 
     @property
     def y(self) -> Floats:

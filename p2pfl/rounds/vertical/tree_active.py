@@ -20,8 +20,9 @@ from p2pfl.learn.columns.tree_growing import BinLayout, ColumnBins, SplitRules, 
 from p2pfl.learn.columns.tree_objectives import FRACTION_BITS, ONE
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
+from p2pfl.rounds.vertical.comparison import Integers, array_of, tensor_of
 from p2pfl.rounds.vertical.grove import Grove, sides_by_bins
-from p2pfl.rounds.vertical.parties import ActiveParty, Integers, array_of, tensor_of
+from p2pfl.rounds.vertical.parties import ActiveParty
 from p2pfl.rounds.vertical.sealed_sums import open_sums, seal_derivatives
 from p2pfl.rounds.vertical.tree_passive import (
     AdoptSplits,
@@ -172,8 +173,8 @@ class TreeActiveParty(ActiveParty):
         self._shifts = np.array([max(0, (each - 1).bit_length() - FRACTION_BITS) for each in largest])
         derivatives = derivatives >> self._shifts << self._shifts
         if self._rules.encrypts:
-            sealed = tensor_of(await self._seal(derivatives >> self._shifts))
-            grow = Grow(self.round, tensor_of(self._rows), sealed, output, self._grove.outputs)
+            sealed = await self.work.seal(len(derivatives), seal_derivatives, self.sealer, derivatives >> self._shifts)
+            grow = Grow(self.round, tensor_of(self._rows), tensor_of(sealed), output, self._grove.outputs)
             await self.ask(node, dict.fromkeys(self.present, grow))
         rules, made = self.split_rules(derivatives), list[_Split]()
         places: Integers = np.zeros(len(self.rows), np.int64)
@@ -192,9 +193,6 @@ class TreeActiveParty(ActiveParty):
         first, second = (np.bincount(places[self._rows] - inner, each, inner + 1) / ONE for each in derivatives.T)
         self._grove.leaves[tree] = self.leaves(first, second)
         return self._grove.leaves[tree][places - inner], made
-
-    async def _seal(self, derivatives: Integers) -> npt.NDArray[np.uint8]:
-        return await self.work.seal(len(derivatives), seal_derivatives, self.sealer, derivatives)
 
     async def _tally(self, node: Node, nodes: Integers, places: Integers, derivatives: Integers, above: Sums) -> Sums:
         """The sums for the root, or for pairs of siblings whose parents have the sums `above`.

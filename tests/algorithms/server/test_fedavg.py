@@ -20,7 +20,7 @@ from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import Finish, Finished, Train, Update
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.clients import ClientExcluded, ClientReadmitted
+from p2pfl.rounds.server.exclusion import ClientExcluded, ClientReadmitted
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.devices import DeviceSpec

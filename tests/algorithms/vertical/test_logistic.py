@@ -24,7 +24,7 @@ from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError
 from p2pfl.learn.columns.block_logistic import Floats, sigmoid
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.vertical.parties import array_of, tensor_of
+from p2pfl.rounds.vertical.comparison import array_of, tensor_of
 from tests.rounds.kit import At
 
 pytest.importorskip("sklearn", reason="pip install scikit-learn")

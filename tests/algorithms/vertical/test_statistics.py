@@ -29,7 +29,8 @@ from p2pfl.crypto.ciphertexts import Sealer
 from p2pfl.crypto.paillier import generate
 from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError
 from p2pfl.learn.columns.relevance import Relevance
-from p2pfl.rounds.vertical.parties import Match, SelectColumns, tensor_of
+from p2pfl.rounds.vertical.comparison import tensor_of
+from p2pfl.rounds.vertical.parties import Match, SelectColumns
 from p2pfl.rounds.vertical.survey import PartyColumns, Survey, SurveyLabels
 from tests.app.host.kit import Sites, played
 from tests.end_to_end.process import free_port, node

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.algorithms.vertical.boosting import BoostPassiveParty, BoostSettings
+from p2pfl.algorithms.vertical.boosting import BoostSettings
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
@@ -24,9 +24,9 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.rounds.vertical.comparison import tensor_of
 from p2pfl.rounds.vertical.grove import Grove
-from p2pfl.rounds.vertical.parties import tensor_of
-from p2pfl.rounds.vertical.tree_passive import AdoptSplits, FetchBins, Grow, SplitNodes
+from p2pfl.rounds.vertical.tree_passive import AdoptSplits, BoostPassiveParty, FetchBins, Grow, SplitNodes
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sim.world import World

@@ -15,7 +15,7 @@ from p2pfl.rounds.assembly.summing import SECRET_ROLES, SecretServer, SummingSer
 from p2pfl.rounds.secure.masked_server import ModelShifted, SummedClients
 from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.secure_settings import CONSISTENT, PRIVACY, SecAggSpec
-from p2pfl.rounds.server.clients import Collected
+from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles

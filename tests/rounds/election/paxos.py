@@ -144,7 +144,7 @@ class Net:
         voter, refusal = member.voter.stand(candidacy.term, seat, candidacy.rounds)
         if refusal is not None:
             return self._with(seat, Member(member.voter))
-        candidacy.promised(seat, voter.accepted)
+        candidacy.promises[seat] = voter.accepted
         if not candidacy.won:
             return self
         pending = _value(candidacy.proposal)
@@ -154,7 +154,7 @@ class Net:
     def _candidacy(self, member: Member) -> Candidacy:
         candidacy = Candidacy(*member.standing, self.quorum)
         for seat, accepted in member.promises:
-            candidacy.promised(seat, accepted and accepted.certificate)
+            candidacy.promises[seat] = accepted and accepted.certificate
         return candidacy
 
     def _on_propose(self, seat: int, source: int, value: Value) -> Net:

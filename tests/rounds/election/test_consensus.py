@@ -142,13 +142,13 @@ def test_what_is_damaged_is_not_restored(wrong):
 
 def test_a_candidate_needs_a_quorum_and_proposes_what_was_accepted_in_the_highest_term():
     candidacy = Candidacy(term=5, rounds=2, quorum=3)
-    candidacy.promised(0, certificate(2, term=2, model="old"))
-    candidacy.promised(1, certificate(2, term=4, model="new"))
-    candidacy.refused(4, Refusal("no", 9, 2))
+    candidacy.promises[0] = certificate(2, term=2, model="old")
+    candidacy.promises[1] = certificate(2, term=4, model="new")
+    candidacy.refusals[4] = Refusal("no", 9, 2)
     assert not candidacy.won and candidacy.lacks == 1 and candidacy.highest_term == 9
-    candidacy.promised(1, certificate(2, term=4, model="new"))  # it said so before
+    candidacy.promises[1] = certificate(2, term=4, model="new")  # it said so before
     assert not candidacy.won
-    candidacy.promised(2, None)
+    candidacy.promises[2] = None
     assert candidacy.won
     assert candidacy.proposal == certificate(2, term=5, model="new")
     assert candidacy.holders == (1,)
@@ -156,17 +156,17 @@ def test_a_candidate_needs_a_quorum_and_proposes_what_was_accepted_in_the_highes
 
 def test_it_is_free_where_nothing_of_its_round_was_accepted():
     candidacy = Candidacy(term=5, rounds=2, quorum=2)
-    candidacy.promised(0, certificate(1, term=4))
-    candidacy.promised(1, None)
+    candidacy.promises[0] = certificate(1, term=4)
+    candidacy.promises[1] = None
     assert candidacy.won and candidacy.proposal is None
 
 
 def test_it_does_not_win_before_it_has_caught_up():
     candidacy = Candidacy(term=5, rounds=2, quorum=2)
-    candidacy.promised(0, None)
-    candidacy.refused(2, Refusal("you are behind", 1, 3, committed(round=2)))
-    candidacy.refused(3, Refusal("you are behind", 1, 4, committed(round=3)))
-    candidacy.promised(1, None)
+    candidacy.promises[0] = None
+    candidacy.refusals[2] = Refusal("you are behind", 1, 3, committed(round=2))
+    candidacy.refusals[3] = Refusal("you are behind", 1, 4, committed(round=3))
+    candidacy.promises[1] = None
     assert not candidacy.won and candidacy.ahead == (3, committed(round=3))
 
 

@@ -21,9 +21,9 @@ from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import Event, RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.rounds.vertical import comparison, parties
-from p2pfl.rounds.vertical.comparison import Unshuffled
+from p2pfl.rounds.vertical.comparison import Unshuffled, array_of, tensor_of
 from p2pfl.rounds.vertical.matching import IdsDiffer, MatchedOpenly, RowsMatched
-from p2pfl.rounds.vertical.parties import ActiveParty, array_of, row_names, tensor_of
+from p2pfl.rounds.vertical.parties import ActiveParty, row_names
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner

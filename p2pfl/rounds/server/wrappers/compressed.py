@@ -24,20 +24,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.data.dataset import Shard
 from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.compression.entropy import ByteCount, Codec, EntropyCoder, codec
-from p2pfl.learn.compression.pipeline import Transform, TransformState
+from p2pfl.learn.compression.pipeline import Transform
 from p2pfl.learn.compression.settings import CompressSpec, DownSpec
-from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Layout, as_buffer, is_finite
-from p2pfl.rounds.algorithm import RoleState, as_tensor
+from p2pfl.rounds.algorithm import RoleState, as_tensor, below, prefixed
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.strategy import ClientSide, ServerSide, Strategy, Trained, rescale
+from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedTraining, rescale
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec, schema_bytes
 
 __all__ = ["STATISTICS", "Coded", "Squeezed", "compressed"]
@@ -113,9 +111,7 @@ class Coded(Payload):
             if piece.transform is None:
                 sent.append(part)
                 continue
-            own: TransformState = {
-                key.removeprefix(name): as_tensor(value) for key, value in state.items() if key.startswith(name)
-            }
+            own = {key: as_tensor(value) for key, value in below(name, state).items()}
             payload, own_after = piece.transform.encode(part, own, rng)
             sent += payload
             after |= {name + key: value for key, value in own_after.items()}
@@ -292,10 +288,10 @@ class _Codec:
         return await asyncio.to_thread(self.up.encode, difference, state, seed)
 
 
-class _Sender:
+class _Sender(Averaging):
     """The server's half: encodes models, and restores the mean of the updates."""
 
-    def __init__(self, inner: ServerSide, codec: _Codec) -> None:
+    def __init__(self, inner: Averaging, codec: _Codec) -> None:
         self._inner = inner
         self._codec = codec
         self._reference: Tensor | None = None  # of the current round
@@ -338,14 +334,14 @@ class _Sender:
         return mean - new + self._known
 
 
-class _Replier:
+class _Replier(WrappedTraining):
     """The client's half: decodes models, and encodes updates."""
 
-    def __init__(self, inner: ClientSide, codec: _Codec) -> None:
-        self._inner = inner
+    def __init__(self, inner: Training, codec: _Codec) -> None:
+        super().__init__(inner)
         self._codec = codec
         self._state: RoleState = {}
-        self.stateful = inner.stateful or codec.stateful
+        self.stateful |= codec.stateful
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         received = await offload(len(received), self._codec.received, received)
@@ -353,17 +349,11 @@ class _Replier:
         packed, self._state = await self._codec.upward(trained.vector, received, round, self._state)
         return trained._replace(vector=packed)
 
-    async def personal(self, learner: Learner, served: Tensor) -> Tensor:
-        return await self._inner.personal(learner, served)
-
-    async def evaluate(self, learner: Learner, served: Tensor, shard: Shard) -> Evaluation:
-        return await self._inner.evaluate(learner, served, shard)
-
     def state(self) -> RoleState:
-        return {**self._inner.state(), **{_CODEC + name: value for name, value in self._state.items()}}
+        return {**self._inner.state(), **prefixed(_CODEC, self._state)}
 
     def resume(self, state: RoleState) -> None:
-        self._state = {name.removeprefix(_CODEC): state[name] for name in state if name.startswith(_CODEC)}
+        self._state = below(_CODEC, state)
         self._inner.resume({name: value for name, value in state.items() if not name.startswith(_CODEC)})
 
 

@@ -25,11 +25,10 @@ from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import Pieces, frozen, matching
-from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import ClientSide, Strategy, Trained
+from p2pfl.rounds.server.strategy import Strategy, Training, WrappedTraining
 
 __all__ = ["Tuned", "fit_newcomer", "tuned"]
 
@@ -38,18 +37,14 @@ log = logging.getLogger("p2pfl.rounds")
 _NEWCOMER_EPOCHS = 5
 
 
-class Tuned:
+class Tuned(WrappedTraining):
     """Wraps a client's half: fine-tunes the client's own model before it is used."""
 
-    def __init__(self, inner: ClientSide, train: TrainSpec, reset: frozenset[str] = frozenset()) -> None:
+    def __init__(self, inner: Training, train: TrainSpec, reset: frozenset[str] = frozenset()) -> None:
         """`train`: the settings for fine-tuning; `reset`: the tensors that it draws anew, and trains alone."""
+        super().__init__(inner)
         self._reset = reset
-        self.stateful = inner.stateful
-        self._inner = inner
         self._train = train
-
-    async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
-        return await self._inner.train(learner, received, round)
 
     async def personal(self, learner: Learner, served: Tensor) -> Tensor:
         start = await self._inner.personal(learner, served)
@@ -64,12 +59,6 @@ class Tuned:
 
     async def evaluate(self, learner: Learner, served: Tensor, shard: Shard) -> Evaluation:
         return await learner.evaluate(await self.personal(learner, served), shard)
-
-    def state(self) -> RoleState:
-        return self._inner.state()
-
-    def resume(self, state: RoleState) -> None:
-        self._inner.resume(state)
 
 
 def tuned(strategy: Strategy, learner: Learner, settings: FedAvgSettings) -> Strategy:

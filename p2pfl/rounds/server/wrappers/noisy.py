@@ -25,14 +25,12 @@ tree, since the noise is never stored.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import torch
 from torch import Tensor
 
-from p2pfl.data.dataset import Shard
 from p2pfl.errors import ConfigError, PrivacySpent, RemoteProtocolError, require
-from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
 from p2pfl.privacy.account import Account
 from p2pfl.privacy.clipping import clipped, gaussian, is_within, next_bound, update_multiplier
@@ -40,14 +38,14 @@ from p2pfl.privacy.noise import Source, source_of
 from p2pfl.privacy.tree import Tree
 from p2pfl.rounds.algorithm import RoleState, SeatContext
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.private_training import PrivateTraining
 from p2pfl.rounds.seeds import seed_of
-from p2pfl.rounds.server.strategy import ClientSide, ServerSide, Strategy, Trained, Training
+from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedTraining
 
 __all__ = ["check_model", "noised"]
 
-_MODEL = "params"
 _BOUND = "clip"
 _COUNT_SHARE = 20  # the noise in the count of updates within the bound is a 20th of the cohort, as in the paper
 
@@ -99,12 +97,11 @@ class _Shape:
         self.adaptive = spec.quantile > 0
         self.down = Payload(model, **strategy.down.sizes, **{_BOUND: 1}) if self.adaptive else strategy.down
         self.up = Payload(model, **strategy.up.sizes, within=1) if self.adaptive else strategy.up
-        self.numel = strategy.up.sizes[_MODEL]
+        self.numel = strategy.up.sizes[MODEL]
         self.relative = strategy.relative
         self.train = context.learner.train
-        clients = context.topology.union.n - 1
-        self.clients = clients
-        self.expected = context.settings.rules.expected(clients)
+        self.clients = context.topology.union.n - 1
+        self.expected = context.settings.rules.expected(self.clients)
         self.source: Source = source_of(spec.deterministic_noise, context.learner.seed, "noise", context.learner.seat)
         self.multiplier = context.account.plan.multiplier
         self.count_sigma = self.expected / _COUNT_SHARE
@@ -121,13 +118,13 @@ class _Shape:
         return torch.zeros(self.numel) if self.relative else received[: self.numel]
 
 
-class _Rationed:
+class _Rationed(WrappedTraining):
     """The client's half of a course with noise: it makes no more updates than the course has rounds."""
 
     stateful = True  # an update is made and charged only once, even if the server asks again
 
-    def __init__(self, inner: ClientSide, rounds: int) -> None:
-        self._inner = inner
+    def __init__(self, inner: Training, rounds: int) -> None:
+        super().__init__(inner)
         self._rounds = rounds
         self._updates = 0  # of this process; the ledger may have more, which a crash has kept from being sent
 
@@ -141,23 +138,11 @@ class _Rationed:
         if self._updates >= self._rounds:
             raise PrivacySpent(f"this client has made {self._updates} updates, as many as the course has rounds")
 
-    async def personal(self, learner: Learner, served: Tensor) -> Tensor:
-        return await self._inner.personal(learner, served)
-
-    async def evaluate(self, learner: Learner, served: Tensor, shard: Shard) -> Evaluation:
-        return await self._inner.evaluate(learner, served, shard)
-
-    def state(self) -> RoleState:
-        return self._inner.state()
-
-    def resume(self, state: RoleState) -> None:
-        self._inner.resume(state)
-
 
 class _Clipping(_Rationed):
     """The client's half: clips the update, and adds noise in the mode `ldp`."""
 
-    def __init__(self, inner: ClientSide, shape: _Shape) -> None:
+    def __init__(self, inner: Training, shape: _Shape) -> None:
         super().__init__(inner, shape.rounds)
         self._shape = shape
 
@@ -191,7 +176,7 @@ class _Clipping(_Rationed):
 class _Summing(_Rationed):
     """The client's half of `ddp` for single examples. The secure sum adds the noise to its clipped gradients."""
 
-    def __init__(self, inner: ClientSide, shape: _Shape) -> None:
+    def __init__(self, inner: Training, shape: _Shape) -> None:
         super().__init__(inner, shape.rounds)
         self._private = PrivateTraining(shape.account)
 
@@ -203,35 +188,27 @@ class _Summing(_Rationed):
         return Trained(await learner.clipped_sum(received, shard, steps), shard.stated, math.nan)
 
 
-@dataclass(frozen=True, slots=True)
-class _Sent:
-    """The model and the clipping bound that the clients of a round received."""
-
-    reference: Tensor
-    bound: float
-
-
-class _Noising:
+class _Noising(Averaging):
     """The server's half: adds noise in the mode `cdp`, and adapts the clipping bound."""
 
-    def __init__(self, inner: ServerSide, shape: _Shape) -> None:
+    def __init__(self, inner: Averaging, shape: _Shape) -> None:
         self._inner = inner
         self._shape = shape
         self._bound = shape.spec.clip
-        self._sent: _Sent | None = None
+        self._reference: Tensor | None = None  # of the current round
         self._tree = Tree(shape.numel, shape.multiplier * shape.spec.clip)
 
     def broadcast(self, params: Tensor, round: int) -> Tensor:
         shape, sent = self._shape, self._inner.broadcast(params, round)
-        self._sent = _Sent(shape.reference(sent), self._bound)
+        self._reference = shape.reference(sent)
         return torch.cat([sent, torch.tensor([self._bound])]) if shape.adaptive else sent
 
     def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
-        assert self._sent is not None, "the round began with a broadcast"
+        assert self._reference is not None, "the round began with a broadcast"
         shape = self._shape
         update = mean.double()
         if shape.spec.per_example:
-            update = -shape.train.rate(round) * (update + shape.train.weight_decay * self._sent.reference)
+            update = -shape.train.rate(round) * (update + shape.train.weight_decay * self._reference)
         elif shape.spec.mode != "ldp":
             total = update * int(share * shape.clients + 0.5)
             if shape.spec.mode == "cdp":
@@ -241,16 +218,15 @@ class _Noising:
         if shape.adaptive:
             bound = next_bound(self._bound, float(update[-1]) + 0.5, shape.spec.quantile)
             self._bound = torch.tensor(bound).item()  # rounded to float32, as clients receive it
-        update = self._sent.reference + update[: shape.numel]
+        update = self._reference + update[: shape.numel]
         return self._inner.absorb(params, update.float(), share, round)
 
     def _noisy(self, total: Tensor) -> Tensor:
         """Add noise to the sum of the updates, and to the count of updates within the bound."""
         shape = self._shape
-        assert self._sent is not None
         if shape.spec.mechanism == "tree":
             return total + self._tree.step(shape.source)
-        total[: shape.numel] += gaussian(shape.source, shape.numel, shape.multiplier * self._sent.bound)
+        total[: shape.numel] += gaussian(shape.source, shape.numel, shape.multiplier * self._bound)
         if shape.adaptive:
             total[shape.numel :] += gaussian(shape.source, 1, shape.count_sigma)
         return total

@@ -11,20 +11,11 @@ from p2pfl.data.dataset import Shard
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import Pieces
-from p2pfl.rounds.algorithm import RoleState, as_tensor
+from p2pfl.rounds.algorithm import RoleState, below, prefixed
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import (
-    Averaging,
-    ClientSide,
-    Seatwise,
-    ServerSide,
-    SingleUpdate,
-    Strategy,
-    Trained,
-    Training,
-)
+from p2pfl.rounds.server.strategy import Averaging, Seatwise, SingleUpdate, Strategy, Trained, Training
 from p2pfl.rounds.server.wrappers.finetuned import fit_newcomer
 
 __all__ = ["Partial", "PartialSettings", "Sharing", "shared"]
@@ -43,10 +34,10 @@ class PartialSettings(FedAvgSettings):
     """
 
 
-class Sharing:
+class Sharing(Averaging):
     """Wraps a server's half, which then sees only the shared part of the model."""
 
-    def __init__(self, shared: Pieces, inner: ServerSide) -> None:
+    def __init__(self, shared: Pieces, inner: Averaging) -> None:
         self._shared = shared
         self._inner = inner
 
@@ -84,20 +75,21 @@ class SeatwiseSharing(Sharing, Seatwise):
         return self._inner.serve_to(self._shared.take(params), seat)
 
 
-def _sharing(shared: Pieces, inner: ServerSide) -> Sharing:
+def _sharing(shared: Pieces, inner: Averaging) -> Sharing:
     return (SeatwiseSharing if isinstance(inner, Seatwise) else Sharing)(shared, inner)
 
 
-class Partial:
+class Partial(Training):
     """Wraps a client's half, which trains whole models. The private part is kept between rounds."""
 
     stateful = True
+    _remembered = ("_kept",)
+    _kept: Tensor | None = None  # None before the first round: the initial values
 
-    def __init__(self, shared: Pieces, private: Pieces, inner: ClientSide) -> None:
+    def __init__(self, shared: Pieces, private: Pieces, inner: Training) -> None:
         self._shared = shared
         self._private = private
         self._inner = inner
-        self._kept: Tensor | None = None  # None before the first round: the initial values
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         trained = await self._inner.train(learner, self._whole(learner, received), round)
@@ -111,12 +103,11 @@ class Partial:
         return await self._inner.evaluate(learner, await self._own(learner, served), shard)
 
     def state(self) -> RoleState:
-        kept: RoleState = {} if self._kept is None else {"kept": self._kept}
-        return {**kept, **{_PREFIX + name: value for name, value in self._inner.state().items()}}
+        return {**super().state(), **prefixed(_PREFIX, self._inner.state())}
 
     def resume(self, state: RoleState) -> None:
-        self._kept = as_tensor(state["kept"]) if "kept" in state else None
-        self._inner.resume({name.removeprefix(_PREFIX): state[name] for name in state if name.startswith(_PREFIX)})
+        super().resume(state)
+        self._inner.resume(below(_PREFIX, state))
 
     async def _own(self, learner: Learner, served: Tensor) -> Tensor:
         """The model that this client uses."""
@@ -132,8 +123,8 @@ class Partial:
 def shared(
     model: Model,
     private: Collection[str],
-    inner: Callable[[], ClientSide] = Training,
-    central: Callable[[], ServerSide] = Averaging,
+    inner: Callable[[], Training] = Training,
+    central: Callable[[], Averaging] = Averaging,
 ) -> Strategy:
     """Create a strategy in which the entries named in `private` stay at the clients.
 

@@ -53,7 +53,7 @@ def mask_of(model: Model, *layers: str) -> Tensor:
 
 def local_of(played: Played, seat: int):
     """The client's half of a seat."""
-    return played.world.seats[seat].roles[0]._outbox.local
+    return played.world.seats[seat].roles[0].outbox.local
 
 
 def served(half, learner: Learner, params: Tensor) -> Tensor:

@@ -16,7 +16,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import NoUpdates
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import UpdateMissing
-from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.client import Outbox, Trainer
 from p2pfl.sim import calls
 from p2pfl.sim.calls import Switchboard
 
@@ -99,14 +99,14 @@ def test_mixed_worlds_give_the_run_of_whole_nodes(seed, monkeypatch):
 
 
 def fail_in_seat_1(monkeypatch):
-    train = Trainer.own_update
+    train = Outbox.update
 
-    async def own_update(self, node, request):
+    async def update(self, *given):
         if self._learner.seat == 1:
             raise RuntimeError("no disk")
-        return await train(self, node, request)
+        return await train(self, *given)
 
-    monkeypatch.setattr(Trainer, "own_update", own_update)
+    monkeypatch.setattr(Outbox, "update", update)
 
 
 def test_a_failing_client_is_reported_as_by_a_whole_node(monkeypatch):
@@ -138,13 +138,13 @@ def test_updates_do_not_wait_for_a_client_that_has_failed(monkeypatch):
 
 
 def at_each_request(monkeypatch, note):
-    train = Trainer.own_update
+    train = Outbox.update
 
-    def own_update(self, node, request):
+    def update(self, *given):
         note(self)
-        return train(self, node, request)
+        return train(self, *given)
 
-    monkeypatch.setattr(Trainer, "own_update", own_update)
+    monkeypatch.setattr(Outbox, "update", update)
 
 
 def test_only_the_clients_at_work_have_roles(monkeypatch):

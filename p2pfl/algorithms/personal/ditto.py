@@ -41,7 +41,6 @@ class Ditto(PersonalModelTraining):
     def __init__(self, train: TrainSpec) -> None:
         """`train`: the settings for the own model; `train.proximal` is the pull."""
         self._train = train
-        super().__init__()
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         own = await self.personal(learner, learner.model.initial)

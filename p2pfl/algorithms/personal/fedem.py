@@ -87,6 +87,7 @@ class Weighing(Training):
     """The client's half: trains the components, and learns its own weights."""
 
     stateful = True
+    _remembered = ("_weights",)
 
     def __init__(self, mixed: Mixture) -> None:
         names = frozenset(entry.name for entry in mixed.model.layout.entries)
@@ -124,9 +125,6 @@ class Weighing(Training):
         means = before * (1 + self._mixed.unpack(found.params)[1] - before)
         means = means.clamp(min=_LEAST)
         return means / means.sum()  # the sum is 1, except for rounding
-
-    def state(self) -> RoleState:
-        return {"weights": self._weights}
 
     def resume(self, state: RoleState) -> None:
         weights = as_tensor(state["weights"]) if "weights" in state else self._weights

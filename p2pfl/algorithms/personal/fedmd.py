@@ -84,7 +84,6 @@ class Digesting(OwnModelTraining):
     """The client's half: learns the mean logits, trains on its own examples, and sends its logits."""
 
     def __init__(self, settings: FedMdSettings) -> None:
-        super().__init__()
         self._settings = settings
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:

@@ -78,7 +78,6 @@ class Showing(OwnModelTraining):
     """
 
     def __init__(self, head: LinearHead, settings: FedProtoSettings) -> None:
-        super().__init__()
         self._head = head
         self._settings = settings
 

@@ -131,7 +131,6 @@ class ThompsonTraining(OwnModelTraining):
     """The client's half: runs one trial in each round, and keeps the model of its best one."""
 
     def __init__(self, parts: Payload, features: Matrix, trains: Sequence[TrainSpec], alone: int) -> None:
-        super().__init__()
         self._parts, self._features, self._trains, self._alone = parts, features, trains, alone
         self.trials: list[tuple[int, float]] = []
         """The arm and the gain of each trial."""

@@ -173,8 +173,7 @@ class Mending(Training):
         self._mended: Shard | None = None
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
-        stages, shard = self._stages, learner.shard
-        assert shard is not None, "only seats with examples train"
+        stages, shard = self._stages, learner.training_shard
         if len(received) != stages.model + stages.down(round):
             raise RemoteProtocolError(f"received a request that does not fit round {round + 1} of fedsage")
         params, part = received[: stages.model], received[stages.model :]
@@ -221,10 +220,8 @@ class Mending(Training):
         stages, store, found = self._stages, _graph_of(learner.training_shard), []
         for other, offer in zip(stages.others(learner.seat), torch.split(offers, stages.offer), strict=True):
             weights, embeddings, there = torch.split(offer, [stages.generator.shared, EMBEDDED * WIDTH, 1])
-            seed, graph = (
-                seed_of(learner.seed, "fedsage", learner.seat, "score", other, round),
-                (store.x, store.edge_index),
-            )
+            seed = seed_of(learner.seed, "fedsage", learner.seat, "score", other, round)
+            graph = store.x, store.edge_index
             gradient = torch.zeros_like(weights)
             if there:
                 gradient = stages.generator.foreign_gradient(weights, embeddings.view(-1, WIDTH), *graph, seed)

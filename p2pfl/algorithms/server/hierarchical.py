@@ -20,7 +20,7 @@ from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.algorithm import AVERAGING, Algorithm, RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.algorithm import AVERAGING, Algorithm, Remembering, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import check_robust
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.compatibility_table import VARIED
@@ -55,8 +55,8 @@ class HierarchicalSettings(FedAvgSettings):
     """The number of rounds that an edge runs with its clients in each round of the root."""
 
 
-class Edge:
-    """An edge server: a client of its server, and the server of its own clients."""
+class Edge(Remembering):
+    """An edge server: a client of its server, and the server of its own clients. It remembers only the result."""
 
     def __init__(
         self,
@@ -74,7 +74,6 @@ class Edge:
         self.server = server
         self._durable = RoundStore(journal)
         self._rounds = 0  # set when the course is over
-        self._node: Node | None = None
         self._ready = asyncio.Event()
         self._over = asyncio.Event()
         self._passed_on = asyncio.Event()  # our clients have received the result
@@ -85,7 +84,6 @@ class Edge:
             await self._clients.reassemble(node)
         else:
             await self._clients.assemble(node, len(self._clients.seats))
-        self._node = node
         self._ready.set()
         with node.waiting("the end of the course"):
             await self._over.wait()
@@ -93,10 +91,6 @@ class Edge:
             await self._clients.finish(node, Finish(self._rounds, await self._learner.encoded(self.params)))
         finally:
             self._passed_on.set()
-
-    def state(self) -> RoleState:
-        """An edge has nothing to remember between rounds."""
-        return {}
 
     def resume(self, state: RoleState) -> None:
         if state:
@@ -107,8 +101,7 @@ class Edge:
         """Check the sender, and wait until our clients are linked. Messages may arrive before `run` has started."""
         require_seat(peer, self.server)
         await self._ready.wait()
-        assert self._node is not None, "set before `_ready`"
-        return self._node
+        return peer.node
 
     @Train.handler
     async def train(self, request: Train, peer: Peer) -> Update:

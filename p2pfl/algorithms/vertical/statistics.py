@@ -7,7 +7,6 @@ statistics of all columns, over all common rows. A passive party gets no statist
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -107,18 +106,6 @@ class DescribingActiveParty(ActiveParty):
         self.result = b""
         """The statistics, as the JSON of `Relevance`."""
         self._cuts: dict[str, tuple[float, ...]] = context.settings.cuts
-
-    def begin(self) -> None:
-        """Nothing needs to be prepared."""
-
-    async def admitted(self, node: Node, seats: Sequence[int]) -> None:
-        """Passive parties have no state to report."""
-
-    def kept(self) -> RoleState:
-        return {}
-
-    def found(self, kept: RoleState) -> None:
-        """The result is all that there is to restore."""
 
     def state(self) -> RoleState:
         return {**super().state(), "result": self.result.decode()}

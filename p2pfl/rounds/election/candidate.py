@@ -23,12 +23,13 @@ from p2pfl.rounds.algorithm import Remembering, RoleState, SeatContext, as_tenso
 from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election.council import Council, Deposed
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
-from p2pfl.rounds.server.client import Trainer, duties_of
+from p2pfl.rounds.server.client import Outbox, duties_of
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.server import Leader
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.strategy import averaging
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -77,7 +78,7 @@ class Elected(Leader):
         self._reason = self._ended()
 
     def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
-        own = self._member.trainer if self._learner.seat in self._member.clients else None
+        own = self._member.outbox if self._learner.seat in self._member.clients else None
         return Clients(seats, self._settings.rules, self._learner, own, certify=True)
 
     async def lead(self, node: Node) -> str:
@@ -108,8 +109,9 @@ class Candidate(Remembering):
         self.clients = tuple(clients)
         self.durable = RoundStore(context.journal)
         self.settings: FedAvgSettings = context.settings
+        self._linger_seconds = max(_LINGER_SECONDS, self.settings.rejoin_seconds)  # to wait for nodes that are away
         self._duties = duties_of(context)
-        self.trainer = Trainer(self.learner, self.learner.seat, context.journal)  # no role: no peer can reach it
+        self.outbox = Outbox(self.learner, averaging(self.learner), self.durable)
         self._models: dict[str, Tensor] = {}  # by hash, the newest last
         self.voters = range(context.topology.n)
         self._over = asyncio.Event()
@@ -150,7 +152,7 @@ class Candidate(Remembering):
                 elif not self._over.is_set():
                     await node.change(looked)
         finally:
-            self.trainer.close()
+            self.outbox.close()
         node.emit(CourseEnded(self.rounds, self._reason))
         self.council.adjourn()
 
@@ -163,11 +165,6 @@ class Candidate(Remembering):
         await self.durable.commit(node, self.rounds, self.state(), {}, certificate, final=self._done)
         if self._done and not self.council.leads:
             self._end()
-
-    @property
-    def _linger_seconds(self) -> float:
-        """The time to wait for nodes that are away."""
-        return max(_LINGER_SECONDS, self.settings.rejoin_seconds)
 
     @property
     def _done(self) -> bool:
@@ -299,13 +296,13 @@ class Candidate(Remembering):
         if self.council.committed is not None and request.round <= self.council.committed.round:
             raise CourseError(f"round {request.round + 1} is already committed")
         self._duties.check_training(request.round)
-        return await self.trainer.own_update(peer.node, request)
+        return await self.outbox.update(peer.node, request.round, request.params)
 
     @Evaluate.handler
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         await self._obey(peer)
         self._duties.check_evaluation(request.round)
-        return await self.trainer.own_score(request)
+        return await self.outbox.score(request)
 
     @Fetch.handler
     async def fetch(self, request: Fetch, peer: Peer) -> Fetched:

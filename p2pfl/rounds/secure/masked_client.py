@@ -170,7 +170,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             self._leave()
             node.emit(AggregationLeft(request.round + 1, _USED))
             return Keys(b"", "")
-        update = await self._outbox.update(node, request.round, request.params)
+        update = await self.outbox.update(node, request.round, request.params)
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
                 difference = strategy.up.vector(update.params) - self._secrecy.reference(received)

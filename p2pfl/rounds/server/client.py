@@ -27,7 +27,7 @@ _SERVED = "served"  # in the state of a client that has received the result
 
 
 class Outbox:
-    """Keeps the newest update, together with the state of the client's half after it.
+    """Makes a client's answers. Keeps the newest update, together with the state of the client's half after it.
 
     Without a journal, an update is only kept if the client has a state, because training twice would change the state
     twice.
@@ -50,6 +50,18 @@ class Outbox:
             return await self._train(round, received)
         key = f"{round}/{await self._learner.digest(received)}"
         return await self._owed.update(node, key, partial(self._train, round, received))
+
+    async def score(self, request: Evaluate) -> Score:
+        """Evaluate the model that this client uses in a round, on its own examples."""
+        served = await self.read(request.params)
+        learner = self._learner.at(request.round)
+        found = await self.local.evaluate(learner, served, learner.measured)
+        return Score(Rating(found.figures, found.num_examples), {})
+
+    async def read(self, served: Tensors) -> Tensor:
+        """Convert what the server has sent for evaluation. Raises RemoteProtocolError if it is malformed."""
+        parts = self._strategy.served or self._learner.parts
+        return await offload(parts.numel, parts.vector, served)
 
     def close(self) -> None:
         """Stop accepting repeated requests. Requests in progress may still be answered while the node stops."""
@@ -96,14 +108,14 @@ class Trainer:
         self._rounds = 0
         self._last_request: Train | None = None  # the last request of an endless course
         self._durable = RoundStore(journal)
-        self._outbox = Outbox(learner, self._strategy, self._durable)
+        self.outbox = Outbox(learner, self._strategy, self._durable)
         self._over = asyncio.Event()
 
     @property
     def only_trains(self) -> bool:
         """Whether the client only trains from the model that it receives and sends the trained model back."""
         whole = self._strategy.down is self._strategy.up is self._served is self._learner.parts
-        return whole and type(self._outbox.local) is Training
+        return whole and type(self.outbox.local) is Training
 
     async def run(self, node: Node) -> None:
         node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
@@ -113,18 +125,18 @@ class Trainer:
         finally:
             self.close()
         learner = self._learner.at(self._rounds)
-        self.params = await self._outbox.local.personal(learner, self._final)  # the server does not wait for this
+        self.params = await self.outbox.local.personal(learner, self._final)  # the server does not wait for this
 
     def state(self) -> RoleState:
         """The state of the client's half. Nothing else lasts from round to round."""
-        return self._outbox.local.state()
+        return self.outbox.local.state()
 
     def resume(self, state: RoleState) -> None:
         if _SERVED in state:  # the state of the client's half was saved with its last update
             self._final, self._rounds = as_tensor(state[_SERVED]), int(state["rounds"])
             self._over.set()
         elif state:
-            self._outbox.local.resume(state)
+            self.outbox.local.resume(state)
 
     async def newest(self, *, personal: bool) -> tuple[int, Tensor] | None:
         """The rounds and the model of an endless course that this client has last trained from, if it has got one.
@@ -133,7 +145,7 @@ class Trainer:
         """
         if (asked := self._last_request) is None:
             return None
-        down, local = self._strategy.down, self._outbox.local
+        down, local = self._strategy.down, self.outbox.local
         served = self._strategy.decoded(down.vector(asked.params))
         if down.sizes != self._served.sizes:
             if self._served.sizes != {MODEL: down.sizes.get(MODEL)}:
@@ -144,26 +156,15 @@ class Trainer:
             served = await local.personal(self._learner.at(asked.round), served)
         return asked.round, served
 
-    async def own_update(self, node: Node, request: Train) -> Update:
-        """Make the update for a request. A server that trains too calls this directly."""
-        return await self._outbox.update(node, request.round, request.params)
-
-    async def own_score(self, request: Evaluate) -> Score:
-        """Evaluate this client's model on its own examples. A server that trains too calls this directly."""
-        served = await self._read(request.params)
-        learner = self._learner.at(request.round)
-        found = await self._outbox.local.evaluate(learner, served, learner.measured)
-        return Score(Rating(found.figures, found.num_examples), {})
-
     def close(self) -> None:
         """Stop all work for the server."""
-        self._outbox.close()
+        self.outbox.close()
 
     @Train.handler
     async def train(self, request: Train, peer: Peer) -> Update:
         require_seat(peer, self.server)
         self._duties.check_training(request.round)
-        update = await self.own_update(peer.node, request)
+        update = await self.outbox.update(peer.node, request.round, request.params)
         self._last_request = request if self._duties.endless else None
         return update
 
@@ -171,14 +172,14 @@ class Trainer:
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         require_seat(peer, self.server)
         self._duties.check_evaluation(request.round)
-        return await self.own_score(request)
+        return await self.outbox.score(request)
 
     @Finish.handler
     async def finish(self, request: Finish, peer: Peer) -> Finished:
         """Save the result, then answer. The server may stop after that, and nobody else could send it again."""
         require_seat(peer, self.server)
         if not self._over.is_set():
-            served = await self._read(request.params)
+            served = await self.outbox.read(request.params)
             result: RoleState = {_SERVED: served, "rounds": request.rounds}
             await self._durable.conclude(peer.node, request.rounds, result, lambda: self._end(served, request.rounds))
         return Finished()
@@ -186,7 +187,3 @@ class Trainer:
     def _end(self, served: Tensor, rounds: int) -> None:
         self._final, self._rounds = served, rounds
         self._over.set()
-
-    async def _read(self, served: Tensors) -> Tensor:
-        """Convert what the server has sent for evaluation. Raises RemoteProtocolError if it is malformed."""
-        return await offload(self._served.numel, self._served.vector, served)

@@ -56,8 +56,8 @@ class Sampler(Remembering, ABC):
 class SamplerSpec:
     """The choice of a sampler and its settings; they are explained in FedAvgSettings.
 
-    >>> SamplerSpec("responsiveness", favour="slow").sampler()
-    <Responsiveness, 0 clients seen>
+    >>> type(SamplerSpec("responsiveness", favour="slow").sampler()).__name__
+    'Responsiveness'
     """
 
     name: str = "uniform"
@@ -215,14 +215,9 @@ class PowerOfChoice(_Learning):
         self._by_size = by_size
 
     def choose(self, there: list[int], many: int, rng: Random) -> list[int]:
-        candidates = _weighted(there, self._sizes(there), math.ceil(self._candidates * many), rng)
+        sizes = _or_mean(self._examples(), there) if self._by_size else [1.0] * len(there)
+        candidates = _weighted(there, sizes, math.ceil(self._candidates * many), rng)
         return sorted(candidates, key=self._loss, reverse=True)[:many]
-
-    def _sizes(self, there: list[int]) -> list[float]:
-        """The weights by which candidates are drawn."""
-        if not self._by_size:
-            return [1.0] * len(there)
-        return _or_mean(self._examples(), there)
 
     def _loss(self, seat: int) -> float:
         seen = self.seen.get(seat)

@@ -29,7 +29,7 @@ from p2pfl.rounds.learner import LARGE, Learner, seed_of
 from p2pfl.rounds.messages import Evaluate, Finish, Score, Train, Update, number
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
-from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.client import Outbox
 from p2pfl.rounds.server.client_sampling import ClientRecord
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, seat_of
 from p2pfl.rounds.server.deadline import AdaptiveDeadline, DeadlineDoubled
@@ -72,7 +72,7 @@ class Clients:
         seats: Iterable[int] | Opening,
         rules: RoundRules,
         learner: Learner,
-        own: Trainer | None = None,
+        own: Outbox | None = None,
         *,
         strategy: Strategy | None = None,
         certify: bool = False,
@@ -328,7 +328,7 @@ class Clients:
         clock = asyncio.get_running_loop().time
         began = clock()
         try:
-            update = await self._own.own_update(node, request)
+            update = await self._own.update(node, request.round, request.params)
             await collector.take(None, update, request.round)
             self._note(self.learner.seat, update, clock() - began)
             await collector.settle()
@@ -435,10 +435,10 @@ class Clients:
                 async for _ in replies:
                     pass
 
-    async def _score_too(self, node: Node, own: Trainer, request: Evaluate, scores: ClientScores) -> None:
+    async def _score_too(self, node: Node, own: Outbox, request: Evaluate, scores: ClientScores) -> None:
         """Evaluate on the server itself. If that fails, only its score is missing."""
         try:
-            score = await own.own_score(request)
+            score = await own.score(request)
         except ComputeError as error:
             node.emit(UpdateMissing.because(request.round + 1, node.name, error))
         else:

@@ -50,10 +50,7 @@ class SeatwiseClients(Clients):
 class SeatwiseServer(Server):
     """The server of an algorithm with the trait `single`."""
 
-    @property
-    def _half(self) -> Seatwise:
-        assert isinstance(self._central, Seatwise), "server_algorithm has checked the strategy"
-        return self._central
+    _central: Seatwise  # server_algorithm has checked the strategy
 
     def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
         certify = self._durable.journal is not None
@@ -80,10 +77,10 @@ class SeatwiseServer(Server):
         for seat in seats:
             if isinstance(request, Train):
                 parts = self._strategy.down
-                vector = await offload(size, self._half.broadcast_to, self.params, seat, request.round)
+                vector = await offload(size, self._central.broadcast_to, self.params, seat, request.round)
             else:
                 parts = self._served
-                vector = await offload(size, self._half.serve_to, self.params, seat)
+                vector = await offload(size, self._central.serve_to, self.params, seat)
             if id(vector) not in made:
                 sent = await offload(size, (parts if parts_of is None else parts_of(seat)).tensors, vector)
                 made[id(vector)] = vector, replace(request, params=sent)
@@ -92,4 +89,4 @@ class SeatwiseServer(Server):
 
     async def _absorb(self, collected: Collected, round: int) -> None:
         if collected.updates:  # on a thread, because clustering or distilling takes long even for small models
-            self.params = await asyncio.to_thread(self._half.absorb_each, self.params, collected.updates, round)
+            self.params = await asyncio.to_thread(self._central.absorb_each, self.params, collected.updates, round)

@@ -127,15 +127,15 @@ class Leader(ABC):
         settings = self._settings
         if not self._round and (settings.keep == "best" or settings.patience or settings.target):
             self._goal.check_direction(self._learner.metrics.own)  # a run that has begun keeps its direction
-        if self._learner.parts.halved:
-            await self._round_model()
+        await self._round_model()
         while not self._reason and self._round < self._stop:
             await self._run_round(node, self._round)
         return self._reason
 
     async def _round_model(self) -> None:
         """Continue with the model as others receive it. So all nodes evaluate, certify and end with the same one."""
-        self.params = await offload(len(self.params), self._learner.parts.rounded, self.params)
+        if self._learner.parts.halved:
+            self.params = await offload(len(self.params), self._learner.parts.rounded, self.params)
 
     async def _collect(self, node: Node, round: int) -> Collected:
         """Let a cohort train, and make the next model from its updates."""
@@ -180,8 +180,7 @@ class Leader(ABC):
 
     async def _run_round(self, node: Node, round: int) -> None:
         collected = await self._collect(node, round)
-        if self._learner.parts.halved:
-            await self._round_model()
+        await self._round_model()
         self._updates += collected.count
         evaluated = await self._evaluate(node, round)
         loss = None if self._learner.tables.other_tasks else collected.loss  # a mean over tasks says nothing
@@ -263,8 +262,8 @@ class Server(Leader):
         return Trainer(learner, learner.seat, journal, strategy)
 
     def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
-        certify = self._durable.journal is not None
-        return Clients(seats, self._settings.rules, self._learner, self._own, strategy=self._strategy, certify=certify)
+        own, certify = self._own and self._own.outbox, self._durable.journal is not None
+        return Clients(seats, self._settings.rules, self._learner, own, strategy=self._strategy, certify=certify)
 
     def state(self) -> RoleState:
         if self._own is None or self._durable.journal is not None:  # a journal has this state with the newest update

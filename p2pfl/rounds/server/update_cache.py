@@ -105,14 +105,9 @@ class UpdateCache:
         return update
 
     def _as_state(self, key: str, update: Update) -> State:
-        plain: dict[str, int | float | str] = {
-            "key": key,
-            "round": update.round,
-            "num_examples": update.num_examples,
-        }
-        if update.loss is not None:
-            plain["loss"] = update.loss
-        return {**self._pack(update.params), **plain}
+        loss = {} if update.loss is None else {"loss": update.loss}
+        facts: State = {"key": key, "round": update.round, "num_examples": update.num_examples, **loss}
+        return {**self._pack(update.params), **facts}
 
     def _as_message(self, kept: State) -> Update:
         loss = float(kept["loss"]) if "loss" in kept else None

@@ -327,7 +327,6 @@ class ActiveParty(_Party, ABC):
         if self.round == settings.rounds or self.ended_early():
             node.emit(CourseEnded(self.round, self.ended_early() or f"all {self.round} rounds are done"))
 
-    @abstractmethod
     def begin(self) -> None:
         """Prepare for the first round; the rows are known."""
 
@@ -335,15 +334,13 @@ class ActiveParty(_Party, ABC):
     async def run_round(self, node: Node, round: int) -> dict[str, float]:
         """Run a round. Returns its metrics."""
 
-    @abstractmethod
     async def admitted(self, node: Node, seats: Sequence[int]) -> None:
         """Passive parties that now know the rows. They may already have a model."""
 
-    @abstractmethod
     def kept(self) -> RoleState:
         """The state that the algorithm needs to resume."""
+        return {}
 
-    @abstractmethod
     def found(self, kept: RoleState) -> None:
         """Restore the algorithm's state."""
 

@@ -176,13 +176,13 @@ async def test_a_model_is_refused_if_its_sum_was_revealed_during_the_training() 
     table = Table()
     _, reveal = await table.to_reveal()
     trainer = table.trainers[1]
-    update = trainer._outbox.update
+    update = trainer.outbox.update
 
     async def slow(*ask: Any) -> Any:
         await table.ask(1, reveal(1))
         return await update(*ask)
 
-    trainer._outbox.update = slow
+    trainer.outbox.update = slow
     with pytest.raises(AggregationAborted, match="already helped to reveal"):
         await table.ask(1, table.enlist("second", round=1))
 

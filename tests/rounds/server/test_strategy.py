@@ -82,7 +82,7 @@ def test_what_goes_down_and_up_is_the_rule_s():
     assert torch.allclose(server.params, played.model.initial + 3)
     assert [note[2] for note in server._central.notes] == [0.0, 0.5, 1.0]
     assert server.state()["central.shares"] == 1.5
-    trained = [played.world.seats[seat].roles[0]._outbox.local.rounds for seat in range(1, 5)]
+    trained = [played.world.seats[seat].roles[0].outbox.local.rounds for seat in range(1, 5)]
     assert sum(trained) == 6
     for seat in range(1, 5):
         assert set(played.params[seat].tolist()) == {trained[seat - 1]}, "each ends with what serves it"

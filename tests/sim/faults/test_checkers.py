@@ -198,7 +198,7 @@ class Talkative(SecretTrainer):
 
     @Train.handler
     async def train(self, ask: Train, peer: Peer) -> Update:
-        return await self._outbox.update(peer.node, ask.round, ask.params)
+        return await self.outbox.update(peer.node, ask.round, ask.params)
 
 
 class Curious(SecretServer):

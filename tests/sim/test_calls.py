@@ -9,8 +9,8 @@ from weakref import WeakSet
 import pytest
 
 from p2pfl.aggregators.mean import WeightedMean
-from p2pfl.app.course import build
 from p2pfl.app.course.build import prepare
+from p2pfl.app.course.building import setup as setups
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import NoUpdates
@@ -23,7 +23,7 @@ from p2pfl.sim.calls import Switchboard
 
 @pytest.fixture(autouse=True)
 def all_clients_sleep(monkeypatch):
-    monkeypatch.setattr(build, "_ALL_AWAKE", 0)
+    monkeypatch.setattr(setups, "_ALL_AWAKE", 0)
 
 
 def course(clients=12, **tables):
@@ -151,7 +151,7 @@ def test_only_the_clients_at_work_have_roles(monkeypatch):
     roles, at_once, make = WeakSet(), [], Trainer.__init__
     monkeypatch.setattr(Trainer, "__init__", lambda self, *given: roles.add(self) or make(self, *given))
     monkeypatch.setattr(calls, "_WAVE", 20)
-    at_each_request(monkeypatch, lambda trainer: at_once.append(len(roles)))
+    at_each_request(monkeypatch, lambda outbox: at_once.append(len(roles)))
     simulate(course(200, course={"rounds": 1}, network={"coordinator_mbps": 100}))
     assert len(at_once) == 200
     assert 20 <= max(at_once) < 20 + 10, "a request takes 0.4 ms to leave, and a client 2 ms to train"
@@ -160,7 +160,7 @@ def test_only_the_clients_at_work_have_roles(monkeypatch):
 def test_a_client_that_waits_for_its_request_costs_less_than_3_kb(monkeypatch):
     sizes = []
 
-    def measure(trainer):
+    def measure(outbox):
         if tracemalloc.is_tracing():
             sizes.append(tracemalloc.get_traced_memory()[0])
             tracemalloc.stop()

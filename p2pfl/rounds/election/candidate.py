@@ -302,7 +302,7 @@ class Candidate(Remembering):
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         await self._obey(peer)
         self._duties.check_evaluation(request.round)
-        return await self.outbox.score(request)
+        return await self.outbox.score(request.round, request.params)
 
     @Fetch.handler
     async def fetch(self, request: Fetch, peer: Peer) -> Fetched:

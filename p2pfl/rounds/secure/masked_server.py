@@ -105,7 +105,8 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 
         `certify`: record the hash of each masked update. Its weight is unknown and recorded as 1.
         """
-        super().__init__(seats, rules, learner, own and own.outbox, strategy=secrecy.strategy, certify=certify)
+        outbox = None if own is None else own.outbox
+        super().__init__(seats, rules, learner, outbox, strategy=secrecy.strategy, certify=certify)
         self._member = own
         self._cuts = CutWatch()
         self._secrecy = secrecy

@@ -51,10 +51,10 @@ class Outbox:
         key = f"{round}/{await self._learner.digest(received)}"
         return await self._owed.update(node, key, partial(self._train, round, received))
 
-    async def score(self, request: Evaluate) -> Score:
+    async def score(self, round: int, params: Tensors) -> Score:
         """Evaluate the model that this client uses in a round, on its own examples."""
-        served = await self.read(request.params)
-        learner = self._learner.at(request.round)
+        served = await self.read(params)
+        learner = self._learner.at(round)
         found = await self.local.evaluate(learner, served, learner.measured)
         return Score(Rating(found.figures, found.num_examples), {})
 
@@ -172,7 +172,7 @@ class Trainer:
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         require_seat(peer, self.server)
         self._duties.check_evaluation(request.round)
-        return await self.outbox.score(request)
+        return await self.outbox.score(request.round, request.params)
 
     @Finish.handler
     async def finish(self, request: Finish, peer: Peer) -> Finished:

@@ -438,7 +438,7 @@ class Clients:
     async def _score_too(self, node: Node, own: Outbox, request: Evaluate, scores: ClientScores) -> None:
         """Evaluate on the server itself. If that fails, only its score is missing."""
         try:
-            score = await own.score(request)
+            score = await own.score(request.round, request.params)
         except ComputeError as error:
             node.emit(UpdateMissing.because(request.round + 1, node.name, error))
         else:

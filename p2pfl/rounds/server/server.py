@@ -262,7 +262,7 @@ class Server(Leader):
         return Trainer(learner, learner.seat, journal, strategy)
 
     def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
-        own, certify = self._own and self._own.outbox, self._durable.journal is not None
+        own, certify = self._own.outbox if self._own else None, self._durable.journal is not None
         return Clients(seats, self._settings.rules, self._learner, own, strategy=self._strategy, certify=certify)
 
     def state(self) -> RoleState:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.algorithms.vertical.boosting import BoostActiveParty, BoostPassiveParty, BoostSettings
+from p2pfl.algorithms.vertical.boosting import BoostActiveParty, BoostSettings
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
@@ -21,8 +21,8 @@ from p2pfl.learn.columns.boosted_trees import Trees, cuts_of, merged_cuts
 from p2pfl.learn.columns.joint_metrics import joint_metrics
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.vertical.parties import tensor_of
-from p2pfl.rounds.vertical.tree_passive import SplitNodes
+from p2pfl.rounds.vertical.comparison import tensor_of
+from p2pfl.rounds.vertical.tree_passive import BoostPassiveParty, SplitNodes
 from tests.rounds.kit import At
 
 pytest.importorskip("sklearn", reason="pip install scikit-learn")

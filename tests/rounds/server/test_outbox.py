@@ -12,7 +12,6 @@ from p2pfl.errors import ComputeError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.connection import LINK_LOST
 from p2pfl.rounds.durable import NotDurable, RoundStore
-from p2pfl.rounds.messages import Evaluate
 from p2pfl.rounds.server.client import Outbox, Trainer
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
@@ -188,14 +187,14 @@ async def test_once_it_stops_nothing_is_left_behind(desk, why):
 async def test_a_client_scores_on_its_test_part_or_what_it_holds_out_or_all_as_they_are_in_that_round():
     learner = replace(Desk().learner, compute=Inline())
     first, second, third = (replace(learner.shard, indices=learner.shard.indices[:size]) for size in (3, 5, 7))
-    request = Evaluate(1, learner.parts.tensors(learner.model.initial), each=False)
+    served = learner.parts.tensors(learner.model.initial)
     sizes = [
-        (await Trainer(replace(learner, shard=first, **held), 0).outbox.score(request)).rating.num_examples
+        (await Trainer(replace(learner, shard=first, **held), 0).outbox.score(1, served)).rating.num_examples
         for held in ({}, {"validation": second}, {"validation": second, "own_test": third})
     ]
     assert sizes == [3, 5, 7]
     names = tuple((place + 1) % 10 for place in range(10))
     drifting = [replace(third, shift=Shift("none", 0.0, names=names, onset=onset)) for onset in (1, 2)]
     tested = [replace(learner, own_test=shard) for shard in (third, *drifting)]
-    found = [(await Trainer(each, 0).outbox.score(request)).rating.metrics["loss"] for each in tested]
+    found = [(await Trainer(each, 0).outbox.score(1, served)).rating.metrics["loss"] for each in tested]
     assert found[0] == found[2] != found[1], "the other names come with round 1, or 2"

@@ -130,7 +130,7 @@ class Remembering:
         """Restore a state."""
         for name in self._remembered:
             is_unset = name.lstrip("_") not in state and hasattr(type(self), name)
-            read: Any = kind if (kind := type(getattr(self, name))) in (int, float) else as_tensor
+            read: Any = kind if (kind := type(getattr(self, name, None))) in (int, float) else as_tensor
             setattr(self, name, None if is_unset else read(state[name.lstrip("_")]))
 
 

@@ -177,6 +177,18 @@ def test_conformance(name):
     check_course(*ALGORITHMS[name])
 
 
+def test_a_part_remembers_its_numbers_as_numbers():
+    class Part(Remembering):
+        _remembered = ("_draws", "_gain")
+
+        def __init__(self, draws, gain):
+            self._draws, self._gain = draws, gain
+
+    part = Part(0, 0.0)
+    part.resume(Part(3, 0.5).state())
+    assert part.state() == {"draws": 3, "gain": 0.5}
+
+
 def test_a_part_remembers_its_tensors_and_only_optional_ones_may_be_missing():
     class Part(Remembering):
         _remembered = ("_control", "own")

@@ -19,7 +19,8 @@ by itself, so clients evaluate. A client that has never trained first fine-tunes
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -27,7 +28,7 @@ from torch import nn
 from p2pfl.bounds import bounded
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
-from p2pfl.rounds.algorithm import Algorithm, Traits
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
@@ -88,21 +89,17 @@ def _first(model: Model, settings: LgFedAvgSettings) -> frozenset[str]:
     return private_of(model, settings.name, settings.private, names)
 
 
-def _keeping(
-    name: str, settings: type[PartialSettings], kept: Callable[[Model, Any], frozenset[str]], traits: Traits
-) -> Algorithm:
-    """Declare an algorithm whose clients keep the tensors that `kept` names."""
-
-    def strategy(learner: Learner, chosen: PartialSettings) -> Strategy:
-        return shared(learner.model, kept(learner.model, chosen))
-
-    return server_algorithm(name, settings, strategy, remembers=True, traits=replace(traits, whole=False, kept=kept))
+def _keeping(kept: Callable[[Model, Any], frozenset[str]], learner: Learner, settings: PartialSettings) -> Strategy:
+    return shared(learner.model, kept(learner.model, settings))
 
 
 _HOLD = ("I1", "I2", "I10", "I12")  # I12 is about the shared part
-FEDBN = _keeping("fedbn", FedBnSettings, _normalising, Traits(invariants=_HOLD))
+_BN = Traits(whole=False, kept=_normalising, invariants=_HOLD)
+FEDBN = server_algorithm("fedbn", FedBnSettings, partial(_keeping, _normalising), remembers=True, traits=_BN)
 """Normalisation layers stay at the client. Helps if features have different scales. https://arxiv.org/abs/2102.07623"""
-FEDPER = _keeping("fedper", FedPerSettings, head_of, Traits(only_fits=True, invariants=_HOLD))
+_PER = Traits(only_fits=True, whole=False, kept=head_of, invariants=_HOLD)
+FEDPER = server_algorithm("fedper", FedPerSettings, partial(_keeping, head_of), remembers=True, traits=_PER)
 """The last layers stay at the client. https://arxiv.org/abs/1912.00818"""
-LGFEDAVG = _keeping("lgfedavg", LgFedAvgSettings, _first, Traits(only_fits=True))
+_LG = Traits(only_fits=True, whole=False, kept=_first)
+LGFEDAVG = server_algorithm("lgfedavg", LgFedAvgSettings, partial(_keeping, _first), remembers=True, traits=_LG)
 """The first layers stay at the client. https://arxiv.org/abs/2001.01523"""

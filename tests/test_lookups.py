@@ -15,13 +15,15 @@ from tests.test_architecture import MODULES
 
 DESCRIPTION = {
     "app.course.catalogue",  # the facts about each algorithm
+    "app.course.shape",
+    "rounds.common_settings",
     "app.course.config",  # reads a course file, before its tables have types
     "app.course.identity",  # rewrites tables as earlier releases sent and hashed them
     "rounds.compatibility",  # reads the fields that the rows of its table name
     "app.course.references",  # walks the tables for paths, before the algorithm may be imported
 }
 TABLES = {each.name for each in fields(Config)}
-HOLDS_TABLES = re.compile(r"(?:\b|_)(tables|config|course|loads\(.*\)|_tables\(.*\)|to_mapping\(.*\))$")
+HOLDS_TABLES = re.compile(r"(?:\b|_)(tables|config|course|(loads|object_of)\(.*\)|_tables\(.*\)|to_mapping\(.*\))$")
 HOLDS_SETTINGS = re.compile(r"(?:\b|_)(course|settings)$")
 HOLDS_NAME = re.compile(r"(?:\b|_)(name|algorithm)$")
 
@@ -34,6 +36,8 @@ def is_lookup(node: ast.AST) -> bool:
     match node:
         case ast.Call(ast.Name("getattr" | "hasattr"), [holder, key, *_]):
             return bool(texts(key) and HOLDS_SETTINGS.search(ast.unparse(holder)))
+        case ast.Call(ast.Name("value_at"), [_, *path]):
+            return bool(texts(*path))
         case ast.Subscript(holder, key, ast.Load()) | ast.Call(ast.Attribute(holder, "get"), [key, *_]):
             return bool(texts(key) & TABLES and HOLDS_TABLES.search(ast.unparse(holder)))
         case ast.Compare(left, _, [right]):
@@ -64,6 +68,7 @@ def test_no_setting_and_no_algorithm_is_looked_up_by_name():
         'getattr(config.course, "privacy", "plain")',
         'hasattr(self._settings, "holdout")',
         'tables["course"]["rounds"]',
+        'value_at(tables, "course", "rounds")',
         'result.config.get("topology", {})',
         'orjson.loads(course.text)["model"]',
         'config.course.name == "local"',

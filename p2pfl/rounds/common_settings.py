@@ -156,6 +156,11 @@ class CommonSettings:
         return value_at(self.tables, "private") is not None
 
     @property
+    def names_server_trains(self) -> bool:
+        """Whether the table has `server_trains` at all. A file that leaves it out lets p2pfl choose."""
+        return value_at(self.tables, "server_trains") is not None
+
+    @property
     def never_evaluates(self) -> bool:
         """Whether evaluation is turned off. An algorithm without that setting evaluates in its own way."""
         return bool(value_at(self.tables, "evaluate") == "none")

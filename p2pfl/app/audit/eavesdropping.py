@@ -106,12 +106,12 @@ class Eavesdropper:
             setup.budgets.accounts.clear()
 
         def roles(seat: int, compute: Compute) -> tuple[object, ...]:
-            played = setup.roles(seat, _Watched(compute, notes) if seat == self.seat else compute, rounds)
+            made = setup.roles(seat, _Watched(compute, notes) if seat == self.seat else compute, rounds)
             if seat == self.curious:
-                role, kind = played[0], type(played[0])
+                role, kind = made[0], type(made[0])
                 curious = _CuriousServer if isinstance(role, Server) else _CuriousNeighbour
                 role.__class__ = type(kind.__name__, (curious, kind), {"notes": notes})
-            return played
+            return made
 
         world = World(
             setup.topology.n, roles, CohortCompute(), config.network, config.devices, config.seed, setup.sleepers,

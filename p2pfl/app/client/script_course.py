@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.app.course.config import Config, check_config, course_hash, from_mapping, load_config, written_tables
-from p2pfl.app.course.shape import OWN_MODEL
+from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import ModelSpec
-from p2pfl.rounds.common_settings import value_at
 from p2pfl.rounds.server.settings import FedAvgSettings
 
 __all__ = ["script_course"]
@@ -41,7 +40,7 @@ def script_course(file: Path | None, nodes: int, code: tuple[str, ...], offered:
     replaced = (name for name in ("model", "data", "partition") if getattr(written, name) != getattr(config, name))
     if unused := [f"[{name}]" for name in replaced if name in tables]:
         log.warning("the script brings the model and the data, so it does not use %s of %s", ", ".join(unused), file)
-    chosen = value_at(tables, "course", "server_trains") is not None
+    chosen = CourseShape(tables).settings.names_server_trains
     if chosen or not isinstance(config.course, FedAvgSettings) or _is_personal(config):
         return config
     try:

@@ -54,7 +54,7 @@ def report_command(arguments: list[str]) -> int:
     options = parse(ReportOptions, arguments, "p2pfl report")
     require(options.tolerance >= 0, f"--tolerance is {options.tolerance}; it must not be negative")
     results = read_all(options.runs)
-    if any(method_of(result.figures) for result in results):
+    if any(method_of(result.report) for result in results):
         _describe(options, results)
         return 0
     goal = Goal(options.metric or common_metric(results), options.best, target=options.target)
@@ -65,19 +65,19 @@ def report_command(arguments: list[str]) -> int:
 
 def _describe(options: ReportOptions, results: list[Result]) -> None:
     """Show the result of a method on tables."""
-    result = next(each for each in results if method_of(each.figures))
-    shown, figures = shown_result(result.figures), result.figures
+    result = next(each for each in results if method_of(each.report))
+    shown, report = shown_result(result.report), result.report
     if shown is None or len(results) > 1:
         raise ConfigError(f"a run of {result.course} has no metrics by round to compare with others; name it alone")
     require(options.csv is None, f"--csv writes metrics by round, but {result.course} has none; use --json or --html")
     if options.html:
         _write("--html", options.html, _document(result))
     if options.json:
-        sys.stdout.write(json_line(orjson.dumps(figures[method_of(figures)])))
+        sys.stdout.write(json_line(orjson.dumps(report[method_of(report)])))
     elif str(options.html) != "-":
         display = Display(as_json=False, total=0)
-        print_result(display, figures)
-        print_verdict(display, figures)
+        print_result(display, report)
+        print_verdict(display, report)
 
 
 def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary], goal: Goal) -> None:
@@ -101,7 +101,7 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
         console.print(_fitting(console, f"by {goal.by}", columns, rows))
         for line in (line for result in results for line in as_block(f"verdict on {result.name}", result.verdict)):
             console.print(one_line(line), markup=False, soft_wrap=True)
-        print_result(Display(as_json=False, total=0), results[0].figures if len(results) == 1 else {})
+        print_result(Display(as_json=False, total=0), results[0].report if len(results) == 1 else {})
         for run, found in _over_nodes(results).items():
             console.print(f"run {one_line(run)}, spread over those of its nodes that you gave:", markup=False)
             console.print(spread_table(found))

@@ -14,6 +14,7 @@ import orjson
 from rich.filesize import decimal
 
 from p2pfl.app.course.run_files import REPORT
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.run_folder import reserved
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
@@ -108,8 +109,7 @@ def _read(folder: Path) -> RunEntry:
     with suppress(FileNotFoundError), (folder / "metrics.jsonl").open("rb") as metrics:
         metrics.seek(max(0, metrics.seek(0, 2) - _TAIL))
         rows = rows_of(metrics.read())
-    course = object_of(folder / "course.json").get("course")
-    algorithm = str(course.get("name", "")) if isinstance(course, dict) else ""
+    algorithm = CourseShape(object_of(folder / "course.json")).algorithm
     changed, size = max(file.st_mtime for file in files), sum(file.st_size for file in files)
     return RunEntry(folder.name, state, algorithm, rows[-1]["round"] if rows else None, changed, size)
 

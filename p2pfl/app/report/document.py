@@ -62,16 +62,22 @@ class _Report:
     result: Result
     status: NodeStatus
 
-    def _setting(self, table: str, name: str) -> Any:
-        return self.result.config.get(table, {}).get(name)
+    @property
+    def _course(self) -> CourseShape:
+        return CourseShape(self.result.config)
+
+    @property
+    def _is_without_noise(self) -> bool:
+        """Whether the course says so. A Flower app does not."""
+        return "privacy" in self.result.config and self._course.noise_mode == "plain"
 
     @cached_property
     def _shown(self) -> ShownResult:
-        return shown_result(self.result.figures) or shown_importance(self.result.figures)
+        return shown_result(self.result.report) or shown_importance(self.result.report)
 
     @cached_property
     def _design(self) -> Design | None:
-        return getattr(result_of(self.result.figures), "design", None)
+        return getattr(result_of(self.result.report), "design", None)
 
     @cached_property
     def _variables(self) -> tuple[str, Sequence[str], Sequence[str]]:
@@ -83,27 +89,27 @@ class _Report:
         if not any(kind.shape or kind.features for kind in kinds):  # such as statistics, which has no label
             return "", (), ()
         columns = dict.fromkeys(name.partition("=")[0] for kind in kinds for name in kind.features)
-        return self._setting("data", "label") or "", max((kind.classes for kind in kinds), key=len), [*columns]
+        return self._course.label_column, max((kind.classes for kind in kinds), key=len), [*columns]
 
     @property
     def _verdict(self) -> Mapping[str, Any]:
-        verdict: Mapping[str, Any] = self.result.figures.get("verdict", {})
+        verdict: Mapping[str, Any] = self.result.report.get("verdict", {})
         return verdict
 
     @property
     def title(self) -> str:
         label, method = self._variables[0], self.result.course
-        if label and self._setting("data", "time"):
+        if label and self._course.time_column:
             return f"The time until {label}, by {method}"
         return f"Predicting {label} with {method}" if label else f"{method} on {self._source}"
 
     @property
     def _source(self) -> str:
-        return Path(str(self._setting("data", "source") or "the sites' data")).name
+        return Path(self._course.source or "the sites' data").name
 
     @property
     def summary(self) -> str:
-        if not self.result.figures:
+        if not self.result.report:
             return "This run has not ended, so it has no result yet."
         quality, sentence = quality_in(self.result), self._shown.sentence
         return f"{sentence and as_sentence(sentence)} {headline(quality) if quality else ''}".strip()
@@ -112,12 +118,12 @@ class _Report:
         label, classes, columns = self._variables
         ended = self.status.ends and time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(self.status.ends))
         rounds = f", in {counted(self.status.round, 'round')}" * bool(self.status.round and not self._shown.sentence)
-        person = self._setting("data", "person")
+        person = self._course.person_column
         yield facts(
             {
                 "Predicted": label or ("the class" if classes else ""),
                 "Classes": classes and listed(classes, _NAMED),
-                "Time": label and self._setting("data", "time"),
+                "Time": label and self._course.time_column,
                 "From": columns and listed(columns, _NAMED),
                 "Unit": person and f"persons, named by {person}",
                 "Method": self.result.course + rounds,
@@ -130,7 +136,7 @@ class _Report:
     def _sites(self) -> str:
         status = self.status
         if status.simulated:
-            files = [Path(each).name for each in self._setting("data", "files") or ()]
+            files = [Path(each).name for each in self._course.files]
             return f"simulated, from {listed(files, _NAMED) if files else self._source}"
         names = {each.seat: each.name for each in (status.coordinator, *status.members) if each is not None}
         if names and status.seat is not None:  # among peers, the members are only the others
@@ -138,16 +144,16 @@ class _Report:
         return listed([name for _, name in sorted(names.items())], _NAMED) if names else "not recorded"
 
     def flow(self) -> Iterator[str]:
-        figures, design = self.result.figures, self._design
+        report, design = self.result.report, self._design
         with reading_result("data_changes"):
-            own = msgspec.convert(figures.get("data_changes", []), list[DataChange])
-        agreed: Sequence[DataChange] = getattr(design or result_of(figures), "changes", ())
+            own = msgspec.convert(report.get("data_changes", []), list[DataChange])
+        agreed: Sequence[DataChange] = getattr(design or result_of(report), "changes", ())
         whose = "all files" if self.status.simulated else "this site's file"
-        rows = [[f"Read from {whose}", f"{figures['rows_read']:,}"]] if "rows_read" in figures else []
+        rows = [[f"Read from {whose}", f"{report['rows_read']:,}"]] if "rows_read" in report else []
         rows += map(_dropped, (each for each in own if each.kind == "rows_dropped"))
-        rows += [["Left after reading", f"{figures['rows_used']:,}"]] if len(rows) > 1 else []
+        rows += [["Left after reading", f"{report['rows_used']:,}"]] if len(rows) > 1 else []
         rows += (_dropped(each, " at all sites") for each in agreed if each.kind == "rows_dropped")
-        quality, noisy = quality_in(self.result), self._setting("privacy", "mode") != "plain"
+        quality, noisy = quality_in(self.result), not self._is_without_noise
         held = 0 if quality is None or self._verdict.get("on_training_rows") else quality.rows
         if design is not None and not noisy:
             rows.append(["Used at all sites together", f"{design.rows:,}"])
@@ -189,20 +195,20 @@ class _Report:
             yield "The metrics hold for new rows like the measured ones. Other sites or later times may differ."
             if quality.interval is None:
                 yield "The metrics of this run have no interval."
-        if "rows_read" in self.result.figures and not self._setting("data", "person"):
+        if "rows_read" in self.result.report and not self._course.person_column:
             yield "Each row counts as one person. If a person has several, intervals are too narrow; set data.person."
-        if self._setting("privacy", "mode") == "plain":
+        if self._is_without_noise:
             yield "No noise was added, so nothing limits what the result can tell about a single person."
 
     def versions(self) -> Iterator[str]:
-        figures = self.result.figures
-        versions = ", ".join(f"{name} {version}" for name, version in figures.get("versions", {}).items())
-        hashes = {title: figures.get(name) for name, title in _HASHES.items()}
+        report = self.result.report
+        versions = ", ".join(f"{name} {version}" for name, version in report.get("versions", {}).items())
+        hashes = {title: report.get(name) for name, title in _HASHES.items()}
         yield facts(
             {
                 "Software": versions or "not recorded",
                 **hashes,
-                "Seed": str(CourseShape(self.result.config).seed) * bool(self.result.config),
+                "Seed": str(self._course.seed) * bool(self.result.config),
             }
         )
 

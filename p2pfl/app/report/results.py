@@ -26,7 +26,7 @@ _MAX_CLASSES = 12  # of a confusion matrix that fits a page
 def quality_in(result: Result) -> Quality | None:
     """The metrics of the run's verdict, if it has some. Raises ConfigError."""
     with reading_result("verdict"):
-        if not (stored := result.figures.get("verdict", {}).get("quality")):
+        if not (stored := result.report.get("verdict", {}).get("quality")):
             return None
         stored = _defined(stored) | {name: _defined(stored[name]) for name in ("metrics", "guessing")}
         return msgspec.convert(stored, Quality)

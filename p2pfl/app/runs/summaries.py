@@ -31,7 +31,7 @@ class Result:
     name: str
     course: str
     rows: Sequence[Mapping[str, Any]]
-    figures: Mapping[str, Any]  # from report.json; empty if the run has not ended
+    report: Mapping[str, Any]  # from report.json; empty if the run has not ended
     run: str = ""  # the run's name, equal on all hosts; empty for a simulation
     torn: int = 0  # lines of metrics.jsonl that cannot be read
     config: Mapping[str, Any] = field(default_factory=dict)  # from course.json
@@ -67,12 +67,12 @@ class Result:
     def verdict(self) -> list[str]:
         """The sentences of the verdict. A run without one has at most a note on the rows that it was measured on."""
         note = training_rows_note(self.config, self.metrics)
-        return verdict_lines(self.figures) or [f"note: {note}"] * bool(note)
+        return verdict_lines(self.report) or [f"note: {note}"] * bool(note)
 
     @property
     def sent_bytes(self) -> int | None:
         """The bytes that all nodes of a simulation sent, or this one on its host."""
-        sent: int | None = self.figures.get("bytes", self.figures.get("bytes_sent", self.rows[-1].get("bytes")))
+        sent: int | None = self.report.get("bytes", self.report.get("bytes_sent", self.rows[-1].get("bytes")))
         return sent
 
     def client_scores(self, metric: str) -> dict[int, float]:
@@ -149,7 +149,7 @@ def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:
     best = max(range(len(merits)), key=merits.__getitem__, default=None)
     enough = sign * goal.target if goal.target else max(merits, default=math.inf) - tolerance
     reached = next((row for row, merit in zip(measured, merits, strict=True) if merit >= enough), {})
-    figures, last = result.figures, result.rows[-1]
+    report, last = result.report, result.rows[-1]
     found = (spreads(row["metrics"]) for row in result.rows)
     spread = [each for one in found if (each := one.get(name) or one.get(f"{CLIENT}{name}"))]
     return Summary(
@@ -165,10 +165,10 @@ def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:
         rounds=last["round"],
         updates=sum(row["participants"] for row in result.rows),
         bytes=result.sent_bytes,
-        virtual_seconds=figures.get("virtual_seconds", last.get("virtual_seconds")),
-        seconds=figures.get("seconds"),
-        train_flops=figures.get("train_flops"),
-        ended=bool(figures),
+        virtual_seconds=report.get("virtual_seconds", last.get("virtual_seconds")),
+        seconds=report.get("seconds"),
+        train_flops=report.get("train_flops"),
+        ended=bool(report),
         spread=spread[-1] if spread else {},
     )
 

@@ -105,7 +105,7 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
             sentence, detail = "Training rows cannot tell which run is better", ""
         detail = f"{detail} Note: {note}.".lstrip()
     return RunComparison(
-        title=f"{len(runs)} {'finished ' * all(result.figures for result in results)}runs",
+        title=f"{len(runs)} {'finished ' * all(result.report for result in results)}runs",
         about=_about(results),
         sentence=sentence,
         detail=detail,
@@ -244,7 +244,7 @@ def _columns_to_target(runs: Sequence[ComparedRun], target: float) -> list[Compa
 
 def _held_out_column(results: Sequence[Result]) -> ComparedColumn | None:
     """The metric of the verdicts, if all runs have the same one."""
-    found = [verdict_value(result.figures) for result in results]
+    found = [verdict_value(result.report) for result in results]
     names = {name for name, _ in found}
     if len(names) > 1 or not (name := names.pop()):
         return None

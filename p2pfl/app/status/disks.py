@@ -45,7 +45,9 @@ class DiskReports:
 
     def failing(self) -> dict[int, DiskFailure]:
         """The failures by seat. One is over when its node has run a whole round without another."""
-        self._failures = {seat: each for seat, each in self._failures.items() if self._played(seat) <= each.round + 1}
+        self._failures = {
+            seat: each for seat, each in self._failures.items() if self._rounds_done(seat) <= each.round + 1
+        }
         return self._failures
 
     def failed_here(self, reason: str) -> None:
@@ -69,7 +71,7 @@ class DiskReports:
         self._failures[seat] = DiskFailure(time.time() if before is None else before.since, round, full)
         return before is None or before.round != round
 
-    def _played(self, seat: int) -> int:
+    def _rounds_done(self, seat: int) -> int:
         past = self._tracker.histories.get(seat)
         return past.took_part[-1][1] if past is not None and past.took_part else self._tracker.round - 1
 

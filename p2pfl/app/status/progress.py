@@ -17,7 +17,7 @@ class CourseProgress:
         self.participants = 0  # clients asked in this round or, after its end, clients that answered
         self.rounds_ended = 0
         self.seconds = 0.0  # total duration of the rounds whose start was reported
-        self.figures: dict[str, float] = {}  # the last metrics of any round, such as accuracy and loss
+        self.metrics: dict[str, float] = {}  # the last metrics of any round, such as accuracy and loss
         self._began: float | None = None
 
     def push(self, event: Event) -> None:
@@ -30,10 +30,10 @@ class CourseProgress:
                 self.push(RoundStarted(round, 1))
             case RoundAnswered(round) if self._began is not None:  # a user's training loop has reported the end itself
                 self.push(RoundEnded(round, 1))
-            case RoundEnded(round, participants, figures):
+            case RoundEnded(round, participants, metrics):
                 self.round, self.participants = round, participants
                 self.rounds_ended += 1
-                self.figures = figures or self.figures
+                self.metrics = metrics or self.metrics
                 if self._began is not None:
                     self.seconds += asyncio.get_running_loop().time() - self._began
                     self._began = None

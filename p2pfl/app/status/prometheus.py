@@ -59,7 +59,7 @@ class NodeMetrics:
         self._missing: Counter[Cause] = Counter(dict.fromkeys(get_args(Cause), 0))
         self._suspects: set[str] = set()  # ids of peers that may be in quarantine
         self._peers: dict[str, None] = {}
-        self._figures: dict[str, None] = {}
+        self._metric_names: dict[str, None] = {}
         self._waits: dict[str, None] = {}
         ProcessCollector(registry=self.registry)
         self.registry.register(self)
@@ -145,11 +145,11 @@ class NodeMetrics:
         yield SummaryMetricFamily(
             "p2pfl_round_duration_seconds", "Duration of the rounds.", progress.rounds_ended, progress.seconds
         )
-        figures = Gauge("p2pfl_round_figure", "A figure of the last round, by name.", labels=["figure"])
-        for name, value in progress.figures.items():
-            if _admitted(self._figures, name, MAX_WORDS):
-                figures.add_metric([plain(name)], value)
-        yield figures
+        metrics = Gauge("p2pfl_round_figure", "A figure of the last round, by name.", labels=["figure"])
+        for name, value in progress.metrics.items():
+            if _admitted(self._metric_names, name, MAX_WORDS):
+                metrics.add_metric([plain(name)], value)
+        yield metrics
         missing = Total("p2pfl_updates_missing", "Updates that were missing in a round.", labels=["cause"])
         for name, count in self._missing.items():
             missing.add_metric([name], count)

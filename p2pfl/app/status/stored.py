@@ -45,7 +45,7 @@ def stored_status(folder: Path) -> NodeStatus:
 
 def status_of(result: Result) -> NodeStatus:
     """The status of a stored run. Members and what was sent are known only if the folder has a status.json."""
-    folder, figures = result.path, result.figures
+    folder, report = result.path, result.report
     saved = _saved(result)
     status = saved or _rebuilt(result)
     ended = saved is not None and saved.state in ("finished", "stopped")
@@ -56,23 +56,23 @@ def status_of(result: Result) -> NodeStatus:
     written = (folder / "metrics.jsonl").stat().st_mtime
     status.last_round_ended = result.rows[-1].get("time", written) if result.rows else status.last_round_ended
     status.ends = None
-    if figures:
+    if report:
         status.ends = status.time if ended else (folder / REPORT).stat().st_mtime
-    status.state = "finished" if figures else "stopped"
+    status.state = "finished" if report else "stopped"
     status.time, status.utc_offset_seconds = time.time(), time.localtime().tm_gmtoff
     status.run, status.round, status.troubles, status.command = result.name, done, [], ""
-    shown = shown_result(figures)
+    shown = shown_result(report)
     status.verdict, status.result = result.verdict, None if shown is None else drawn(shown)
     _add_curve(status, result)
-    status.sentence = [Phrase(_sentence(status, figures))]
-    status.detail = _cost(status, figures) if figures else reason or _unfinished(status)
+    status.sentence = [Phrase(_sentence(status, report))]
+    status.detail = _cost(status, report) if report else reason or _unfinished(status)
     return status
 
 
 def _saved(result: Result) -> NodeStatus | None:
     """The last status that the node wrote, unless the run has since ended in a later round without one."""
     saved = saved_status(result.path)
-    return None if saved and result.figures and result.rows and saved.round < result.rows[-1]["round"] else saved
+    return None if saved and result.report and result.rows and saved.round < result.rows[-1]["round"] else saved
 
 
 def _outdated(privacy: PrivacyStatus, moment: float) -> PrivacyStatus:
@@ -87,13 +87,13 @@ def _outdated(privacy: PrivacyStatus, moment: float) -> PrivacyStatus:
 
 def _rebuilt(result: Result) -> NodeStatus:
     """The parts of a status that follow from the course and the report."""
-    config, figures, simulated = result.config, result.figures, not is_of_hosts(result.path)
+    config, report, simulated = result.config, result.report, not is_of_hosts(result.path)
     seat = None if simulated else object_of(result.path / "run.json").get("seat")
     view = _viewpoint(result.course, seat)
     shape = CourseShape(config)
     nodes = shape.topology_n if config and (simulated or not shape.is_open) else None
     what = f"{result.course or 'a course'}{f' with {nodes:,} nodes' if nodes else ''}"
-    sent = figures.get("bytes_sent")
+    sent = report.get("bytes_sent")
     left = PrivacyAnswer(detail=f"This run kept no record of it.{f' It sent {size(sent)} in all.' if sent else ''}")
     spent, budget = _spent(result)
     return NodeStatus(
@@ -104,7 +104,7 @@ def _rebuilt(result: Result) -> NodeStatus:
         simulated=simulated,
         metric=expected_metric(shape),
         rounds=planned_rounds(shape.settings.rounds) or None,
-        machine=MachineStatus(sent_bytes=sent, received_bytes=figures.get("bytes_received")),
+        machine=MachineStatus(sent_bytes=sent, received_bytes=report.get("bytes_received")),
         privacy=PrivacyStatus(
             left=PrivacyAnswer("Nothing: this is a simulation") if simulated else left,
             readers=who_can_read(config, "client" if simulated and view == "server" else view),
@@ -120,15 +120,15 @@ def _viewpoint(algorithm: str, seat: int | None) -> Viewpoint:
 
 
 def _spent(result: Result) -> tuple[PrivacyAnswer, BudgetStatus | None]:
-    shape, report = CourseShape(result.config), result.figures.get("privacy", {})
+    shape, privacy = CourseShape(result.config), result.report.get("privacy", {})
     if "privacy" in result.config and shape.noise_mode == "plain":
         return PrivacyAnswer("None: no noise is added"), None
-    if report.get("epsilon") is None:
+    if privacy.get("epsilon") is None:
         return PrivacyAnswer(detail="The folder has no report of it."), None
-    if not report.get("valid"):
+    if not privacy.get("valid"):
         return PrivacyAnswer("No guarantee", "The noise follows from the seed, so others can subtract it."), None
-    epsilon, limit = report["epsilon"], shape.epsilon_max or shape.epsilon_goal
-    detail = f"At delta {report['delta']:.3g}, for {report['unit']}, against {report['view']}."
+    epsilon, limit = privacy["epsilon"], shape.epsilon_max or shape.epsilon_goal
+    detail = f"At delta {privacy['delta']:.3g}, for {privacy['unit']}, against {privacy['view']}."
     if not limit:
         return PrivacyAnswer(f"{epsilon:.3g}", detail), None
     return PrivacyAnswer(f"{epsilon:.3g} of {limit:g}", detail), BudgetStatus(spent=epsilon, limit=limit)
@@ -147,9 +147,9 @@ def _add_curve(status: NodeStatus, result: Result) -> None:
     status.curve_note = "" if status.curve else "This folder has no measured value"
 
 
-def _sentence(status: NodeStatus, figures: Mapping[str, Any]) -> str:
+def _sentence(status: NodeStatus, report: Mapping[str, Any]) -> str:
     start = "Not finished" if status.ends is None else f"Finished at {clock(status.ends)}"
-    if "stopped_after" in figures:  # an endless course
+    if "stopped_after" in report:  # an endless course
         start = start.replace("Finished", "Stopped")
     if status.result is not None:
         return f"{start}: {status.result.sentence}"
@@ -158,7 +158,7 @@ def _sentence(status: NodeStatus, figures: Mapping[str, Any]) -> str:
     rounds = counted(status.round, "round")
     if status.rounds and status.round < status.rounds:
         rounds = f"{status.round:,} of {status.rounds:,} rounds"
-    by, value = verdict_value(figures)
+    by, value = verdict_value(report)
     if by == "auc":  # with a rare class, the curve's accuracy looks good for any model
         return f"{start}: AUC {value:.3f} after {rounds}"
     if not status.curve:
@@ -167,16 +167,16 @@ def _sentence(status: NodeStatus, figures: Mapping[str, Any]) -> str:
     return f"{start}: {name}{status.curve[-1].value:.3f} after {rounds}"
 
 
-def _cost(status: NodeStatus, figures: Mapping[str, Any]) -> str:
+def _cost(status: NodeStatus, report: Mapping[str, Any]) -> str:
     parts = []
-    if figures.get("ended") and status.result is None and status.round < (status.rounds or 0):
-        parts.append(f"It ended early: {figures['ended']}.")
-    if "virtual_seconds" in figures:
-        parts.append(f"It took {span(figures['virtual_seconds'])} of virtual time.")
-    if "bytes" in figures:
-        parts.append(f"All nodes together sent {size(figures['bytes'])}.")
-    if "model_hash" in figures:
-        parts.append(f"The hash of the model begins with {figures['model_hash'][:12]}.")
+    if report.get("ended") and status.result is None and status.round < (status.rounds or 0):
+        parts.append(f"It ended early: {report['ended']}.")
+    if "virtual_seconds" in report:
+        parts.append(f"It took {span(report['virtual_seconds'])} of virtual time.")
+    if "bytes" in report:
+        parts.append(f"All nodes together sent {size(report['bytes'])}.")
+    if "model_hash" in report:
+        parts.append(f"The hash of the model begins with {report['model_hash'][:12]}.")
     return " ".join(parts)
 
 

@@ -71,7 +71,7 @@ def _listing(folders: Mapping[str, Path]) -> list[ListedRun]:
             result = Result.read(path, name, may_be_empty=True)
             status = status_of(result)
             last = status.last_round_ended or status.ends or 0.0
-            state = "finished" if result.figures else "not finished"
+            state = "finished" if result.report else "not finished"
             value = f"{status.metric} {status.curve[-1].value:.3f}" if status.curve else "not known"
             when = clock(last) if last else "not known"
             rows.append((last, ListedRun(name, result.course, state, when, status.round, value)))

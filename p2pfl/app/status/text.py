@@ -21,8 +21,8 @@ def status_text(status: NodeStatus) -> str:
     sentence = ["".join(phrase.text for phrase in status.sentence), status.detail]
     if status.command:
         sentence.append(f"Others join with: {status.command}")
-    figures = _aligned([*_figures(status)])
-    blocks = (head, sentence, status.verdict, [*_troubles(status)], figures, _members(status), _changes(status))
+    numbers = _aligned([*_numbers(status)])
+    blocks = (head, sentence, status.verdict, [*_troubles(status)], numbers, _members(status), _changes(status))
     return "\n\n".join("\n".join(one_line(line) for line in block if line) for block in blocks if any(block))
 
 
@@ -32,7 +32,7 @@ def _troubles(status: NodeStatus) -> Iterator[str]:
         yield from (f"    {line}" for line in (row.meaning, row.advice, row.command) if line)
 
 
-def _figures(status: NodeStatus) -> Iterator[tuple[str, ...]]:
+def _numbers(status: NodeStatus) -> Iterator[tuple[str, ...]]:
     machine, privacy, ended = status.machine, status.privacy, status.last_round_ended
     yield "round", round_of(status.round, status.rounds) if status.rounds or status.round else _UNKNOWN
     if ended is not None:

@@ -16,7 +16,7 @@ async def test_rounds_are_counted_and_timed() -> None:
         await asyncio.sleep(10)
         progress.push(RoundEnded(number, 4, {"accuracy": number / 10}))
     assert (progress.round, progress.participants, progress.rounds_ended, progress.seconds) == (2, 4, 2, 20.0)
-    assert progress.figures == {"accuracy": 0.2}
+    assert progress.metrics == {"accuracy": 0.2}
     progress.finish()
 
 
@@ -25,5 +25,5 @@ async def test_figures_stay_until_there_are_newer_ones() -> None:
     progress.push(RoundEnded(1, 4, {"loss": 0.5}))
     progress.push(RoundEnded(2, 4))
     progress.push(PeerJoined("a"))
-    assert progress.figures == {"loss": 0.5}
+    assert progress.metrics == {"loss": 0.5}
     assert progress.seconds == 0.0  # nobody said when they began

@@ -189,6 +189,7 @@ MOVED = {
     "data.tables.features:column_names": "data.tables.cells:column_names",
     "data.tables:column_names": "data.tables.cells:column_names",
     "data.tables:{Column,Table,read_columns,read_csv,read_texts,repeated}": "data.tables.features:*",
+    "link.websocket:WebSocketTransport": ":WebSocketTransport",
     "privacy.floors:Floors": "privacy.minimums:SiteMinimums",
     "rounds.gossip.assemble:mixing": "algorithms:gossip_algorithm",
     "rounds.secure.masked_server:Play": "rounds.secure.masked_server:SessionState",

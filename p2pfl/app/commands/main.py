@@ -134,7 +134,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     command = COMMANDS.get(name)
     try:
         if command is None:
-            raise UserError(f"there is no command {name!r}; p2pfl --help lists them")
+            raise UserError(f"there is no command {name!r}; {_advice(name)}")
         if name not in _PORTABLE:
             require_posix(f"p2pfl {name}")
         return _called(command, rest)
@@ -147,6 +147,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except BrokenPipeError:  # the reader of our output has closed it, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else the flush at exit would fail again
         return Exit.FAILED
+
+
+def _advice(name: str) -> str:
+    from difflib import get_close_matches  # noqa: PLC0415 - only a mistake needs it
+
+    close = get_close_matches(name, COMMANDS, 1)
+    return f"did you mean {close[0]}?" if close else "p2pfl --help lists them"
 
 
 def _called(command: str, arguments: list[str]) -> int:

@@ -488,7 +488,8 @@ def _known(prefix: str, given: Iterable[str], known: Iterable[str]) -> None:
 
 
 def _nearest(name: str, choices: Iterable[str]) -> str:
-    close = difflib.get_close_matches(name, list(choices), 1)
+    swapped = [each for each in choices if sorted(each) == sorted(name)]
+    close = swapped or difflib.get_close_matches(name, list(choices), 1)
     return f"; did you mean {close[0]}?" if close else f"; known are {', '.join(sorted(choices))}"
 
 

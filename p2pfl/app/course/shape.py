@@ -33,6 +33,7 @@ ModelSource = Literal["course", "sites", "none"]
 
 OWN_MODEL = "own"
 """The value of `model.name` with which the sites' code brings the model and the data."""
+_USUAL_SEATS = 9  # the default of topology.n
 _FLOWS: dict[Family, Flow] = {"gossip": "peers", "vertical": "columns", "tables": "tables"}
 _SIGNATURES: dict[Flow, tuple[str, ...]] = {
     "server": ("fraction",),
@@ -64,7 +65,7 @@ class CourseShape:
     topology_family = Setting("", "topology.family")
     topology_file = Setting("", "topology.file")
     topology_text = Setting("", "topology.text")
-    topology_n = Setting(9, "topology.n")
+    topology_n = Setting(0, "topology.n")  # 0: not known
     source = Setting("", "data.source")
     files = Setting[tuple[str, ...]]((), "data.files")
     label_column = Setting("", "data.label")
@@ -176,7 +177,7 @@ class CourseShape:
     @cached_property
     def seats(self) -> int:
         """The number of nodes."""
-        return loads(self.topology_text).schedule.n if self.topology_text else self.topology_n
+        return loads(self.topology_text).schedule.n if self.topology_text else self.topology_n or _USUAL_SEATS
 
     @cached_property
     def noise(self) -> PrivacySpec:

@@ -127,6 +127,7 @@ def run_names(paths: Sequence[Path]) -> list[str]:
 def check_metric(name: str, results: Iterable[Result]) -> None:
     """Raise ConfigError unless one of the runs has this metric."""
     known = sorted({name for result in results for row in result.rows for name in row["metrics"]})
+    require(bool(known), "no round of these runs has a metric; the log.txt of each says how far it got")
     require(name in known, f"--metric is {name!r}, which these runs do not have; choose one of {known}")
 
 

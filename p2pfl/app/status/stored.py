@@ -91,7 +91,7 @@ def _rebuilt(result: Result) -> NodeStatus:
     seat = None if simulated else object_of(result.path / "run.json").get("seat")
     view = _viewpoint(result.course, seat)
     shape = CourseShape(config)
-    nodes = shape.topology_n if config and (simulated or not shape.is_open) else None
+    nodes = shape.topology_n if simulated or not shape.is_open else 0
     what = f"{result.course or 'a course'}{f' with {nodes:,} nodes' if nodes else ''}"
     sent = report.get("bytes_sent")
     left = PrivacyAnswer(detail=f"This run kept no record of it.{f' It sent {size(sent)} in all.' if sent else ''}")

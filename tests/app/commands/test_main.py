@@ -70,7 +70,7 @@ def test_help_names_the_course_whose_values_it_shows(
 
 
 MISTAKES = {
-    ("simulat", DIGITS): "there is no command 'simulat'",
+    ("simulat", DIGITS): "there is no command 'simulat'; did you mean simulate?",
     ("simulate",): "the course file is missing",
     ("simulate", "none.toml"): "there is no course file none.toml",
     ("simulate", DIGITS, "--train.lrr", "3"): "did you mean --train.lr?",

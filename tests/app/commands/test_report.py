@@ -96,6 +96,12 @@ def test_mistakes(runs: list[str], more: list[str], sentence: str, capsys: pytes
     assert sentence in capsys.readouterr().err
 
 
+def test_a_run_without_metrics_points_to_its_log(runs: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    (Path(runs[0]) / "metrics.jsonl").write_text('{"kind": "round", "round": 1, "metrics": {}}\n')
+    assert main(["report", runs[0]]) == 2
+    assert "log.txt" in capsys.readouterr().err
+
+
 def test_a_torn_line_is_told(runs: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with (Path(runs[0]) / "metrics.jsonl").open("a") as file:
         file.write('{"round": 4, "met')

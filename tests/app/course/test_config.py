@@ -79,6 +79,7 @@ def test_a_course_needs_no_more_than_its_name(course: str) -> None:
         ({"course": "fedavg"}, "course.name is missing"),
         ({"coarse": {"name": "fedavg"}}, "coarse is not known; did you mean course?"),
         ({"course": {"name": "fedagv"}}, "course.name is 'fedagv', which is not an algorithm; did you mean fedavg?"),
+        ({"course": {"name": "gml"}}, "course.name is 'gml', which is not an algorithm; did you mean glm?"),
         (MINIMAL | {"trian": {}}, "trian is not known; did you mean train?"),
         (MINIMAL | {"train": {"learning_rate": 1}}, "train.learning_rate is not known; "),
         (MINIMAL | {"train": {"batchsize": 1}}, "train.batchsize is not known; did you mean batch_size?"),

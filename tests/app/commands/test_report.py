@@ -97,7 +97,7 @@ def test_mistakes(runs: list[str], more: list[str], sentence: str, capsys: pytes
 
 
 def test_a_run_without_metrics_points_to_its_log(runs: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    (Path(runs[0]) / "metrics.jsonl").write_text('{"kind": "round", "round": 1, "metrics": {}}\n')
+    (Path(runs[0]) / "metrics.jsonl").write_text('{"round": 1, "participants": 2, "metrics": {}}\n')
     assert main(["report", runs[0]]) == 2
     assert "log.txt" in capsys.readouterr().err
 

@@ -21,7 +21,15 @@ from p2pfl.privacy.plan import shared_plan
 from p2pfl.privacy.secagg import AggregationSession
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.secure.session import SecAggContext, SessionInput, digest, distributed, signer_of, unhurried
+from p2pfl.rounds.secure.session import (
+    SecAggContext,
+    SessionInput,
+    digest,
+    distributed,
+    signer_of,
+    tensors_of,
+    unhurried,
+)
 from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
@@ -134,7 +142,7 @@ def test_weights_are_between_0_and_1() -> None:
 def test_masked_updates_travel_as_they_are(bits: int) -> None:
     one = secrecy(n=400, secagg=SecAggSpec(bits=bits))
     words = np.arange(one.size).astype(one.terms.ring.dtype) * 12345
-    assert np.array_equal(one.words(one.tensors(words)), words)
+    assert np.array_equal(one.words(tensors_of(words)), words)
     other = Tensors(one.schema[:0], ())
     with pytest.raises(RemoteProtocolError, match="the agreed tensors"):
         one.words(other)

@@ -71,7 +71,7 @@ def test_defaults_are_those_of_the_code() -> None:
 
 def test_who_listens_sees_no_word() -> None:
     alice, _ = channels()
-    sent = [alice.seal(b"the same words of a patient") for _ in range(2)]
+    sent = [alice.seal_message([[b"the same words of a patient"]]) for _ in range(2)]
     assert sent[0] != sent[1] and not any(b"patient" in each for each in sent)
 
 

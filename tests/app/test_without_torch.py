@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -123,6 +124,27 @@ def test_hosts_reach_one_result(tmp_path: Path, name: str, change: dict[str, Any
     reports = [json.loads(path.read_text()) for path in tmp_path.glob("*/runs/*/report.json")]
     assert len(reports) == 3 and len({report["result_hash"] for report in reports}) == 1
     assert all("verdict" in report and ("privacy" in report) == (name == "boost") for report in reports)
+
+
+def test_a_site_that_trains_loads_torch_beside_its_event_loop(tmp_path: Path) -> None:
+    """On the loop, the import would keep it silent for seconds, and the hub would give it up."""
+    run = "from p2pfl.app.commands.main import run; run()"
+    watch = (
+        "import sys, threading\n"
+        "where = lambda: 'loop' if threading.current_thread() is threading.main_thread() else 'thread'\n"
+        "sys.addaudithook(lambda what, args: what == 'import' and args[0] == 'torch' and print('torch in', where()))\n"
+    )
+    for name in ("hub", "site"):
+        (tmp_path / name).mkdir()
+    words = ["node", "--course", "digits", "--topology.n", "2", "--course.rounds", "1", "--listen", "127.0.0.1:0"]
+    line, own = [sys.executable, "-c", run, *words], environment(tmp_path / "hub")
+    with subprocess.Popen(line, cwd=tmp_path / "hub", env=own, stdout=subprocess.PIPE, text=True) as hub:
+        try:
+            address = next(found[0] for said in hub.stdout if (found := re.search(r"127\.0\.0\.1:[1-9]\d*", said)))
+            said = python(tmp_path / "site", watch + run, "node", "--peers", address)
+        finally:
+            hub.kill()
+    assert re.findall(r"torch in (\w+)", said) == ["thread"]
 
 
 def test_a_program_gets_the_same_result_as_with_torch(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from p2pfl.app.host.course_text import expected_by
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.joining.offers import checked_tables, readable
 from p2pfl.app.host.joining.resume import begun
+from p2pfl.app.host.run_opening import load_training
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
@@ -45,6 +46,7 @@ async def review_course(enrolment: Enrolment) -> Review:
             facts, more = site.facts(setup, seat, describes=True), enrolment.opener.budget_breaches(setup, seat)
         return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
     course = (await enrolment.opener.offer(begun(options, enrolment.node.id), chosen=config is not None)).course
+    await load_training(course.terms)
     try:
         config = enrolment.opener.own_part(course)
     except NeedsPermission as error:  # reading the course would import its code

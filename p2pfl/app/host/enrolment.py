@@ -26,7 +26,7 @@ from p2pfl.app.host.joining.steps import Offered
 from p2pfl.app.host.joining_sites import joining_site
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.replaced_runs import following
-from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun
+from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun, load_training
 from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.site_data import SiteData
@@ -122,6 +122,7 @@ class Enrolment:
             assert left is not None, "there is no limit otherwise"
             self.display.line("no peer offers the course; this node resumes its own run")
             return await self.founder.found(self._stored(left))
+        await load_training(course.terms)
         offered = Offered(course, begun(self.options, self.node.id, course.hash, course.run))
         return await self.opener.join(offered, partial(joining_site, self.opener))
 

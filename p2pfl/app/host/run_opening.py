@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 from p2pfl.app.course.building.seats import told_kind
@@ -15,7 +16,7 @@ from p2pfl.app.course.config import Config, to_mapping, with_host_trains
 from p2pfl.app.course.identity import has_former_split
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import NO_FILE, bare_part, host_part, refuse_other_course
-from p2pfl.app.course.shape import OWN_MODEL
+from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.host.course_text import first_model, read_course, text_of
 from p2pfl.app.host.joining.driver import Joiner, OwnCode
 from p2pfl.app.host.joining.first_model import has_first, store_first
@@ -37,7 +38,7 @@ from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import as_options
 from p2pfl.privacy.account import Account
 
-__all__ = ["Enrolled", "RunOpener", "as_begun"]
+__all__ = ["Enrolled", "RunOpener", "as_begun", "load_training"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,3 +186,9 @@ def as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any]
     agreement = Agreement.of(before.journal) or older
     data = replace(config.data, standardise=agreement.standardise, prepare=agreement.prepare)
     return replace(config, data=data), ExpectedSchema(agreement.kind, "the hub") if agreement.kind.shape else None
+
+
+async def load_training(shape: CourseShape) -> None:
+    """Load torch on another thread, if a course needs it. On the event loop, peers would take the silence for death."""
+    if shape.flow != "tables":
+        await asyncio.to_thread(import_module, "p2pfl.app.host.model_run")

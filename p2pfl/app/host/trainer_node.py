@@ -13,23 +13,25 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.compute_options import make_compute
 from p2pfl.app.course.config import Config, course_hash
-from p2pfl.app.course.shape import OWN_MODEL
+from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolled, Enrolment
 from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.options import LocalData, NodeOptions
+from p2pfl.app.host.run_opening import load_training
 from p2pfl.app.host.running import print_saved_report
 from p2pfl.app.host.seat_run import SeatRun
 from p2pfl.app.host.service.newcomer_port import join_lines
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.runs.run_folder import RunFolder, all_unfinished
 from p2pfl.app.runs.tracker_processes import tracked
 from p2pfl.app.status.of_setup import facts_of
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import CourseError, NoUpdates
+from p2pfl.journal.json_lines import object_of
 from p2pfl.node.node import Node
 
 if TYPE_CHECKING:
@@ -91,9 +93,7 @@ class TrainerNode:
         with ExitStack() as held:
             try:
                 async with up or self._process.up():
-                    config = with_stored_defaults(
-                        self._options, node.id, self._config, self._display, self._options.code
-                    )
+                    config = await self._own_course()
                     course = None if config is None else course_hash(config)
                     if (told := print_saved_report(self._options, node.id, self._display, course)) is not None:
                         return told
@@ -121,6 +121,13 @@ class TrainerNode:
             at_last(enrolled.kept.folder.end)
             raise CourseError(failure)
         return enrolled.kept.folder
+
+    async def _own_course(self) -> Config[Any] | None:
+        """The course of this host's file, as its unfinished run has it."""
+        options, peer = self._options, self.node.id
+        for path, _ in () if options.fresh else list(all_unfinished(options.runs, peer, options.run)):
+            await load_training(CourseShape(object_of(path / "course.json")))  # reading a course imports its algorithm
+        return with_stored_defaults(options, peer, self._config, self._display, options.code)
 
     def _seat_run(self, enrolled: Enrolled) -> SeatRun:
         setup, probed = enrolled.setup, self._process.probed

@@ -28,7 +28,6 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Positional, Repeated, with_values
 from p2pfl.app.terminal.parser import given_options
-from p2pfl.app.tuning.tree_sizes import sizes_of, smallest_trees
 from p2pfl.data.specs import DataSpec, is_table, names_function
 from p2pfl.data.tables.decision import Decision
 from p2pfl.errors import ConfigError, CourseError, require
@@ -293,6 +292,8 @@ def _privacy_notes(settings: _Settings, setup: Setup) -> Iterator[str]:
 
 def _of_trees(config: Config[Any]) -> list[Decision]:
     """The size of the trees in a course without noise, and more held-out rows if the table is small."""
+    from p2pfl.app.tuning.tree_sizes import sizes_of, smallest_trees  # noqa: PLC0415 - loads the node
+
     setup = prepare(config, seat := config.topology.n - 1)
     tenths = min(3, math.ceil(10 * _MEASURED / setup.tables[seat].units))
     start, reason = time.monotonic(), "On held-out rows of this table, no larger trees were clearly better."

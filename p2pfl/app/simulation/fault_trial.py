@@ -36,7 +36,6 @@ from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm, HoldsModel, SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_options
-from p2pfl.rounds.gossip.open_roles import on_overlay
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure_settings import SecAggSpec
@@ -300,6 +299,8 @@ class Trial:
             privacy=self.privacy, account=account,
         )  # fmt: skip
         if (spec := self.opening) is not None:
+            from p2pfl.rounds.gossip.open_roles import on_overlay  # noqa: PLC0415 - loads the overlay
+
             place = replace(place, least=spec.least) if self.leading else on_overlay(place, spec.degree, spec.least)
         return roles_of(self.course, place)
 

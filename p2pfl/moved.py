@@ -264,7 +264,7 @@ class _Loader:
             self._source.exec_module(module)
 
     def get_code(self, module: str) -> CodeType:
-        """What `python -m` runs."""
+        """The code that `python -m` runs."""
         if self._source:
             return cast("CodeType", self._source.get_code(module))
         new, _ = new_place(module)

@@ -33,7 +33,7 @@ class DeviceSpec:
     stragglers: float = 0.0
     """Share of devices that are slower by `straggler_factor`."""
     straggler_factor: float = 10.0
-    """How many times slower the stragglers are."""
+    """The factor by which the stragglers are slower."""
     coordinator_examples_per_second: float = 5000.0
     """Examples per second on nodes without training data, such as a server that evaluates. They are never
     stragglers."""

@@ -31,7 +31,7 @@ _OF_COURSE = {"config": "every [setting of the course](course-files.md)", "spec"
 
 
 def declared(command: str) -> tuple[HelpPage, type, Sequence[Option]]:
-    """What a command gives its help: the page, the dataclass and the options."""
+    """The inputs of the help of a command: the page, the dataclass and the options."""
     helping = mock.patch.object(HelpPage, "text", autospec=True, return_value="")
     with helping as text, redirect_stdout(io.StringIO()), suppress(SystemExit):
         main([*command.split(), "--help"])

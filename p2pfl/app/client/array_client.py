@@ -231,7 +231,7 @@ class _NeedsRoles(Exception):
 
 
 class _ArraySite(JoiningSite[Ready]):
-    """What a client without the ordinary roles does between the steps of joining."""
+    """Checks and loads a course for a client without the ordinary roles, between the steps of joining."""
 
     def __init__(self, joiner: Joiner, code: OwnCode, offered: Offered) -> None:
         self.joiner, self.code, self.course = joiner, code, offered.course

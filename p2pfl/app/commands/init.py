@@ -122,7 +122,7 @@ class InitOptions:
     """
 
     folder: Positional[Path] = Path()
-    """Where to write course.toml."""
+    """The folder for course.toml."""
     data: Annotated[Repeated[str], "--data.source"] = ()
     """Your table, folder of images, or function (by default digits); for a simulation, a file for each site."""
     label: Annotated[str, "--data.label"] = ""
@@ -132,7 +132,7 @@ class InitOptions:
     algorithm: str = DEFAULT_ALGORITHM
     """A name from docs/algorithms.md, or ./mine.py:NAME; boost is recommended for tables."""
     nodes: int | None = None
-    """How many nodes, with the server; by default 3, or one for each file."""
+    """The number of nodes, with the server; by default 3, or one for each file."""
     open: bool = False
     """Let nodes join and leave at any time."""
     endless: bool = False

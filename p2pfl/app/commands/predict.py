@@ -50,7 +50,7 @@ class PredictOptions(ModelOptions):
     id: str | None = None
     """Write only this column of the data beside the predictions."""
     dates: Annotated[Literal["day-first", "month-first", "year-first"] | None, "--data.dates"] = None
-    """How to read a date such as 01/02/2024."""
+    """The order of day and month in a date such as 01/02/2024."""
     links: Unrecognized = ()
 
 

@@ -49,7 +49,7 @@ class RunsOptions:
     """
 
     action: Positional[Literal["list", "remove"]] = "list"
-    """What to do with the runs."""
+    """The action to take on the runs."""
     names: Positional[tuple[str, ...]] = ()
     """Only the runs with these names."""
     runs: Path = Path("runs")

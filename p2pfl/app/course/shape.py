@@ -112,7 +112,7 @@ class CourseShape:
 
     @cached_property
     def flow(self) -> Flow:
-        """Who sends what to whom."""
+        """The path that updates take."""
         if self.is_built_in:
             return _FLOWS.get(self.entry.kind, "server")
         for flow, names in _SIGNATURES.items():
@@ -127,7 +127,7 @@ class CourseShape:
 
     @property
     def membership(self) -> Membership:
-        """Who gives a node its seat, and until when."""
+        """The way in which nodes get their seats."""
         return "fixed" if not self.is_open else "hubless" if self.flow == "peers" else "open"
 
     @property
@@ -142,7 +142,7 @@ class CourseShape:
 
     @property
     def model_source(self) -> ModelSource:
-        """Where the model comes from."""
+        """The origin of the model."""
         if self.flow == "tables" or self.result == "relevance":
             return "none"
         return "sites" if self.model_name == OWN_MODEL or self.is_flower_app else "course"

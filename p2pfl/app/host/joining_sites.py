@@ -1,4 +1,4 @@
-"""What a host does between the steps of joining: one that reads its own data, and one with an external model."""
+"""Checks and loads a course between the steps of joining, for a host with its own data or an external model."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def joining_site(opener: RunOpener, offered: Offered) -> JoiningSite[Enrolled]:
 
 
 class _Host(JoiningSite[Enrolled]):
-    """What both kinds of host do before they have a seat."""
+    """The checks that both kinds of host make before they have a seat."""
 
     def __init__(self, opener: RunOpener, offered: Offered, config: Config[Any]) -> None:
         self.opener, self.offered, self.config, self.terms = opener, offered, config, terms_of(config)

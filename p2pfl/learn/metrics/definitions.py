@@ -46,7 +46,7 @@ class Metric:
     exact: Callable[[Floats, Targets], float] | None = None
     """The metric of rows that are all here, if the totals only approximate it."""
     title: str = ""
-    """How a sentence spells it, if not by its name."""
+    """Its spelling in a sentence, if that differs from its name."""
 
     def of(self, outputs: Floats, targets: Targets) -> float:
         """The value for these rows; NaN if there are none, or if an output is not finite."""

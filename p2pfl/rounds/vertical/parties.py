@@ -119,7 +119,7 @@ def _sealer(settings: VerticalSettings, draw: Draw, rows: int) -> Sealer:
 
 
 class _Party:
-    """What each party knows of its table and of the course."""
+    """A party's table and its view of the course."""
 
     def __init__(self, context: SeatContext) -> None:
         self.table = context.learner.training_shard.dataset

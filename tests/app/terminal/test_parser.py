@@ -36,7 +36,7 @@ class Logs:
 @dataclass(frozen=True)
 class Few:
     size: int = 3
-    """How large."""
+    """The size."""
     rate: float | None = 1.0
     names: tuple[str, ...] = ()
     name: str | None = None
@@ -149,7 +149,7 @@ def test_help_ends_the_program(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as end:
         parse(Few, ["--size", "4", "--help"], "few")
     assert not end.value.code
-    assert "How large." in capsys.readouterr().out
+    assert "The size." in capsys.readouterr().out
 
 
 def test_a_correct_command_line_reads_no_source_code(monkeypatch: pytest.MonkeyPatch) -> None:

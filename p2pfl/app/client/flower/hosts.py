@@ -176,7 +176,7 @@ class AppSite:
 
 
 class _FlowerSite(JoiningSite[Ready]):
-    """What the site of a Flower app does between the steps of joining. Such a course is never a draft."""
+    """Checks and opens the course of a Flower app, between the steps of joining. It is never a draft."""
 
     def __init__(self, joiner: Joiner, project: FlowerProject, offered: Offered) -> None:
         self.joiner, self.project, self.text, self.course = joiner, project, offered.course, _app_course(offered.course)

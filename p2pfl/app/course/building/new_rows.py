@@ -37,7 +37,7 @@ class NewRows:
 
     x: Tensor  # from `read_rows`: (rows, features), not scaled
     cells: Mapping[str, Sequence[object]]
-    """What tells the rows apart: the columns of a table, the paths of images, or numbers of rows."""
+    """The identifiers of the rows: the columns of a table, the paths of images, or numbers of rows."""
     whole: npt.NDArray[np.bool_]  # (rows,) false for rows with an empty cell, if the course leaves them out
     labels: Column | None = None  # the column to predict, if it was asked for
     notes: tuple[str, ...] = ()

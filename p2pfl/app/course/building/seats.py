@@ -1,4 +1,4 @@
-"""What a course implies for its seats: the topology, who has examples, and what is shared about them."""
+"""Derives the topology of a course, the seats that have examples, and the statistics that they share."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class OwnCode:
 
 
 class JoiningSite(Protocol[ReadyT_co]):
-    """What one kind of site does between the steps, in the order of these methods. Each may refuse by a UserError."""
+    """The work of one kind of site between the steps, in the order of these methods. Each may raise a UserError."""
 
     def review(self) -> Sequence[Breach]:
         """Show the course, and find the rules that it breaks. This reads no data."""

@@ -1,4 +1,4 @@
-"""How a node gets a course and a seat from its peers. What hosts make of it is in test_enrolment.py."""
+"""A node gets a course and a seat from its peers. test_enrolment.py has the rest for hosts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who gets which seat."""
+"""The hub gives each node a seat."""
 
 from __future__ import annotations
 

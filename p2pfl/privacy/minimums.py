@@ -41,6 +41,8 @@ class SiteMinimums:
     """Whether the site's policy or its course promises that no node sees the site's own share of a sum."""
     forbids_single_rows: bool = False
     """Whether no total may have fewer than `min_rows` rows behind it, even for the node that adds."""
+    all_read: bool = False
+    """Whether every member gets the sum, as with an elected server. Any of them then stands for the server."""
 
     def __post_init__(self) -> None:
         require(self.min_cohort >= 3, f"min_cohort is {self.min_cohort}; it must be at least 3, or a sum hides nothing")
@@ -53,7 +55,11 @@ class SiteMinimums:
 
     def counted(self, peers: Collection[str]) -> int:
         """The number of these members that count for `min_cohort`."""
-        return len(peers) - (not self.counts_server and self.server in peers)
+        return len(peers) - (not self.counts_server and self._has_reader(peers))
+
+    def _has_reader(self, peers: Collection[str]) -> bool:
+        """Whether one of these members, other than this site, gets their sum."""
+        return self.all_read or self.server in peers
 
     def admit(self, peers: Collection[str], *, masked: bool = True, rows: int | None = None) -> None:
         """Raise AggregationAborted unless this site may add to a sum over these peers.
@@ -75,7 +81,7 @@ class SiteMinimums:
         """`admit` for a session of secure aggregation, which has a threshold too."""
         self.admit(roster.peers)
         plan = roster.plan
-        if not self.accepts(plan, server_holds=self.server in roster):
+        if not self.accepts(plan, server_holds=self._has_reader(roster.peers)):
             raise AggregationAborted(
                 f"{plan.threshold} of {plan.degree + 1} clients could unmask this client, but its min_threshold asks "
                 f"for more than {self.min_threshold:g} of them"

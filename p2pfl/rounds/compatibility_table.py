@@ -137,10 +137,9 @@ TABLE = (
     Requirement(_TRAINS, {"course.coordinator": only("fixed")}, "elections are planned for a seat 0 without examples"),
     Requirement(_TRAINS, {"course.unseen": UNSET}, "the server could be drawn as a client that never trains"),
     Requirement(
-        {**_TRAINS, "algorithm.of_tables": UNSET},
-        {"privacy": UNSET},
-        "the noise and the budgets are planned for clients only",
-        unless=_DP_SGD,
+        {"privacy.mode": only("cdp"), "algorithm.of_tables": UNSET},
+        {"course.server_trains": UNSET},
+        "the server's ledger counts the models that it publishes, and cannot count its own examples too",
     ),
     # An open course with a server
     Requirement(_OPEN_SERVER, {"course.coordinator": only("fixed")}, "an election needs a majority of fixed seats"),

@@ -1,6 +1,6 @@
 import pytest
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import AggregationAborted, ConfigError
 from p2pfl.privacy.minimums import SiteMinimums
 
 
@@ -15,3 +15,11 @@ from p2pfl.privacy.minimums import SiteMinimums
 def test_mistakes_name_the_floor(floor: str, value: float, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         SiteMinimums(**{floor: value})
+
+
+def test_a_reader_is_subtracted_whoever_is_left_if_all_members_get_the_sum() -> None:
+    strict = SiteMinimums(counts_server=False, all_read=True)
+    strict.admit("abcd")
+    with pytest.raises(AggregationAborted):
+        strict.admit("abc")
+    SiteMinimums(all_read=True).admit("abc")

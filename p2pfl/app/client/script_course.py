@@ -40,12 +40,13 @@ def script_course(file: Path | None, nodes: int, code: tuple[str, ...], offered:
     replaced = (name for name in ("model", "data", "partition") if getattr(written, name) != getattr(config, name))
     if unused := [f"[{name}]" for name in replaced if name in tables]:
         log.warning("the script brings the model and the data, so it does not use %s of %s", ", ".join(unused), file)
-    chosen = CourseShape(tables).settings.names_server_trains
+    hub_only_adds = not (config.privacy.plain or config.shape.settings.is_elected)  # as in the released courses
+    chosen = CourseShape(tables).settings.names_server_trains or hub_only_adds
     if chosen or not isinstance(config.course, FedAvgSettings) or _is_personal(config):
         return config
     try:
         check_config(training := replace(config, course=replace(config.course, server_trains=True)))
-    except ConfigError:  # as with noise; the node says that it only aggregates
+    except ConfigError:  # the node says that it only aggregates
         return config
     return training
 

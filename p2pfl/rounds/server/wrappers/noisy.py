@@ -100,7 +100,7 @@ class _Shape:
         self.numel = strategy.up.sizes[MODEL]
         self.relative = strategy.relative
         self.train = context.learner.train
-        self.clients = context.topology.union.n - 1
+        self.clients = context.topology.union.n - 1 + context.settings.server_trains
         self.expected = context.settings.rules.expected(self.clients)
         self.source: Source = source_of(spec.deterministic_noise, context.learner.seed, "noise", context.learner.seat)
         self.multiplier = context.account.plan.multiplier

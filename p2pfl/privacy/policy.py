@@ -30,8 +30,9 @@ class Policy:
         default=None, metadata={"example": "secure-sum", "usual": True}
     )
     """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over at least three
-    sites besides the hub. `noise`: they leave only with differential privacy; set epsilon_max or example_epsilon_max
-    too. Without this rule, whoever collects the updates can see those of this site."""
+    sites besides the hub, or besides any one peer if the server is elected. `noise`: they leave only with differential
+    privacy; set epsilon_max or example_epsilon_max too. Without this rule, whoever collects the updates can see those
+    of this site."""
     min_rows: int | None = field(default=None, metadata={"example": MIN_ROWS, "usual": True, "of_data": True})
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
     data.person, it counts persons. The default is 10. Every policy file sets it. Without a file or this option, a
@@ -64,7 +65,8 @@ class Policy:
     and means."""
     min_cohort: int | None = field(default=None, metadata={"example": 5})
     """Updates go only into secure sums of at least so many sites. A course without secure sums is refused. Unless this
-    is set, a sum needs 3. A hub that trains counts as one of them only for a site that has no rule about sums."""
+    is set, a sum needs 3. A site that gets the sum, as a hub that trains and every peer of an elected course do, counts
+    as one of them only for a site that has no rule about sums."""
     min_threshold: float | None = field(default=None, metadata={"example": 0.6})
     """More than this share of the other sites must collude to reveal an update. A course without secure sums is
     refused. Unless this is set, the share is 0.5."""

@@ -50,6 +50,8 @@ class PrivacyReport:
     """The settings of the course that describe the data, which epsilon does not cover."""
     other_units: dict[str, float] = field(default_factory=dict)
     """The epsilon of runs on the same data with other units, by their data.person, which is empty for single rows."""
+    steered_by: str = ""
+    """The setting by which the held-out rows of a leading site decide, without noise; empty if there is none."""
 
     def __str__(self) -> str:
         warning = "" if self.valid else "NOT VALID, the noise follows from the seed: "
@@ -60,6 +62,8 @@ class PrivacyReport:
         rest = "" if whole else f" It does not hide what a site's data have in common{number}."
         if self.public:
             rest += f" The values in {', '.join(self.public)} are public, and not covered."
+        if self.steered_by:
+            rest += f" It does not cover the held-out rows of a site that leads, which {self.steered_by} uses."
         total, own = f"{self.epsilon:.3g}", f"{self.run_epsilon:.3g}"
         every = "all runs with this unit" if self.other_units else "all runs"
         runs = "" if own == total else f" That is the total of {every} on these data; this run alone has {own}."

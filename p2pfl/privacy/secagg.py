@@ -265,7 +265,8 @@ class SessionRoster:
         least = self.session.terms.encoding.least(len(self))
         if len(peers) < least:
             raise AggregationAborted(
-                f"the sum has only {len(peers)} vectors; it needs {least} for the planned amount of noise"
+                f"the sum has only {len(peers)} vectors; it needs {least} for the planned amount of noise; a course "
+                "with a higher course.secagg.dropouts needs fewer"
             )
 
     def chosen(self, indices: Sequence[int]) -> frozenset[str]:

@@ -36,9 +36,9 @@ class PrivacySpec:
     """`plain`: no noise. `cdp`: the server, which is trusted, adds noise to the sum of clipped updates. `ldp`: each
     node adds noise to its own update. `ddp`: each client adds a share of the noise to a secure sum (course.privacy),
     and the server sees nothing else; it protects as long as no more clients collude with the server than
-    course.secagg.adversaries allows for, or one if that is less. `decor`: in gossip, noise that cancels between
-    neighbours, plus a little more; it protects against `colluders` nodes that see all messages.
-    Methods on tables have `ddp` for masked sums, and `ldp`."""
+    course.secagg.adversaries allows for, or one if that is less; a server that trains is one of them. `decor`: in
+    gossip, noise that cancels between neighbours, plus a little more; it protects against `colluders` nodes that see
+    all messages. Methods on tables have `ddp` for masked sums, and `ldp`."""
     clip: float = 1.0
     """The largest L2 norm of a whole update; the initial one if `quantile` adapts it. With `unit = "example"`, of one
     example's gradient."""

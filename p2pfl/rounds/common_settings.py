@@ -82,6 +82,7 @@ class CommonSettings:
     keep = Setting("last")
     best_by = Setting("")
     best_is = Setting("auto")
+    target = Setting(0.0)
     target_accuracy = Setting(0.0)
 
     # Personal models
@@ -169,3 +170,11 @@ class CommonSettings:
     def is_elected(self) -> bool:
         """Whether the nodes elect their server."""
         return self.coordinator == "elect"
+
+    @property
+    def steered_by(self) -> str:
+        """The setting, if any, by which a training site's held-out rows choose the model or the end while it leads."""
+        stops = {"patience": self.patience, "target": self.target, "target_accuracy": self.target_accuracy}
+        names = (f"course.{name}" for name, value in {"keep": self.keep == "best", **stops}.items() if value)
+        may_lead = self.is_elected or self.server_trains
+        return next(names, "") if may_lead and self.evaluate in ("server", "both") else ""

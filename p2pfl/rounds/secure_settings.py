@@ -47,9 +47,9 @@ class SecAggSpec:
     maximum. 0: automatic, from the rows of all sites if they have counted them.
     """
     adversaries: float = bounded(0.05, least=0, below=1)
-    """The share of clients that may work together with the server."""
+    """The share of clients that may work together with the server. A server that trains is one of them."""
     dropouts: float = bounded(0.1, least=0, below=1)
-    """The share of clients that may be lost during a session."""
+    """The share of clients that may be lost during a session. With `ddp`, also those that were lost before it."""
 
     def __post_init__(self) -> None:
         Encoding(self.bits or MAX_BITS, self.clip or 1.0, self.most_loss or 1.0)  # checks those that are set
@@ -92,11 +92,12 @@ def absence_notes(settings: Any, mode: str, *, is_open: bool = False) -> list[st
     if course.privacy not in PRIVACY[1:] or mode == "ddp":
         return []
     counted = " and exactly the number of its examples" if course.weights == "examples" else ""
+    cause = "topology.open is true" if is_open else "an elected course goes on after a death"
     changing = (
-        "topology.open is true, so the difference between the sums before and after a client joins or leaves can "
-        f"reveal nearly its update{counted}"
+        f"{cause}, so the difference between the sums before and after a client {'joins, ' * is_open}leaves or dies "
+        f"can reveal nearly its update{counted}"
     )
-    return [changing] * is_open + [
+    return [changing] * (is_open or course.is_elected) + [
         f"course.{name} is {share:g}, so some clients miss rounds, and the difference between two "
         f"sums can reveal nearly the update of such a client{counted}; set it to 1, or privacy.mode to 'ddp'"
         for name, share in {"fraction": course.fraction, "quorum": course.quorum}.items()
@@ -105,22 +106,23 @@ def absence_notes(settings: Any, mode: str, *, is_open: bool = False) -> list[st
 
 
 def server_notes(settings: Any) -> list[str]:
-    """A note for a secure sum whose server is one of its members."""
+    """A note for a secure sum that some of its members get."""
     course = CommonSettings(settings)
-    if course.privacy not in PRIVACY[1:] or not course.server_trains:
+    if course.privacy not in PRIVACY[1:] or not (course.server_trains or course.is_elected):
         return []
+    who = "the server is elected, so every peer" if course.is_elected else "course.server_trains is true, so the hub"
     return [
-        "course.server_trains is true, so the hub can subtract its own update from each secure sum; with three sites, "
-        "it knows the sum of the other two"
+        f"{who} can subtract its own update from each secure sum; with three sites, it knows the sum of the other two"
     ]
 
 
 def stranger_notes(settings: Any, policies: Collection[str]) -> list[str]:
     """A warning for a client that would join any nodes that the server names.
 
-    `policies`: the client's trust policies.
+    `policies`: the client's trust policies. With an elected server, a client checks the members by its own links.
     """
-    if CommonSettings(settings).privacy not in (*PRIVACY[1:], MASKED) or "allow_list" in policies:
+    course = CommonSettings(settings)
+    if course.privacy not in (*PRIVACY[1:], MASKED) or course.is_elected or "allow_list" in policies:
         return []
     return [
         "course.privacy hides this node's update among those of the other clients, but without an allow list the "

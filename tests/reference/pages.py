@@ -159,10 +159,12 @@ def single_rows() -> str:
 def what_leaves() -> str:
     """Everything that leaves a site besides updates, under each protection."""
     noise = {"epsilon": 1.0}
+    elected = {"coordinator": "elect", "server_trains": True, "evaluate": "server", "keep": "best"}
     courses = {
         "plain": {"course": {"name": "fedavg", "evaluate": "both", "coordinator": "elect"}},
         "plain gossip": {"course": {"name": "dpsgd", "signed": True}},
         "secure sum": {"course": {"name": "fedavg", "privacy": "secagg"}},
+        'secure sum, elected, `keep = "best"`': {"course": {"name": "fedavg", "privacy": "secagg", **elected}},
         "`secagg-hood`": {"course": {"name": "dpsgd", "privacy": "secagg-hood"}},
         "`cdp`, `ldp`, `ddp`": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", **noise}},
         "DP-SGD": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", "unit": "example", **noise}},

@@ -53,6 +53,8 @@ class Budgets:
     unsafe: str = ""
     """The reason why only a simulation may run the course; empty if hosts may."""
     of_tables: bool = False
+    steered_by: str = ""
+    """See PrivacyReport."""
 
     def kept(self, ledgers: HostLedgers) -> Budgets:
         """The same budgets with ledgers on disk. Raises ConfigError for noise that protects nobody."""
@@ -88,7 +90,8 @@ class Budgets:
     def report(self) -> PrivacyReport | None:
         """The largest privacy loss of any seat so far; None on the host of a server that has no data to protect."""
         spending = [account for account in self.accounts.values() if account.releases]
-        return report_of(spending, self.person, self.public, of_tables=self.of_tables) if spending else None
+        report = report_of(spending, self.person, self.public, of_tables=self.of_tables) if spending else None
+        return report and replace(report, steered_by=self.steered_by)
 
 
 def sampling_of(shard: Shard, train: TrainSpec) -> Sampling:
@@ -155,9 +158,11 @@ def budgets_of(
         unsafe, minority = _unsafe_on_hosts(config, dataset), minority_of(dataset)
     warnings = _drowning(config, plans.values(), len(holders), numel, minority)
     of_tables = isinstance(config.course, TableSettings)
+    steered_by = config.shape.settings.steered_by * (config.partition.scheme == "own")
     return Budgets(
-        plans, person=config.data.person, warnings=warnings, public=public, unsafe=unsafe, of_tables=of_tables
-    )
+        plans, person=config.data.person, warnings=warnings, public=public, unsafe=unsafe, of_tables=of_tables,
+        steered_by=steered_by,
+    )  # fmt: skip
 
 
 def _plans(

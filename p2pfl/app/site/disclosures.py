@@ -122,6 +122,14 @@ def _digests(terms: Terms) -> str:
     return "yes" if certified else ""
 
 
+def _server_state(terms: Terms) -> str:
+    return "yes" if terms.settings.is_elected else ""
+
+
+def _choices(terms: Terms) -> str:
+    return "without noise" if terms.settings.steered_by else ""
+
+
 def _with_noise(terms: Terms) -> str:
     return "yes" if terms.noise.plain else "with noise"
 
@@ -191,7 +199,7 @@ DISCLOSURES = (
     Disclosure(
         "On its held-out rows: counts of the final model's scores by class, or sums of its errors and of the label",
         "trainer",
-        "seat 0, which tells every site the metrics of all together",
+        "seat 0 or, with an elected server, any peer; every site gets the metrics of all together",
         (),
         _held_out,
     ),
@@ -288,6 +296,8 @@ DISCLOSURES = (
         (Reveals.COMMON_MODEL, Reveals.EVALUATED_MODEL, Reveals.FINAL_MODEL, Reveals.MIXED_MODEL),
         _of_rows,
     ),
+    Disclosure("The mean of each round's updates, and the server's state", "server", "every node", (), _server_state),
+    Disclosure("Which model is best on its held-out rows, and when to stop", "server", "every node", (), _choices),
     Disclosure(
         "Which of its rows the others have too",
         "trainer",

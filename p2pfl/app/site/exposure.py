@@ -124,6 +124,7 @@ _VERDICT = RowExposure(
     guarded=True,
     spares_hub=True,
 )
+_PEERS_VERDICT = replace(_VERDICT, sentence=_VERDICT.sentence.replace("seat 0", "any peer"), spares_hub=False)
 _NEIGHBOUR_SUMS = RowExposure(
     "differences",
     "other sites get sums of the features of as few as two nodes, whose differences can show single rows",
@@ -135,6 +136,7 @@ OTHER_PARTS: Mapping[str, RowExposure] = {
     "a method of one's own on tables": _UNKNOWN,
     "the preparation of the data": _PREPARATION,
     "`metrics.pooled`": _VERDICT,
+    "`metrics.pooled` with an elected server": _PEERS_VERDICT,
     "`partition.edges`": _NEIGHBOUR_SUMS,
 }
 """All other declarations, by their names in the manual."""
@@ -156,9 +158,10 @@ def method_exposure(terms: Terms) -> RowExposure | None:
 def exposures(terms: Terms, *, strict: bool = False) -> list[RowExposure]:
     """All ways in which a course can show single rows. `strict`: at a site whose policy forbids that."""
     method = method_exposure(terms)
+    verdict = _PEERS_VERDICT if terms.settings.is_elected else _VERDICT
     parts = {
         _PREPARATION: terms.pools,
-        _VERDICT: bool(terms.pooling) and terms.data.task != "regression",
+        verdict: bool(terms.pooling) and terms.data.task != "regression",
         _NEIGHBOUR_SUMS: terms.partition.exchanges_sums,
     }
     found = [*filter(None, [method]), *(part for part, is_used in parts.items() if is_used)]

@@ -16,23 +16,17 @@ from p2pfl.privacy.policy import MIN_ROWS
 __all__ = ["PrivacyAnswer", "Viewpoint", "as_sentence", "who_can_read"]
 
 _GUESSED = "Records can be guessed from an update."
+_LISTED = "If it cheats, this holds only for clients with an allow list."
+_CHOSEN = "If it cheats, it can choose a sum of three, so one helper is enough, unless min_cohort is higher."
+_INVITED = "Whoever holds several invitations, as their author can, counts as several peers."
 _SUMS = {
     "secagg": (
         "{who} gets only sums of {least} or more, as long as it keeps to the protocol and few clients help it. "
         "If it cheats, it can unmask one."
     ),
-    "secagg+consistency": (
-        "{who} gets only sums of {least} or more, as long as few clients help it. "
-        "If it cheats, this holds only for clients with an allow list."
-    ),
-    "additive": (
-        "{who} gets only the sum, unless all clients but one help it. "
-        "If it cheats, this holds only for clients with an allow list."
-    ),
-    "threshold": (
-        "{who} gets only the sum, unless more than two thirds of the clients help it. "
-        "If it cheats, this holds only for clients with an allow list."
-    ),
+    "secagg+consistency": "{who} gets only sums of {least} or more, as long as few clients help it. {cheating}",
+    "additive": "{who} gets only the sum, unless all clients but one help it. {cheating}",
+    "threshold": "{who} gets only the sum, unless more than two thirds of the clients help it. {cheating}",
     "secagg-hood": "Each neighbour gets only sums of 3 or more, as long as it keeps to the protocol and {colluders}.",
 }
 Viewpoint = Literal["server", "edge", "client", "gossip", "none"]
@@ -68,6 +62,8 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
         detail = _sums_seen(terms, who)
         if mode != "ddp":
             detail += " Sums of several rounds can still reveal one."
+        elif terms.settings.server_trains or terms.settings.is_elected:
+            detail += " Epsilon holds against one site, and against more only as course.secagg.adversaries allows."
         return PrivacyAnswer("Nobody directly", detail)
     if mode in ("ldp", "decor"):
         limit = "" if mode == "ldp" else f", as long as each keeps to the protocol and {_colluders(terms.colluders)}"
@@ -107,10 +103,12 @@ def as_sentence(note: str) -> str:
 
 def _sums_seen(terms: Terms, who: str) -> str:
     """Describe what the receiver of secure sums learns."""
-    trains = terms.settings.server_trains
-    seen = _SUMS[terms.sums].format(who=who, least=3 - trains, colluders=_colluders(terms.settings.secagg_colluders))
+    is_elected, colluders = terms.settings.is_elected, _colluders(terms.settings.secagg_colluders)
+    trains = terms.settings.server_trains or is_elected
+    cheating = _CHOSEN * (terms.noise_mode != "ddp") if is_elected else _LISTED
+    seen = _SUMS[terms.sums].format(who=who, least=3 - trains, colluders=colluders, cheating=cheating).rstrip()
     own = " It trains too and knows its own update: with three sites, it knows the sum of the other two."
-    return seen + own * trains
+    return seen + own * trains + f" {_INVITED}" * is_elected
 
 
 def _undermining(terms: Terms) -> str:
@@ -127,7 +125,7 @@ def _receiver(terms: Terms, view: Viewpoint) -> str:
     if view == "gossip":
         return "Its neighbours"
     if terms.settings.is_elected:
-        return "Any elected server"
+        return "Any peer"
     if terms.entry.receivers == "edge":
         return "The server above it"
     return "The server" if view == "client" else "This host"

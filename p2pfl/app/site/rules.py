@@ -231,9 +231,10 @@ def _table_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
 
 
 def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
-    """The size and the threshold of a sum. A hub that trains knows its own update and holds a share."""
-    floors, with_hub = policy.floors, terms.settings.server_trains and site.seat != 0
-    if terms.is_open and terms.cohort - (with_hub and not floors.counts_server) < floors.min_cohort:
+    """The size and the threshold of a sum. A site that trains and gets the sum knows its update and holds a share."""
+    floors, is_elected = policy.floors, terms.settings.is_elected
+    with_reader = is_elected or (terms.settings.server_trains and site.seat != 0)
+    if terms.is_open and terms.cohort - (with_reader and not floors.counts_server) < floors.min_cohort:
         yield Breach(
             "min_cohort",
             f"this site needs {floors.min_cohort} sites in a sum, but the course begins with fewer, so it sits out the "
@@ -246,20 +247,21 @@ def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
             f"min_cohort is {floors.min_cohort}, but a sum of this course has at most {terms.cohort} sites; ask the "
             f"hub for more sites{', or lower --min-cohort' * (terms.cohort >= SiteMinimums().min_cohort)}",
         )
-    elif with_hub and not floors.counts_server and terms.cohort == floors.min_cohort:
+    elif with_reader and not floors.counts_server and terms.cohort == floors.min_cohort:
         rule = "min_cohort" if policy.min_cohort else policy.sum_rules[0]
+        reader = "every peer gets the sum" if is_elected else "the hub trains too"
         yield Breach(
             rule,
-            f"the policy has {rule}, so a sum needs {floors.min_cohort} sites, but the hub trains too and would know "
-            f"the sum of the other {terms.cohort - 1}; ask the hub for one more site, or remove the rule",
+            f"the policy has {rule}, so a sum needs {floors.min_cohort} sites, but {reader} and would know the sum "
+            f"of the other {terms.cohort - 1}; ask the hub for one more site, or remove the rule",
         )
     elif terms.sums != HOOD:
         found = plan(terms.cohort, terms.secagg.resilience(terms.sums))
-        if not floors.accepts(found, server_holds=with_hub):
+        if not floors.accepts(found, server_holds=with_reader):
             yield Breach(
                 "min_threshold",
-                f"min_threshold is {floors.min_threshold:g}, but {found.threshold - with_hub} of "
-                f"{found.degree + 1 - with_hub} sites could unmask an update; ask the hub for a higher "
+                f"min_threshold is {floors.min_threshold:g}, but {found.threshold - with_reader} of "
+                f"{found.degree + 1 - with_reader} sites could unmask an update; ask the hub for a higher "
                 "course.secagg.adversaries, or lower --min-threshold",
             )
 
@@ -283,6 +285,9 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         elif terms.noise.mode == "cdp" and site.trains and not (site.own_course and rule != _NOISE):
             cause = "privacy.mode of the course is 'cdp': its server would see this host's updates without noise; "
             cause += "ask the hub for 'ddp' or 'ldp'" if rule == _NOISE else "if you trust it, give --course FILE"
+        elif terms.steered_by and site.trains and not (site.own_course and rule != _NOISE):
+            cause = f"with {terms.steered_by}, this site's held-out rows decide for all peers while it leads, without "
+            cause += "noise; ask the hub to remove that setting"
         elif terms.epsilon > WEAK_EPSILON and not limited:
             cause = f"the noise of the course leaves an epsilon above {WEAK_EPSILON:g}; ask the hub for more noise"
             if terms.noise.per_example and not terms.noise.epsilon:

@@ -101,9 +101,14 @@ class Terms(CourseShape):
         return asked or self.entry.tunes
 
     @property
+    def steered_by(self) -> str:
+        """The setting, if any, by which a site's own held-out rows choose the model or the end once it is elected."""
+        return self.settings.steered_by * (self.settings.is_elected and self.partition.scheme == "own")
+
+    @property
     def pooling(self) -> str:
         """The sum by which sites pool their held-out metrics at the end: `masked`, `plain`, or empty for none."""
-        wanted = self.pools_metrics and self.family != "tables" and not self.is_hubless
+        wanted = self.pools_metrics and self.family != "tables" and (self.settings.is_elected or not self.is_hubless)
         if not (wanted and self.partition.scheme == "own" and self.noise.plain):
             return ""
         if self.is_open:  # the sites are not known in advance
@@ -191,6 +196,7 @@ class Terms(CourseShape):
                 "privacy.adjacency": self.noise.sensitivity,
                 "privacy.colluders": self.noise.coalition,
                 "privacy.unit": not self.noise.per_example,
+                "course.keep and early stopping": not self.steered_by,
             }
         if self.noise.per_example and self.noise.noise_multiplier:  # each site has its own epsilon, from these
             levels["privacy.noise_multiplier"] = self.noise.noise_multiplier
@@ -206,7 +212,7 @@ class Terms(CourseShape):
         course, levels = self.settings, dict[str, float]()
         if self.sums:
             levels |= {
-                "topology.n": self.cohort - course.server_trains,
+                "topology.n": self.cohort - (course.server_trains or course.is_elected),
                 "[nodes]": not self.inequality,
                 "course.fraction": course.fraction,
                 "course.quorum": course.quorum,

@@ -102,6 +102,8 @@ def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
     parts = {"node": True, "trainer": site.trains, "server": serves, "first": site.describes, "hub": site.is_hub}
     passed_on = {Reveals.COURSE, Reveals.FIRST_MODEL} if terms.is_hubless else set()  # to newcomers, by every node
     receiver = _RECEIVERS.get(terms.family, "the server" + ", which is this site" * _is_server(terms, site))
+    if terms.settings.is_elected:
+        yield "Any peer can become the server, and all hold its state. So what goes to the server can reach every peer."
     for each, how in leaving(terms):
         if parts[each.sender] or passed_on.intersection(each.kinds):
             form = "" if how == "yes" else f" ({how})"
@@ -118,8 +120,8 @@ def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
 
 
 def _is_server(terms: Terms, site: SiteFacts) -> bool:
-    """Whether this site is a server that trains."""
-    return terms.settings.server_trains and site.seat == 0
+    """Whether this site is a fixed server that trains."""
+    return terms.settings.server_trains and site.seat == 0 and not terms.settings.is_elected
 
 
 def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]) -> Iterator[str]:
@@ -151,6 +153,8 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
             yield f"The course sets no privacy.epsilon, so that of {_unit(terms)} depends on the data and the model."
         number = ", or how many they are" * (terms.family != "tables")
         yield f"The noise does not hide what this site's rows have in common{number}."
+    if not terms.noise.plain and terms.steered_by:
+        yield f"The noise does not cover this site's held-out rows, which {terms.steered_by} uses while the site leads."
     yield from (f"Note: {note}." for note in notes)
     yield "Links are encrypted, so nobody else on the network can read anything."
 

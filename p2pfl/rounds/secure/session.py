@@ -31,6 +31,7 @@ from p2pfl.privacy.secagg import AggregationSession, SessionTerms
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.secure_settings import ADDITIVE, THRESHOLD, SecAggSpec
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
@@ -206,12 +207,14 @@ def words_of(tensors: Tensors, ring: Ring, size: int) -> Words:
 def distributed(settings: Any, spec: PrivacySpec, clients: int, numel: int, multiplier: float) -> Distributed:
     """The noise that the clients of a course share. Even the smallest cohort that reaches the quorum adds enough.
 
-    Raises ConfigError where the sum does not fit.
+    An elected course must survive a death, so it counts on one client fewer, if a sum is still possible then. Raises
+    ConfigError where the sum does not fit.
     """
     rules, secagg = settings.rules, settings.secagg.with_fixed_bounds()
     least = min(rules.enough(clients), rules.asked(clients))
+    may_die = 1 / least if CommonSettings(settings).is_elected and least > _LEAST_CLIENTS else 0.0
     kind = DistributedGradients if spec.per_example else Distributed
-    return kind(numel, least, spec.clip, multiplier, secagg.bits, secagg.dropouts, secagg.adversaries)
+    return kind(numel, least, spec.clip, multiplier, secagg.bits, max(secagg.dropouts, may_die), secagg.adversaries)
 
 
 def _check_opening(check: Callable[[int], None], clients: int, least: int, nodes: int, most: int) -> None:

@@ -53,7 +53,7 @@ def test_each_promise_is_in_the_table_with_all_its_limits(setting: str, view: Vi
         ({"privacy": {"mode": "ldp", "deterministic_noise": True}}, "The server"),
         ({"course": {"privacy": "of a later release"}}, "The server"),
         ({"course": {"name": "mine.py:course", "privacy": "secagg"}}, "Not known"),
-        ({"course": {"coordinator": "elect"}}, "Any elected server"),
+        ({"course": {"coordinator": "elect"}}, "Any peer"),
         ({"course": {"name": "vertical-boost"}}, "The other parties, in part"),
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,17 +12,18 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
+from tests.app.host.kit import course, patients
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 
 CLIP, MULTIPLIER, LR = 0.5, 2.0, 0.5
 
 
-def prepared(mode: str, n: int, unit: str = "node", noise: float = MULTIPLIER, **course: Any) -> Setup:
+def prepared(mode: str, n: int, unit: str = "node", noise: float = MULTIPLIER, **settings: Any) -> Setup:
     sums = {"privacy": "secagg+consistency"} if mode == "ddp" else {}
     privacy = {"mode": mode, "unit": unit, "clip": CLIP, "noise_multiplier": noise, "deterministic_noise": True}
     tables = {
-        "course": {"name": "fedavg", "rounds": 1, "server_trains": True, "evaluate": "none", **sums, **course},
+        "course": {"name": "fedavg", "rounds": 1, "server_trains": True, "evaluate": "none", **sums, **settings},
         "topology": {"n": n},
         "data": {"subsample": 0.1},
         "model": {"name": "mlp", "hidden": [64]},
@@ -65,3 +67,14 @@ def test_the_epsilon_is_no_less_than_an_independent_accountant_finds(mode: str, 
 def test_a_server_that_adds_all_noise_does_not_train() -> None:
     with pytest.raises(ConfigError, match=r"course\.server_trains"):
         prepared("cdp", 3)
+
+
+def test_the_report_names_the_held_out_rows_that_choose_the_model(tmp_path: Path) -> None:
+    for seat in range(4):
+        patients(tmp_path / f"{seat}.csv", 60)
+    data = {"labels": ["ill", "well"], "ranges": {"age": [0, 100], "pressure": [80, 200]}}
+    for keep in ("best", "last"):
+        settings, noise = {"rounds": 1, "server_trains": True, "keep": keep}, {"mode": "ldp", "epsilon": 8.0}
+        setup = prepare(course(str(tmp_path / "{seat}.csv"), course=settings, data=data, privacy=noise))
+        simulate(setup)
+        assert ("held-out rows" in str(setup.report())) == (keep == "best")

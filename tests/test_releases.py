@@ -113,6 +113,16 @@ class TestARunOfHostsThatWereKilled:
         found = [model(home / name / "runs/run/model.safetensors") for name in nodes]
         assert equal(np.mean(found, axis=0), model(home / "runs/uninterrupted/model.safetensors"))
 
+    @since_second
+    async def test_with_an_elected_server(self, release: Path, tmp_path: Path) -> None:
+        home = unpacked("elected", tmp_path, release)
+        async with continued(home, listen=True) as nodes:
+            pass
+        for name, running in nodes.items():
+            assert 0 < (await running.row("resumed"))["round"] < ROUNDS and played(running)[-1] == ROUNDS
+            found = model(home / name / "runs/run/model.safetensors")
+            assert equal(found, model(home / "runs/uninterrupted/model.safetensors"))
+
     @one_release_each_time(FIRST)
     async def test_that_spends_privacy(self, release: Path, tmp_path: Path) -> None:
         """At this limit 9 rounds may be charged, those before the kill included. The other 3 bring no update."""

@@ -5,7 +5,7 @@ a node that was given one address learns all others.
 
 A seat belongs to the node that has the hub's grant for it. Programs that pass `seat` themselves have no
 hub; their nodes claim seats. The first claim counts, and a claim from the node itself counts for more than one
-that others passed on.
+that others passed on. A seat that is `reserved` for a node can be claimed by no other.
 
 In an open course among peers, the table is `open`: records are not passed on, and the overlay keeps it small.
 """
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -63,6 +63,8 @@ class Membership:
         """Whether a seat is known to stay empty. A simulated world knows this, or an operator says so."""
         self.is_open = False
         """Whether the table holds only a part of all nodes; see `open`."""
+        self.reserved: dict[int, str] = {}
+        """The only id that may have each of these seats; see `reserve`."""
         self._enter(replace(own, version=time.time_ns()) if restarted else own)
 
     def bind(self, changed: Callable[[], None], spread: Spread) -> None:
@@ -81,6 +83,13 @@ class Membership:
         """Send only this node's own record from now on, and let nodes claim their seats. There is no way back."""
         self.is_open = True
         self._reseat()
+
+    def reserve(self, holders: Mapping[int, str]) -> None:
+        """Keep these seats for these ids, also while their nodes are away."""
+        if not holders.items() <= self.reserved.items():
+            self.reserved.update(holders)
+            self._reseat()
+            self._changed()
 
     def forget(self, peer_ids: Iterable[str]) -> None:
         """Remove the records of these nodes, and all that was noted about them."""
@@ -333,6 +342,8 @@ class Membership:
         to it.
         """
         own = self._table[self._own_id]
+        if member.seat is not None and self.reserved.get(member.seat, member.id) != member.id:
+            return False
         if self.is_open:
             return own.run == member.run
         if own.grant is not None:

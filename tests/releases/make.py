@@ -55,6 +55,9 @@ SECURE = (  # entries are rounded at random; with 24 bits, two runs differ less 
     .replace("rounds = 12,", 'rounds = 12, privacy = "secagg", secagg = { most_examples = 30, clip = 1.0, bits = 24 },')
     + 'partition = { scheme = "iid" }\n'
 )
+ELECTED = SERVER.replace("A server and two clients.", "Three nodes that elect their server.").replace(
+    "rounds = 12,", 'rounds = 12, coordinator = "elect",'
+)
 TABLES = """\
 # Each host has a table of its own. Incomes are scaled, and few people live on the island.
 seed = 3
@@ -323,6 +326,11 @@ def gossip(release: Release) -> None:
     killed(release, GOSSIP, "ann", "bob", listen=True)
 
 
+def elected(release: Release) -> None:
+    """A run with an elected server."""
+    killed(release, ELECTED, "ann", "bob", listen=True)
+
+
 def private(release: Release) -> None:
     """A run that spends privacy."""
     killed(release, PRIVATE, "ann")
@@ -467,7 +475,8 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 
 ARCHIVES = (
-    server, gossip, private, secure, tables, trees, own_code, invitations, predictions, adapter, simulations, examples
+    server, gossip, elected, private, secure, tables, trees, own_code, invitations, predictions, adapter, simulations,
+    examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

@@ -94,7 +94,7 @@ def invite_command(arguments: list[str]) -> int:
 
 def _shared(address: str, identity: Path | None) -> tuple[Invitation, str]:
     invitation, start = None if identity else offered(), ""
-    cards = [card for card in AccessFiles.cards(ACCESS) if card.id in card.managers and card.shared and card.addresses]
+    cards = [card for card in AccessFiles.cards(ACCESS) if card.shared and card.addresses]
     has_run = any(card.identity == str(HUB_IDENTITY) or not HUB_IDENTITY.exists() for card in cards)
     if invitation is None and (identity or has_run):
         card = choose_card(identity)
@@ -107,7 +107,7 @@ def _shared(address: str, identity: Path | None) -> tuple[Invitation, str]:
         invitation, start = new_invitation(_own_address(address, ())), "; `p2pfl host` starts the hub"
     elif address:
         invitation = replace(invitation, address=_own_address(address, (invitation.address,)))
-    return up_to_date(invitation), f"whoever has this line can join the hub at {invitation.address}{start}"
+    return up_to_date(invitation), f"whoever has this line can join the course at {invitation.address}{start}"
 
 
 def _personal(name: str, given: InviteOptions) -> tuple[Invitation, str]:

@@ -27,7 +27,7 @@ SpecT = TypeVar("SpecT")
 Flow = Literal["server", "peers", "columns", "tables"]
 """Updates go to a server or to neighbours; parties have different columns; or sites add up sums over their tables."""
 Membership = Literal["fixed", "open", "hubless"]
-"""`open`: nodes come and go, and the hub gives them seats. `hubless`: they claim seats, and each admits newcomers."""
+"""`open`: nodes come and go, and the hub gives them seats. `hubless`: each member admits newcomers."""
 ModelSource = Literal["course", "sites", "none"]
 """p2pfl builds the model that the course names; the sites' own code brings it; or the method has no weights."""
 
@@ -128,12 +128,17 @@ class CourseShape:
     @property
     def membership(self) -> Membership:
         """The way in which nodes get their seats."""
-        return "fixed" if not self.is_open else "hubless" if self.flow == "peers" else "open"
+        return "fixed" if not self.is_open else "hubless" if self.flow == "peers" or self.all_give_seats else "open"
 
     @property
     def is_hubless(self) -> bool:
         """Whether the course is open and among peers."""
         return self.membership == "hubless"
+
+    @property
+    def all_give_seats(self) -> bool:
+        """Whether the course is open and has an elected server, so that a newcomer gets its seat from any member."""
+        return self.is_open and self.settings.is_elected
 
     @property
     def is_endless(self) -> bool:

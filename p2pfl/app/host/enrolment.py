@@ -69,8 +69,10 @@ class Enrolment:
         try:
             enrolled = await self._enrol()
             setup, allocator = enrolled.setup, self.founder.seat_allocator
+            if setup.config.shape.is_hubless or setup.config.shape.settings.is_elected:  # no link may need the author
+                await open_port(self.node, self.options, enrolled.kept.journal, self.display.line)
             if setup.config.shape.is_hubless:
-                await self._admit_newcomers(enrolled)
+                self._admit_newcomers(enrolled)
             elif allocator and not (setup.algorithm.of_tables or setup.parts) and setup.model.layout.numel:
                 self._serve_first_model(setup, lambda peer: allocator.seat_of(peer) is not None)
         except BaseException:
@@ -96,13 +98,14 @@ class Enrolment:
     def _serve_first_model(self, setup: Setup, may_have: Callable[[str], bool]) -> None:
         self.node.add(FirstModelServer(cache(partial(first_model, setup)), may_have, True, withheld_start(setup)))
 
-    async def _admit_newcomers(self, enrolled: Enrolled) -> None:
+    def _admit_newcomers(self, enrolled: Enrolled) -> None:
         """Let others join an open course through this node."""
         setup, say = enrolled.setup, self.display.line
         self._serve_first_model(setup, lambda peer: True)  # any node that may link may also claim a seat
         if self.founder.seat_allocator is None:  # the author has done the rest while it founded the run
             self.node.add(SourceServer({} if setup.has_external_model else sources_of(setup.config)))
-            await open_port(self.node, self.options, enrolled.kept.journal, say)
+            if setup.config.shape.all_give_seats:
+                self.node.add(self.founder.register(setup.config, enrolled.courier.course, enrolled.kept))
             for command in join_lines(self.node, self.options, script=setup.config.model.name == OWN_MODEL):
                 say(f"others join with: {command}")
 

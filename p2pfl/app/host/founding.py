@@ -22,6 +22,7 @@ from p2pfl.app.host.joining.first_model import first_of_client, stored_first
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, store_course
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, JointPreparation, Offer
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun, begun, left_behind
+from p2pfl.app.host.joining.seat_register import SeatRegister
 from p2pfl.app.host.joining.seats import SeatAllocator, claim_seat, hub_seat
 from p2pfl.app.host.joining.steps import Seated
 from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun
@@ -36,6 +37,7 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import ConfigError, PolicyError, require
 from p2pfl.learn.first_model import FirstModel
+from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.topology.file import Member, loads
 
 __all__ = ["Founder"]
@@ -61,6 +63,8 @@ class Founder:
         config, like = as_begun(config, before)
         seats, hubless = build_topology(config).n, config.shape.is_hubless
         require(hubless or 0 <= seat < seats, f"--seat is {seat}; the course has seats 0 to {seats - 1}")
+        is_first = not (config.shape.all_give_seats and before is None and seat)
+        require(is_first, f"--seat is {seat}, but the author of an open course with an elected server has seat 0")
         setup = await self._own_setup(config, seat, like, before)
         run = new_run() if before is None else before.mark.run
         if before is not None:
@@ -177,17 +181,30 @@ class Founder:
             collected.offers[seat] = Offer(self.node.id, draft.kind)
         return await pooling.agree(config, collected, None if raw is None else raw.dataset)
 
-    async def _receive(self, config: Config[Any], seated: Seated, opened: OpenRun) -> SeatAllocator:
-        """Give seats to others, if this node began the run, and print the command with which others join."""
+    def register(self, config: Config[Any], course: CourseText, opened: OpenRun) -> SeatRegister:
+        """The role with which any member gives seats in an open course with an elected server."""
+        node, n = self.node, config.topology.n
+        return SeatRegister(
+            course.hash, n, opened.mark.seat, {}, node.members, opened.journal, run_name=course.run, is_open=True,
+            linked=lambda peer_id: node.peer(peer_id).connected, author=course.hub,
+            parts=OpenSeats(range(holders_of(config)[0], n)),
+        )  # fmt: skip
+
+    def _allocator(self, config: Config[Any], seated: Seated, opened: OpenRun) -> SeatAllocator:
         kept, node, course, (seat, grant) = _kept_seats(config), self.node, seated.course, seated.own
         named, ids = {member.name: member.seat for member in kept}, {each.seat: each.id for each in kept if each.id}
         signing = None if grant is None else node.transport.signer  # None: the seats are not signed
-        allocator = SeatAllocator(
+        return SeatAllocator(
             course.hash, build_topology(config).n, seat, named, node.members, opened.journal, self.options.gone, ids,
-            course.run, signing, is_open=config.topology.open,
+            course.run, signing, linked=lambda peer_id: node.peer(peer_id).connected, is_open=config.topology.open,
+            removed=lambda peer_id: node.peer(peer_id).removed,
         )  # fmt: skip
-        allocator.linked = lambda peer_id: node.peer(peer_id).connected
-        allocator.removed = lambda peer_id: node.peer(peer_id).removed
+
+    async def _receive(self, config: Config[Any], seated: Seated, opened: OpenRun) -> SeatAllocator:
+        """Give seats to others, if this node began the run, and print the command with which others join."""
+        node, course = self.node, seated.course
+        by_all = config.shape.all_give_seats
+        allocator = self.register(config, course, opened) if by_all else self._allocator(config, seated, opened)
         if may_set := config.shape.settings.hosts_may_set:
             allocator.may_set, allocator.record = may_set, partial(store_host_train, opened.folder.path)
         appoint_managers(node, course.hub, course.text, course.run)

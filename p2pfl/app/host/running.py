@@ -10,13 +10,16 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Any, Protocol, runtime_checkable
 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.resume import OpenRun, begun, resume_run
+from p2pfl.app.host.joining.seat_register import SeatRegister
 from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.service.contact import remembering
+from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.divergence import LossHistory, diverging
 from p2pfl.app.runs.method_results import print_outcome
@@ -28,6 +31,8 @@ from p2pfl.node.events import Event, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
+from p2pfl.rounds.durable import RoundCommitted
+from p2pfl.rounds.election.events import LeaderElected
 from p2pfl.rounds.finish.events import FinalModelMeasured
 
 __all__ = ["RunResult", "print_saved_report", "report", "report_result", "run_roles"]
@@ -76,7 +81,10 @@ async def run_roles(
     node.observe(recording)
     display.log_to(kept.folder.log)
     all_roles = tuple(roles)
-    hubless = [role.course for role in all_roles if isinstance(role, CourseServer) and role.course.terms.is_hubless]
+    courses = [role.course for role in all_roles if isinstance(role, CourseServer)]
+    hubless = [course for course in courses if course.terms.is_hubless]
+    served = () if any(course.terms.settings.is_elected for course in courses) else all_roles  # or by whoever leads
+    registers = [partial(role.watch, node) for role in node.roles if isinstance(role, SeatRegister)]
     if kept.mark.grant is None and node.transport.signer is not None and not hubless:
         display.line(
             "WARNING: an older p2pfl began this run, so its seats are not signed; start a safer run with --fresh"
@@ -86,7 +94,8 @@ async def run_roles(
     await node.members.announce(seat=kept.mark.seat, run=kept.mark.run, grant=kept.mark.grant)
     try:
         with remembering(node, kept.mark, kept.folder):
-            async with following(node, kept.mark.run, kept.journal, all_roles, hubless[0].hub if hubless else ""):
+            author = hubless[0].hub if hubless else ""
+            async with following(node, kept.mark.run, kept.journal, served, author), interrupted_by(*registers):
                 await (_run_until_left(node, all_roles) if hubless else node.run())
     except asyncio.CancelledError:
         if stopped is not None and kept.folder.is_endless:
@@ -163,7 +172,10 @@ def _tell(display: Display, folder: RunFolder, results: Mapping[str, Any]) -> No
 
 @dataclass(slots=True, eq=False)
 class _Recording:
-    """Writes the metrics of this node to its run folder and to --json, and warns if they diverge."""
+    """Writes the metrics of this node to its run folder and to --json, and warns if they diverge.
+
+    Only a leader ends its rounds. For the follower of an elected server, this ends each round that is committed.
+    """
 
     node: Node
     folder: RunFolder
@@ -172,6 +184,7 @@ class _Recording:
     reported: dict[int, dict[str, float]]
     metrics: dict[str, float] = field(default_factory=dict)
     rounds: int = 0
+    follows: bool = False
     losses: LossHistory = field(default_factory=LossHistory)
 
     def result(self, began: float) -> RunResult:
@@ -181,6 +194,10 @@ class _Recording:
 
     def push(self, event: Event) -> None:
         self.losses.notice(event)
+        if isinstance(event, LeaderElected):
+            self.follows = event.seat != self.node.seat
+        if isinstance(event, RoundCommitted) and self.follows and event.certificate and event.round > self.rounds:
+            self.node.emit(RoundEnded(event.round, len(event.certificate.contributions), {}))
         if isinstance(event, ClientsEvaluated):
             self.folder.clients(event.round, event.clients)
         if isinstance(event, FinalModelMeasured):

@@ -25,7 +25,7 @@ def invited(capsys: pytest.CaptureFixture[str], *options: str) -> Invitation:
     assert main(["invite", *options]) == 0
     said = capsys.readouterr()
     assert said.out.count("\n") == 1
-    assert "whoever has this line can join the hub at " in said.err
+    assert "whoever has this line can join the course at " in said.err
     return Invitation.parse(said.out)
 
 

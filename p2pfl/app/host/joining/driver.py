@@ -9,7 +9,7 @@ from typing import Any, Protocol, TypeVar
 
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import host_trains, store_host_train
-from p2pfl.app.host.joining.offers import CourseText, ask_hub, contacts, fetch_offer, store_course
+from p2pfl.app.host.joining.offers import CourseText, ask_hub, ask_member, contacts, fetch_offer, store_course
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun, RunFiles, StoredRun, begin, begun, resume_run
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
@@ -114,7 +114,11 @@ class Joiner:
         if (seated := accepted.seated_alone(node.id, self.options.seat, taken)) is not None:
             return seated
         request = accepted.seat_request(self.options.name, policy.wanted_seat(), policy.own_train)
-        return accepted.seated(await ask_hub(node, course.hub, request), node.transport.signer)
+        if not course.terms.all_give_seats:
+            return accepted.seated(await ask_hub(node, course.hub, request), node.transport.signer)
+        answer = await (ask_hub(node, course.hub, request) if course.draft else ask_member(node, course, request))
+        node.members.reserve({seat: holder for holder, seat in answer.taken.items()})
+        return accepted.seated(answer, node.transport.signer)
 
     async def open(self, seated: Seated, tables: Mapping[str, Any], *, sealed: bool = False) -> OpenRun:
         """Open the folder of a resumed run, or make one for the course with these tables, unless that is done.

@@ -16,7 +16,7 @@ from p2pfl.app.course.identity import agreed_hash, check_names
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.resume import StoredRun, begun
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
-from p2pfl.app.host.service.site_access import access_of, appoint_managers
+from p2pfl.app.host.service.site_access import access_of, appoint_managers, refuse_outdated
 from p2pfl.app.runs.run_folder import finished_trials
 from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.app.site.terms import Terms
@@ -43,8 +43,8 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
-    "CourseServer", "CourseText", "FetchCourse", "FetchDraft", "ask_hub", "checked_tables", "contacts", "fetch_course",
-    "fetch_from_hub", "fetch_offer", "later_state", "readable", "store_course", "stored_text",
+    "CourseServer", "CourseText", "FetchCourse", "FetchDraft", "ask_hub", "ask_member", "checked_tables", "contacts",
+    "fetch_course", "fetch_from_hub", "fetch_offer", "later_state", "readable", "store_course", "stored_text",
 ]  # fmt: skip
 
 AnswerT = TypeVar("AnswerT", bound=Message)
@@ -215,6 +215,8 @@ async def fetch_offer(
         )
     course = await _trusted(node, offered, begun(options, node.id, run=offered.run), drafts=drafts)
     check(course)
+    if course.terms.settings.is_elected and (course.run, course.hash) != known:
+        refuse_outdated(node.peer(course.hub))
     appoint_managers(node, course.hub, course.text, course.run)
     return course
 
@@ -327,6 +329,17 @@ async def later_state(node: Node, draft: CourseText, course: CourseText) -> Cour
 async def ask_hub(node: Node, hub: str, request: Request[AnswerT]) -> AnswerT:
     """Ask the node with the id `hub`, and again after its restart. Raises LinkClosed if it says goodbye."""
     return await _answer_of(node, hub, lambda peer: peer.ask(request))
+
+
+async def ask_member(node: Node, course: CourseText, request: Request[AnswerT]) -> AnswerT:
+    """Ask the nodes of a run until one answers, beginning with those that the user has named."""
+    with node.waiting("a link to a node of the course"):
+        while True:
+            looked = node.changes
+            for peer in contacts(node, course.run):
+                with suppress(LinkError, RemoteUnready):
+                    return await peer.ask(request)
+            await node.change(looked)
 
 
 async def fetch_from_hub(node: Node, hub: str, *, drafts: bool = False) -> CourseText:

@@ -1,4 +1,4 @@
-"""Gives seats to nodes. In an open course among peers nobody does, and each node claims its own."""
+"""Gives seats to nodes. In open gossip nobody does, and each node claims its own."""
 
 from __future__ import annotations
 
@@ -66,6 +66,8 @@ class SeatAnswer(Message, tag="Seated", reveals=Reveals.NODE):
     grant: Grant | None = None
     """Proves the seat to all other nodes. None if seats are not signed: between nodes of one process, and in a run that
     an older p2pfl began."""
+    taken: dict[str, int] = field(default_factory=dict)
+    """The seat of each id so far, where no hub signs them; see SeatRegister."""
 
 
 class Join(Request[SeatAnswer], reveals=Reveals.NODE):

@@ -42,13 +42,13 @@ class Accepted:
     before: StoredRun | None
 
     def seated_alone(self, peer_id: str, wanted: int | None, taken: Collection[int | None]) -> Seated | None:
-        """Keep the seat of a resumed run, or claim one in a course without a hub; None if the hub must give one.
+        """Keep the seat of a resumed run, or claim one in open gossip; None if another node must give one.
 
         `taken`: the seats of the linked nodes. Raises ConfigError if the `wanted` seat cannot be claimed.
         """
         if self.before is not None:
             return Seated(self.course, self.before.own, self.before)
-        if self.course.terms.is_hubless and not self.course.draft:
+        if self.course.terms.is_hubless and not (self.course.terms.all_give_seats or self.course.draft):
             return Seated(self.course, claim_seat(self.course.run, peer_id, wanted, taken))
         return None
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
 from p2pfl.app.host.service.logs import Patience
+from p2pfl.app.host.service.site_access import OUTDATED
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews
 from p2pfl.app.terminal.console import Display
@@ -119,8 +120,11 @@ class Narrator:
         return self._node.members.is_open and isinstance(event, (events.PeerJoined, events.PeerLost, NeighboursChanged))
 
     def _is_repeated(self, event: events.Event) -> bool:
-        """Whether a stored address has failed once more. The node that was there may be gone for good."""
-        if not (isinstance(event, events.PeerUnreached) and event.address in self._stored):
+        """Whether an address has failed once more whose node may be gone for good, or needs an upgrade."""
+        if not isinstance(event, (events.PeerUnreached, events.PeerRefused)):
+            return False
+        may_be_gone = event.address in self._stored or self._facts().shape.settings.is_elected
+        if not (may_be_gone if isinstance(event, events.PeerUnreached) else event.reason == OUTDATED):
             return False
         told = event.address in self._unreached
         self._unreached.add(event.address)

@@ -12,19 +12,26 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.service.access_files import ACCESS, AccessFiles, NodeCard
 from p2pfl.app.host.service.invitation import shared_key
 from p2pfl.app.host.service.link_options import IdentityOptions, network_secret
 from p2pfl.crypto.identity import peer_id_of
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.errors import ConfigError, NotAdmitted, UntrustedPeer
+from p2pfl.errors import ConfigError, CourseError, NotAdmitted, UntrustedPeer
+from p2pfl.link.base import Link
 from p2pfl.link.successors import Successors
 from p2pfl.link.trust import AllowList
 from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
 
-__all__ = ["SiteAccess", "access_of", "appoint_managers", "new_run"]
+__all__ = ["ELECTIONS", "OUTDATED", "SiteAccess", "access_of", "appoint_managers", "new_run", "refuse_outdated"]
+
+ELECTIONS = {"elections": 2}
+"""Part of each host's handshake. Up to 0.3.0, an elected server sent the model; now each voter derives it."""
+OUTDATED = "a run with an elected server cannot mix p2pfl 0.3.0 or older with newer releases; upgrade all its nodes"
 
 log = logging.getLogger("p2pfl.app")
 _LOOK_SECONDS = 0.25
@@ -37,11 +44,13 @@ _NUMBERED_RUN = re.compile(r"[0-9a-f]+-([0-9]{1,12})")
 @dataclass(frozen=True)
 class _ToldTopology:
     managers: tuple[str, ...] = ()
+    open: bool = False
 
 
 @dataclass(frozen=True)
 class _ToldCourse:
     topology: _ToldTopology = field(default_factory=_ToldTopology)
+    course: dict[str, object] = field(default_factory=dict)
 
 
 def new_run() -> str:
@@ -66,10 +75,20 @@ def appoint_managers(node: Node, author: str, course: str, run: str = "") -> Non
     """Let the author of a course, given as JSON, and its `topology.managers` invite and remove. Raises NotAdmitted."""
     if (access := access_of(node)) is not None:
         try:
-            managers = msgspec.json.decode(course, type=_ToldCourse).topology.managers
+            told = msgspec.json.decode(course, type=_ToldCourse)
         except msgspec.DecodeError:  # the reader of the course reports that
             return
-        access.appoint(author, managers, run)
+        access.appoint(author, told.topology.managers, run, CourseShape(told))
+
+
+def refuse_outdated(peer: Peer) -> None:
+    """Raise CourseError if a linked host is too old for a run with an elected server."""
+    if access_of(peer.node) is not None and peer.connected and _why_outdated(peer.connection().link):
+        raise CourseError(f"{peer.label} has an older p2pfl: {OUTDATED}")
+
+
+def _why_outdated(link: Link) -> str:
+    return "" if ELECTIONS.items() <= link.remote_caps.items() else OUTDATED
 
 
 class SiteAccess:
@@ -103,6 +122,7 @@ class SiteAccess:
         self._allowed = self._card.allowed
         self._since, self._run = self._card.since, ""
         self._looked = False  # whether the node has run
+        self._admits = False  # whether newcomers need no other node than this one
         self._trouble = ""
         node.add(self)
 
@@ -121,12 +141,14 @@ class SiteAccess:
             other = f"the invitation is for a course of {self._author[:10]}, not of {author[:10]}"
             raise NotAdmitted(f"{other}; {_ASK_ELSEWHERE}")
 
-    def appoint(self, author: str, managers: tuple[str, ...], run: str) -> None:
+    def appoint(self, author: str, managers: tuple[str, ...], run: str, shape: CourseShape) -> None:
         """Take the managers from a course. Raises NotAdmitted if a personal invitation is for another author's."""
         if self._personal and author != self._node.id:
             self._check_author(author)
         self._has_course = self._looked = True
-        self._since, self._run = _number_of(run), run
+        self._since, self._run, self._admits = _number_of(run), run, shape.is_hubless
+        if shape.settings.is_elected:
+            self._guard.objection = _why_outdated
         self._guard.entries.appoint(author, managers)
         self._guard.entries.witness(self._files.read(again=True))  # before any link is judged
         if author == self._node.id:
@@ -201,7 +223,7 @@ class SiteAccess:
             return card
         card = replace(card, author=entries.author, managers=tuple(sorted(entries.managers)), digest=entries.digest)
         if node.id not in entries.managers:
-            return replace(card, links=None, since=self._since)
+            return replace(card, links=None, since=self._since, addresses=node.given_addresses * self._admits)
         names = card.names | {member.id: member.name for member in node.members if member.id != node.id}
         names = dict(list(names.items())[-_MAX_NAMES:])
         seated = {member.id: seat for member in node.members if (seat := node.members.seat_of(member.id)) is not None}
@@ -214,7 +236,7 @@ class SiteAccess:
         known = self._guard.entries
         try:
             self._files.write(entries)
-            if card != self._card and (known or len(card.managers) > 1 or card.id in card.managers):
+            if card != self._card and (known or card.addresses or len(card.managers) > 1 or card.id in card.managers):
                 changed = (card.managers, card.since) != (self._card.managers, self._card.since)
                 self._files.leave(card, durable=bool(entries) or changed)
         except OSError as error:

@@ -25,6 +25,7 @@ from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.first_model import FirstModelServer
 from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.pooled_statistics import DataOffers
+from p2pfl.app.host.joining.seat_register import SeatRegister
 from p2pfl.app.host.joining.seats import SeatAllocator
 from p2pfl.app.host.service.duplicate_identity import TwinGuard
 from p2pfl.app.host.site_data import terms_of
@@ -73,7 +74,7 @@ from tests.node.kit import until
 from tests.package_classes import package_classes
 
 OF_EVERY_HOST = (Membership, Relay, Introductions, Probed, TwinGuard, AccessGuard, DiskReports, CourseServer)
-OF_THE_HUB = (SeatAllocator, SourceServer, DraftServer, DataOffers)
+OF_THE_HUB = (SeatAllocator, SeatRegister, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
     Reveals.UPDATE,

@@ -40,7 +40,7 @@ def script_course(file: Path | None, nodes: int, code: tuple[str, ...], offered:
     replaced = (name for name in ("model", "data", "partition") if getattr(written, name) != getattr(config, name))
     if unused := [f"[{name}]" for name in replaced if name in tables]:
         log.warning("the script brings the model and the data, so it does not use %s of %s", ", ".join(unused), file)
-    hub_only_adds = not (config.privacy.plain or config.shape.settings.is_elected)  # as in the released courses
+    hub_only_adds = config.shape.settings.is_elected or not config.privacy.plain  # so that released runs resume
     chosen = CourseShape(tables).settings.names_server_trains or hub_only_adds
     if chosen or not isinstance(config.course, FedAvgSettings) or _is_personal(config):
         return config

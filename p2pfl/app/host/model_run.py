@@ -137,7 +137,7 @@ class ModelRun(SeatRun):
 
         def trained(round: int, result: ArrayResult) -> None:
             self.policy.check(terms, replace(facts, rows=result.num_examples or None))
-            if self.process.board.tracker.facts.view == "client":  # its role ends no rounds
+            if self.process.board.tracker.facts.view == "client" and not terms.settings.is_elected:  # it ends no rounds
                 self.node.emit(RoundStarted(round + 1, 1))
                 self.node.emit(RoundEnded(round + 1, 1, result.metrics))
             else:
@@ -218,7 +218,7 @@ def _divergence(setup: Setup, ran: RunResult) -> str:
 def _bare_notes(setup: Setup, code: OwnCode | None) -> list[str]:
     """A note if a script gets no rounds, or if a server would test the model, but has nothing to test it with."""
     if code is not None and not setup.shards:
-        return ["this seat only aggregates, so your code does not train here"]
+        return ["this seat only aggregates, so your code does not train here; see course.server_trains"]
     idle = not setup.shards and code is None and setup.config.shape.settings.evaluate == "server"
     return ["this node has no data, so the model is tested nowhere; set course.evaluate to 'clients'"] if idle else []
 

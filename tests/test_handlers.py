@@ -46,7 +46,6 @@ from p2pfl.node.node import Node
 from p2pfl.node.relay import Relay
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import COORDINATED, GOSSIPING
-from p2pfl.rounds.election.candidate import Candidate
 from p2pfl.rounds.finish.agreeing import Agreeing, FetchAgreed, FetchLastModel, MeanOfModels
 from p2pfl.rounds.gossip.catch_up import Pull
 from p2pfl.rounds.gossip.node import Gossiping
@@ -320,7 +319,6 @@ async def agrees_only_on_models_that_have_left(setup, seats, seat):
 REFUSALS = {
     Trainer.evaluate: refuses_to_evaluate,
     ArrayTrainer.evaluate: refuses_to_evaluate,
-    Candidate.evaluate: refuses_to_evaluate,
     Edge.evaluate: passes_on_that_its_clients_refuse,
     PledgedTrainer.evaluate: refuses_to_evaluate,
     PledgedTrainer.train: refuses_to_train_in_the_clear,

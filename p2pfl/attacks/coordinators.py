@@ -7,25 +7,32 @@ They use the real protocol with real clients, which should refuse to take part.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from torch import Tensor
 
 from p2pfl.errors import AggregationAborted, RemoteError
+from p2pfl.journal.journal import Journal
 from p2pfl.learn.model import Model
 from p2pfl.node.events import Event
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys
 from p2pfl.rounds.algorithm import Algorithm, SeatContext
-from p2pfl.rounds.assembly.summing import SecretServer
+from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Train
-from p2pfl.rounds.secure.masked_server import SecretClients, SessionState
+from p2pfl.rounds.secure.masked_server import MaskedAggregation, SessionState
 from p2pfl.rounds.secure.messages import Enlist, Keys, Reveal, Seeds
 from p2pfl.rounds.secure.session import SecAggContext
+from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.roll_call import Opening
+from p2pfl.rounds.server.server import Server
+from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
 
-__all__ = ["DoubleRevealServer", "InconsistentServer", "SeedsTaken", "suppressed", "usurped"]
+__all__ = ["CheatingServer", "DoubleRevealServer", "InconsistentServer", "SeedsTaken", "suppressed", "usurped"]
 
 _DEAD = -1e4  # a bias so low that no usual input leads to an output above 0
 
@@ -44,7 +51,27 @@ def suppressed(model: Model, params: Tensor) -> Tensor:
     return dead
 
 
-def usurped(course: Algorithm, server: type[SecretServer]) -> Algorithm:
+class CheatingServer(Server):
+    """A server of masked sums that runs its sessions in a way of its own."""
+
+    cheat: type[MaskedAggregation]
+
+    def __init__(
+        self,
+        secrecy: SecAggContext,
+        learner: Learner,
+        settings: FedAvgSettings,
+        clients: Iterable[int] | Opening,
+        stop: int | None = None,
+        journal: Journal | None = None,
+        member: Trainer | None = None,
+    ) -> None:
+        """`member`: its own client, with `course.server_trains`."""
+        cheat = partial(self.cheat, secrecy)
+        super().__init__(learner, settings, clients, stop, journal, secrecy.strategy, aggregation=cheat, own=member)
+
+
+def usurped(course: Algorithm, server: type[CheatingServer]) -> Algorithm:
     """An algorithm that averages, such as FEDAVG, with a cheating server in seat 0."""
 
     def roles_of(context: SeatContext) -> tuple[object, ...]:
@@ -57,15 +84,15 @@ def usurped(course: Algorithm, server: type[SecretServer]) -> Algorithm:
     return replace(course, play=roles_of)
 
 
-class _Inconsistent(SecretClients):
+class _Inconsistent(MaskedAggregation):
     """Sends the model to the first client of a cohort, and to all others one whose updates do not show in the sum."""
 
     async def _advertise(self, state: SessionState[Aggregator], request: Train) -> None:
         honest = state.aggregator
-        state.aggregator = Aggregator(honest.session, self.strategy.up.numel, lambda peer, statement, signature: True)
         strategy = self._secrecy.strategy
+        state.aggregator = Aggregator(honest.session, strategy.up.numel, lambda peer, statement, signature: True)
         received = strategy.down.vector(request.params)
-        dead = strategy.down.tensors(suppressed(self.learner.model, received))
+        dead = strategy.down.tensors(suppressed(self._clients.learner.model, received))
         for number, peer in enumerate(state.peers.values()):
             params = dead if number else request.params
             keys: Keys = await peer.ask(Enlist(state.nonce, self._secrecy.run, request.round, params))
@@ -91,7 +118,7 @@ class SeedsTaken(Event):
         )
 
 
-class _DoubleReveal(SecretClients):
+class _DoubleReveal(MaskedAggregation):
     """Tells each client that the first client is still there, and also that it is lost, in alternating order.
 
     K. Bonawitz et al.: "Practical Secure Aggregation for Privacy-Preserving Machine Learning", CCS 2017,
@@ -115,13 +142,13 @@ class _DoubleReveal(SecretClients):
         raise AggregationAborted("the shares were used for an attack, not for the sum")
 
 
-class InconsistentServer(SecretServer):
+class InconsistentServer(CheatingServer):
     """Sends all clients but one a model that keeps their updates out of the sum; see `suppressed`."""
 
-    clients_type = _Inconsistent
+    cheat = _Inconsistent
 
 
-class DoubleRevealServer(SecretServer):
+class DoubleRevealServer(CheatingServer):
     """Asks for shares of both seeds of one client, and reports the result by the event SeedsTaken."""
 
-    clients_type = _DoubleReveal
+    cheat = _DoubleReveal

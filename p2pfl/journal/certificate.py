@@ -40,11 +40,13 @@ class Certificate:
     aggregate_hash: str
     contributions: tuple[Contribution, ...]  # ordered by seat
     signatures: dict[str, str] = field(default_factory=dict)  # peer id -> signature of `statement`
+    state: str = ""  # with an elected server: the hash of the server's whole state after the round
+    voters: dict[str, int] = field(default_factory=dict)  # in an open course: the ids and seats that vote next
 
     @property
     def statement(self) -> bytes:
         """The signed bytes: canonical JSON of everything except the signatures."""
-        return b"p2pfl round v1\0" + msgspec.json.encode(replace(self, signatures={}), order="sorted")
+        return b"p2pfl round v1\0" + msgspec.json.encode(replace(self, signatures={}).plain(), order="sorted")
 
     @property
     def digest(self) -> str:
@@ -56,9 +58,9 @@ class Certificate:
         return replace(self, signatures={**self.signatures, peer: signature})
 
     def plain(self) -> dict[str, Any]:
-        """Convert the certificate to JSON values."""
+        """Convert the certificate to JSON values. Fields that releases lack are left out if empty, as they sign it."""
         found: dict[str, Any] = msgspec.to_builtins(self)
-        return found
+        return {name: value for name, value in found.items() if value or name not in ("state", "voters")}
 
     @classmethod
     def of(cls, plain: object) -> Certificate:

@@ -30,6 +30,7 @@ _NOT_BY_CLIENTS = only("server", "none")
 _SERVER, _GOSSIP = {"algorithm.server": SET}, {"algorithm.server": UNSET}
 _OPEN_SERVER = {"topology.open": SET, **_SERVER}
 _ENDLESS = {"course.endless": SET}
+_ELECTS = {"course.coordinator": only("elect")}
 _TRAINS = {"course.server_trains": SET}
 _OPEN_PEERS = {"topology.open": SET, **_GOSSIP}
 _FEDGCN = {"partition.scheme": only("own"), "partition.edges": only("sums", "neighbours")}
@@ -62,7 +63,6 @@ TABLE = (
     Requirement(_ADAPTIVE, {"course.deadline_seconds": SET}, "the deadline begins with this value"),
     Requirement(_ADAPTIVE, {"course.min_clients": SET}, "this number of updates makes a round good"),
     Requirement(_ADAPTIVE, {"algorithm.rounds": SET}, "it has no rounds that wait for a cohort"),
-    Requirement(_ADAPTIVE, {"course.coordinator": only("fixed")}, "a successor would not know the deadline"),
     Requirement(
         _ADAPTIVE,
         {"course.privacy": only("plain"), "privacy": UNSET},
@@ -112,29 +112,11 @@ TABLE = (
         "its radius shrinks with the share of the rounds that are done",
     ),
     # An elected server
-    Requirement(
-        {"course.coordinator": only("elect")},
-        {"algorithm.elects": SET},
-        "its server keeps a state that a successor would not have",
-    ),
-    Requirement(
-        {"course.coordinator": only("elect")},
-        {
-            "course.keep": only("last"),
-            "course.patience": only(0),
-            "course.sampler": only("uniform"),
-            "course.finetune_epochs": only(0),
-            "course.unseen": only(0),
-            "course.privacy": only("plain"),
-            "compress": UNSET,
-            "privacy": UNSET,
-            CHECKPOINTS: UNSET,
-        },
-        "an elected successor has nothing but the last model",
-    ),
+    Requirement(_ELECTS, {"algorithm.rounds": SET}, "peers vote on common rounds, and it has none"),
+    Requirement(_ELECTS, {"privacy.mode": only("plain", "ldp", "ddp")}, "central noise needs one trusted server"),
+    Requirement(_ELECTS, {CHECKPOINTS: UNSET}, "a checkpoint does not hold the votes"),
     # A server that trains
     Requirement(_TRAINS, {"algorithm.rounds": SET}, "the server trains once in a round, and it has no common rounds"),
-    Requirement(_TRAINS, {"course.coordinator": only("fixed")}, "elections are planned for a seat 0 without examples"),
     Requirement(_TRAINS, {"course.unseen": UNSET}, "the server could be drawn as a client that never trains"),
     Requirement(
         {"privacy.mode": only("cdp"), "algorithm.of_tables": UNSET},
@@ -142,7 +124,6 @@ TABLE = (
         "the server's ledger counts the models that it publishes, and cannot count its own examples too",
     ),
     # An open course with a server
-    Requirement(_OPEN_SERVER, {"course.coordinator": only("fixed")}, "an election needs a majority of fixed seats"),
     Requirement(_OPEN_SERVER, {"course.unseen": UNSET}, "unseen clients are drawn from a fixed number of seats"),
     Requirement(
         _OPEN_SERVER,
@@ -167,6 +148,7 @@ TABLE = (
         for option, values, why in (
             ("course.privacy", _SECRET, "its server needs each single update, and would get only their sum"),
             ("privacy.mode", only("cdp", "ddp"), "this noise protects only a sum, and its server uses single updates"),
+            ("course.coordinator", only("elect"), "every peer would hold what its server keeps of each single site"),
             ("course.robust", SET, "a rule makes one vector of all updates, and its server needs each"),
             ("course.diagnose", SET, "its clients start from different models"),
             ("course.keep", only("best"), "it has many models at a time"),

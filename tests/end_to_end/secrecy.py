@@ -23,9 +23,9 @@ from p2pfl.link.trust import Open
 from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
-from p2pfl.rounds.assembly.summing import SecretServer
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
 from p2pfl.rounds.server import clients
+from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
@@ -86,7 +86,7 @@ def run(work: Coroutine[Any, Any, ResultT]) -> ResultT:
 
 async def coordinate(played: Played, pipes: list[int]) -> dict[str, object]:
     (role,) = played.roles(0, played.compute)
-    assert isinstance(role, SecretServer)
+    assert isinstance(role, Server)
     transport = WebSocketTransport(Identity.generate(), trust=Open())
     async with Node(role, transport=transport, listen=["127.0.0.1:0"], seat=0) as node:
         with node.events() as events:

@@ -35,7 +35,6 @@ _DECLARED = {
     "algorithm.comparable_updates": ("an algorithm with updates of one thing", ""),
     "algorithm.compresses": ("an algorithm that compresses", ""),
     "algorithm.difference": ("", "an algorithm that sends models, not differences"),
-    "algorithm.elects": ("an algorithm that can elect a server", ""),
     "algorithm.sends_extra_state": ("", "an algorithm that sends nothing but a model"),
     "algorithm.mixes_tasks": ("`atc`", ""),
     "algorithm.needs_each_update": ("", "an algorithm that needs only the mean"),

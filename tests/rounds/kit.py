@@ -114,8 +114,8 @@ class Played:
     @property
     def params(self) -> list[Tensor]:
         """The models that the seats ended with, by seat."""
-        roles = (role for seat in self.world.seats.values() for role in seat.roles)
-        return [role.params for role in roles if isinstance(role, HoldsModel)]
+        held = ([role for role in seat.roles if isinstance(role, HoldsModel)] for seat in self.world.seats.values())
+        return [roles[0].params for roles in held if roles]
 
     @property
     def bytes(self) -> bytes:
@@ -186,7 +186,7 @@ def _annotates_its_messages(roles: Collection[type]) -> None:
     """Every handler says what it takes and what it answers, so that the flow of messages can be drawn and checked."""
     for role in roles:
         handlers = {kind: getattr(role, name) for name, kind in handled_by(role)}
-        assert handlers or issubclass(role, Runs), f"{role.__name__} does nothing"
+        assert handlers or issubclass(role, Runs) or role.accompanies, f"{role.__name__} does nothing"
         for kind, method in handlers.items():
             hints = typing.get_type_hints(method)
             _, message, peer = list(inspect.signature(method).parameters)

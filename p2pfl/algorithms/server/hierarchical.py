@@ -28,6 +28,7 @@ from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update
 from p2pfl.rounds.requirement import UNSET, Requirement, only
+from p2pfl.rounds.server.aggregation import PlainAggregation
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.server import Server
@@ -111,10 +112,10 @@ class Edge(Remembering):
             round = request.round * self._edge_rounds + edge_round
             cohort = await self._clients.cohort(node, round, self._learner.seat)
             step = Train(round, await self._learner.encoded(params))
-            collected = await self._clients.train(node, cohort, step)
+            collected = await PlainAggregation(self._clients).collect(node, cohort, step)
             while collected.must_repeat:
                 cohort = await self._clients.cohort(node, round, self._learner.seat)
-                collected = await self._clients.train(node, cohort, step)
+                collected = await PlainAggregation(self._clients).collect(node, cohort, step)
             if collected.mean is None:
                 raise CourseError("no client of this edge sent an update")
             params = collected.mean
@@ -201,6 +202,7 @@ def _leaves(topology: Topology) -> tuple[int, ...]:
 
 _REQUIRES = (
     Requirement({}, {"topology.open": UNSET}, "its tree has fixed seats"),
+    Requirement({}, {"course.coordinator": only("fixed")}, "its tree has a fixed root"),
     Requirement({}, {"course.unseen": only(0)}, "all clients train"),
     Requirement({}, {"course.server_trains": only(False)}, "its server combines the models of edges, not of clients"),
     Requirement({}, {"course.privacy": only("plain")}, "edges see each update"),

@@ -6,7 +6,7 @@ fails if too few clients are left, or if a seed cannot be recovered from its sha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import numpy as np
 
@@ -44,6 +44,8 @@ class Aggregator(ListKeeper):
         self.confirmations: dict[str, str] = {}
         """The signatures on the set of survivors, by peer. A client reveals only after it has seen its neighbours'."""
         self._revealed: dict[str, Revealed] = {}
+        self.removed: list[SeededMask] = []
+        """The masks that `unmask` has applied to the sum."""
 
     # -- advertise -------------------------------------------------------------------------------------------------
 
@@ -86,14 +88,24 @@ class Aggregator(ListKeeper):
 
     def add(self, peer: str, words: Words, digest: bytes, signature: str) -> None:
         """Add a masked vector to the sum, and keep its hash. Rejected after the sum is closed."""
+        if words.shape != self._sum.shape or words.dtype != self._sum.dtype:
+            raise AggregationAborted("has sent a vector of the wrong size", culprits=(peer,))
+        self.announce(peer, digest, signature)
+        np.add(self._sum, words, out=self._sum)
+
+    def announce(self, peer: str, digest: bytes, signature: str) -> None:
+        """Keep the hash of a masked vector that others add up; see `adopt`."""
         self._expect(SessionStage.MASKED)
         self._signed(peer, "mask", (self.roster.sid, digest), signature)
         if peer not in self._sharers or peer in self.masked:
             raise AggregationAborted("has sent a vector that was not asked for", culprits=(peer,))
-        if words.shape != self._sum.shape or words.dtype != self._sum.dtype:
-            raise AggregationAborted("has sent a vector of the wrong size", culprits=(peer,))
-        np.add(self._sum, words, out=self._sum)
         self.masked[peer] = digest
+
+    def adopt(self, total: Words, peers: Iterable[str]) -> None:
+        """Take the sum of the announced vectors of these clients. All others count as lost."""
+        self._expect(SessionStage.MASKED)
+        self._sum[:] = total
+        self.masked = {peer: self.masked[peer] for peer in peers}
 
     def close_sum(self) -> list[int]:
         """The clients whose vectors are in the sum, by number in the list."""
@@ -153,11 +165,10 @@ class Aggregator(ListKeeper):
         if self._stage == SessionStage.OVER:
             return
         self._expect(SessionStage.DECIDED)
-        masks = []
         for mask in self._left_over():
-            masks.append(mask)
+            self.removed.append(mask)
             yield
-        yield from masking(self._sum, masks, self.roster.binding)
+        yield from masking(self._sum, self.removed, self.roster.binding)
         self._stage = SessionStage.OVER
 
     def _left_over(self) -> Iterator[SeededMask]:

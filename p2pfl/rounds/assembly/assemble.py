@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from p2pfl.aggregators.spec import COORDINATED_RULES
@@ -15,10 +16,11 @@ from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_seat, checks_itself
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.server.aggregation import Parts, PlainAggregation
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.profiles import ProfileCollector, ProfileServer
 from p2pfl.rounds.server.roll_call import Opening
-from p2pfl.rounds.server.seatwise import SeatwiseServer
+from p2pfl.rounds.server.seatwise import SeatwiseServer, SingleAggregation
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Seatwise, Strategy, Training
@@ -47,7 +49,7 @@ def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> St
             "Seatwise",
         )
     plain = tuned(plain, context.learner, settings)
-    if settings.server_trains and not context.seat:
+    if settings.server_trains and not context.seat and settings.coordinator == "fixed":
         require(
             type(plain.local()).personal is Training.personal,
             f"course.server_trains is true, but each client of this {algorithm.name} course ends with a model of its "
@@ -61,21 +63,43 @@ def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> St
 
 
 def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tuple[object, ...]:
-    """The server, or a client."""
-    settings = context.settings
-    if settings.privacy != "plain":
-        from p2pfl.rounds.assembly.summing import secret_role  # noqa: PLC0415 - loads what few courses need
+    """The server, or a client; with an elected server, a seat is both."""
+    settings, parts = context.settings, _parts(context, strategy, server)
+    if settings.coordinator == "elect":
+        from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - loads what few courses need
 
-        return (secret_role(context, strategy),)
-    strategy = compressed(strategy, context.learner, context.compress, context.tally)
+        client = parts.client() if context.seat or settings.server_trains else None
+        return (*Candidate(context, parts, client).roles, *_client_roles(context, client))
     if context.seat:
-        trainer = Trainer(context.learner, 0, context.journal, strategy, duties_of(context))
-        return (trainer, ProfileServer(context.learner, settings.ask)) if settings.ask else (trainer,)
-    clients = _opening(context) if context.least else context.topology.union.neighbors(0)
-    role = server(context.learner, settings, clients, context.stop, context.journal, strategy)
+        return _client_roles(context, parts.client())
+    clients = parts.opening or context.topology.union.neighbors(0)
+    given = (context.learner, settings, clients, context.stop, context.journal, parts.strategy)
+    if parts.aggregation is PlainAggregation:  # a user's own class of servers may take no more
+        role = server(*given)
+    else:
+        role = server(*given, aggregation=parts.aggregation, own=parts.client() if settings.server_trains else None)
     if settings.ask:
         role.ask_clients(ProfileCollector())
     return (role,)
+
+
+def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> Parts:
+    """Raises ConfigError if the strategy does not allow the course's secure sums or compression."""
+    if context.settings.privacy != "plain":
+        from p2pfl.rounds.assembly.summing import secure_parts  # noqa: PLC0415 - loads what few courses need
+
+        return secure_parts(context, strategy)
+    strategy = compressed(strategy, context.learner, context.compress, context.tally)
+    client = partial(Trainer, context.learner, 0, context.journal, strategy, duties_of(context))
+    aggregation = SingleAggregation if server is SeatwiseServer else PlainAggregation
+    return Parts(strategy, aggregation, client, _opening(context) if context.least else None)
+
+
+def _client_roles(context: SeatContext, client: Trainer | None) -> tuple[object, ...]:
+    if client is None:
+        return ()
+    asked = context.settings.ask
+    return (client, ProfileServer(context.learner, asked, client.obey)) if asked else (client,)
 
 
 def _opening(context: SeatContext) -> Opening:
@@ -83,14 +107,6 @@ def _opening(context: SeatContext) -> Opening:
     settings = context.settings
     least = context.least - 1 + settings.server_trains
     return Opening.of(least, lambda clients: _check_members(context, min(clients, settings.enough(clients))))
-
-
-def _elected(context: SeatContext) -> tuple[object, ...]:
-    """The roles of a seat that may become the server."""
-    from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - loads what few courses need
-
-    candidate = Candidate(context, clients_of(context.topology.union))
-    return candidate.council, candidate
 
 
 def traits_of(strategy: Strategy, model: Model, declared: Traits | None = None) -> Traits:
@@ -123,18 +139,19 @@ def _check_members(context: SeatContext, updates: int) -> None:
         robust.check(COORDINATED_RULES, given, whose)
 
 
-def other_roles(settings: FedAvgSettings) -> tuple[type, ...]:
-    """The roles that these settings need instead of the usual ones; see Algorithm.others."""
+def other_roles(settings: FedAvgSettings, server: type[Server] = Server) -> tuple[type, ...]:
+    """The roles that these settings need, and the parts that send messages for them; see Algorithm.others."""
+    leading: tuple[type, ...] = (server,)
+    rest: tuple[type, ...] = (ProfileCollector, Trainer, ProfileServer) if settings.ask else (Trainer,)
     if settings.coordinator == "elect":
-        from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - the same
-        from p2pfl.rounds.election.council import Council  # noqa: PLC0415 - loads what few courses need
+        from p2pfl.rounds.election.candidate import ROLES  # noqa: PLC0415 - loads what few courses need
 
-        return Council, Candidate
+        leading = ROLES
     if settings.privacy != "plain":
-        from p2pfl.rounds.assembly.summing import SECRET_ROLES  # noqa: PLC0415 - loads what few courses need
+        from p2pfl.rounds.assembly.summing import SECURE_SUMS  # noqa: PLC0415 - loads what few courses need
 
-        return SECRET_ROLES[settings.privacy]
-    return ()
+        rest = SECURE_SUMS[settings.privacy]
+    return (*leading, *rest)
 
 
 def star_needed(topology: Topology) -> str | None:
@@ -177,25 +194,19 @@ def server_algorithm(
         return _strategy(context, algorithm, found if isinstance(found, Strategy) else found(context.topology.n - 1))
 
     def roles_of(context: SeatContext) -> tuple[object, ...]:
-        found = checked(context)
-        return _elected(context) if context.settings.coordinator == "elect" else _cast(context, found, server)
+        return _cast(context, checked(context), server)
 
     def check(context: SeatContext) -> None:
         found = checked(context)
         context.settings.rules.sampling.sampler()  # raises if it names no function
-        if context.settings.privacy != "plain":
-            from p2pfl.rounds.secure.session import SecAggContext  # noqa: PLC0415 - loads what few courses need
-
-            SecAggContext.of(context, found)
-        else:
-            compressed(found, context.learner, context.compress, context.tally)
+        _parts(context, found, server)
 
     def sleepers(topology: Topology, settings: FedAvgSettings) -> Collection[int]:
         keeps = (remembers(settings) if callable(remembers) else remembers) or bool(CommonSettings(settings).private)
         return () if keeps else sleepers_of(topology, settings)
 
     def others(settings: FedAvgSettings) -> tuple[type, ...]:
-        return (server, ProfileCollector, Trainer, ProfileServer) if settings.ask else other_roles(settings)
+        return other_roles(settings, server)
 
     traits = replace(traits or Traits(), rounds=server is Server, stateful=remembers is True)
     server = SeatwiseServer if traits.needs_each_update else server

@@ -1,59 +1,52 @@
-"""A seat of a course with an elected server. It works as a client, and coordinates while it is elected.
+"""A seat of a course among peers. It holds the server's state, follows the leader, and leads while it is elected.
 
-Before a round is committed, a quorum has saved its model to disk. So any later server can continue from it.
-council.py explains the election, and why two servers cannot both commit a round.
+Before a round is committed, a quorum has saved its state to disk. So any later leader can continue from it.
+council.py explains the election, and why two leaders cannot both commit a round.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
+import math
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from torch import Tensor
 
-from p2pfl.errors import CourseError, JournalError, LinkClosed, RemoteError, RemoteProtocolError
+from p2pfl.errors import CourseError, JournalError, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Certificate
-from p2pfl.journal.journal import Journal
 from p2pfl.node.events import CourseEnded
 from p2pfl.node.node import Node
-from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.algorithm import Remembering, RoleState, SeatContext, as_tensor
+from p2pfl.node.peer import Peer
+from p2pfl.node.waiting import missing_seats
+from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import NotDurable, RoundStore
+from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.council import Council, Deposed
-from p2pfl.rounds.messages import Evaluate, Score, Train, Update
-from p2pfl.rounds.server.client import Outbox, duties_of
+from p2pfl.rounds.election.elected import Elected
+from p2pfl.rounds.election.replica import Replica, Snapshot, Step
+from p2pfl.rounds.election.slicer import Slicer, Vector
+from p2pfl.rounds.messages import hash_in
+from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
+from p2pfl.rounds.server.aggregation import Parts
+from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
-from p2pfl.rounds.server.roll_call import Opening
-from p2pfl.rounds.server.server import Leader
+from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import averaging
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
-from p2pfl.wire.tensor import Tensors
+from p2pfl.wire.tensor import DType, Tensors
 
-__all__ = ["Candidate", "Conclude", "Concluded", "Elected", "Fetch", "Fetched"]
+__all__ = ["ROLES", "Candidate", "Conclude", "Concluded"]
 
 _VOTE = "vote"
-_HELD = "held-"
-_MAX_MODELS = 4  # the model of the last round, and those that were proposed after it in several terms
+_FEWEST_IN_A_SUM = 3
 _LINGER_SECONDS = 5.0
+_SLOWEST = 1 << 20  # assumed lowest total rate, in bytes per second, at which peers fetch the last state
 _RETRY_SECONDS = 1.0  # wait before asking a node again that could not save the end; its disk may have been full
-_OBEY_SECONDS = 5.0  # time to learn about a new server that already sends requests
-
-
-class Fetched(Message, reveals=Reveals.COMMON_MODEL):
-    """The answer to Fetch: the model."""
-
-    params: Tensors
-
-
-class Fetch(Request[Fetched], reveals=Reveals.NOTHING):
-    """Asks for the model with this hash, which the receiver proposes or knows to be committed."""
-
-    hash: str
 
 
 class Concluded(Message, reveals=Reveals.NOTHING):
@@ -66,118 +59,189 @@ class Conclude(Request[Concluded], reveals=Reveals.DIGESTS):
     certificate: Certificate
 
 
-class Elected(Leader):
-    """Coordinates the rounds of one term."""
+class Candidate:
+    """Keeps up with the committed rounds, and leads while it is elected. Its client trains for whoever leads."""
 
-    def __init__(self, member: Candidate, term: int) -> None:
-        self._member = member
-        self._term = term
-        others = [seat for seat in member.clients if seat != member.learner.seat]
-        super().__init__(member.learner, member.settings, others, member.durable)
-        self.params, self._round = member.params, member.rounds
-        self._reason = self._ended()
+    def __init__(self, context: SeatContext, parts: Parts, client: Trainer | None) -> None:
+        """`client`: None for a seat 0 without examples."""
+        self.rounds = 0  # the number of committed rounds in our journal
+        self._context, self._parts, self._client = context, parts, client
+        self._learner = context.learner
+        self._settings: FedAvgSettings = context.settings
+        self._durable = RoundStore(context.journal)
+        self._run = self._durable.run or "simulated"
+        self._model = self._learner.model.initial
+        self._reason = ""  # why the course is over, once it is
+        self._last: Elected | None = None  # in the state of the last committed round
+        self._linger_seconds = max(_LINGER_SECONDS, self._settings.rejoin_seconds)  # to wait for nodes that are away
+        self._began = 0.0  # on the event loop's clock
+        self.replica = Replica(
+            context.journal, len(self._model), self._replay, self._check,
+            lambda peer: self.council.asker(peer), lambda: (self.council.committed, self.council.endorsed),
+        )  # fmt: skip
+        is_open = parts.opening is not None
+        voters, vote = range(1 if is_open else context.topology.n), self._vote()
+        self.council = Council(
+            self._run, context.seat, voters, self._keep_vote, self.replica.hold, vote, is_open=is_open
+        )
+        self._slicer = self._slicer_of(context)
+        self.withholds = self._slicer is not None
+        if self.council.committed is None:
+            self.replica.add(Snapshot.of(self._leader().state()))
+        if client is not None:
+            client.elected = self
 
-    def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
-        own = self._member.outbox if self._learner.seat in self._member.clients else None
-        return Clients(seats, self._settings.rules, self._learner, own, certify=True)
+    @property
+    def roles(self) -> tuple[object, ...]:
+        """This role, and those that it needs besides its client."""
+        return self, self.council, self.replica, *filter(None, [self._slicer])
 
-    async def lead(self, node: Node) -> str:
-        if not self._round:
-            await self._clients.assemble(node, self._settings.min_clients or len(self._clients.seats))
-        return await super().lead(node)
+    @property
+    def params(self) -> Tensor:
+        """The model of the last committed round. At the end it is the seat's result, which may be a personal model."""
+        return self._client.params if self._client is not None and self._reason else self._model
 
     def state(self) -> RoleState:
-        return self._member.state()
+        return {"params": self._model, "rounds": self.rounds}
 
-    async def _certificate(self, node: Node, round: int, collected: Collected) -> Certificate:
-        """The certificate of a round, once a quorum has signed it. Raises Deposed."""
-        aggregate = await self._learner.digest(self.params)
-        proposed = Certificate(self._member.run_name, round, self._term, aggregate, collected.contributions)
-        return await self._member.certify(node, proposed, self.params)
+    def resume(self, state: RoleState) -> None:
+        self._model, self.rounds = as_tensor(state["params"]), int(state["rounds"])
 
-
-class Candidate(Remembering):
-    """Votes, trains when the server asks, and coordinates while it is elected."""
-
-    _remembered = ("params", "rounds")
-
-    def __init__(self, context: SeatContext, clients: Collection[int]) -> None:
-        """`clients`: the seats that train."""
-        self.params: Tensor = context.learner.model.initial
-        self.rounds = 0  # the number of committed rounds in our journal
-        self.learner = context.learner
-        self.clients = tuple(clients)
-        self.durable = RoundStore(context.journal)
-        self.settings: FedAvgSettings = context.settings
-        self._linger_seconds = max(_LINGER_SECONDS, self.settings.rejoin_seconds)  # to wait for nodes that are away
-        self._duties = duties_of(context)
-        self.outbox = Outbox(self.learner, averaging(self.learner), self.durable)
-        self._models: dict[str, Tensor] = {}  # by hash, the newest last
-        self.voters = range(context.topology.n)
-        self._over = asyncio.Event()
-        self._began = 0.0  # on the event loop's clock
-        self._reason = "the server ended the course"
-        self.run_name = self.durable.run or "simulated"
-        vote = None if context.journal is None else self._restored(context.journal)
-        self.council = Council(self.run_name, self.learner.seat, self.voters, self._keep_vote, self._hold, vote)
-
-    def _restored(self, journal: Journal) -> RoleState | None:
-        """The saved vote.
-
-        Raises JournalError if it is damaged, because a voter that may have forgotten its vote must not vote again.
-        """
-        for name in journal.names():
-            if name.startswith(_HELD) and (held := journal.kept(name)) is not None:
-                self._models[name.removeprefix(_HELD)] = as_tensor(held["params"])
+    def _vote(self) -> RoleState | None:
+        """The saved vote. Raises JournalError if it is damaged: a voter that may have forgotten it must not vote."""
         try:
-            return journal.intact(_VOTE)
+            return None if self._durable.journal is None else self._durable.journal.intact(_VOTE)
         except JournalError as error:
             raise JournalError(
-                f"the saved vote of this node in run {self.run_name} is damaged ({error}), so it must not vote in this "
+                f"the saved vote of this node in run {self._run} is damaged ({error}), so it must not vote in this "
                 "run again; start another run, or take part with another identity"
             ) from error
 
-    async def run(self, node: Node) -> None:
-        node.agree(self.learner.schema)
-        self._began = asyncio.get_running_loop().time()
+    async def _keep_vote(self, vote: Mapping[str, int | str]) -> None:
+        if self._durable.journal is not None:
+            await self._durable.journal.keep(_VOTE, vote)
+
+    def _slicer_of(self, context: SeatContext) -> Slicer | None:
+        """The role for sums by slices, if updates are large and nothing needs them whole."""
+        settings, secrecy, numel = self._settings, self._parts.secrecy, self._parts.strategy.up.numel
+        is_a_mean = settings.robust.plain and not settings.diagnose and context.compress.up.plain
+        if numel < sliced.SLICED_FROM or not is_a_mean or settings.privacy not in ("plain", SECAGG, CONSISTENT):
+            return None
+        dtype: DType = "f32" if secrecy is None else secrecy.schema[0].dtype
+        return Slicer(self.council, numel if secrecy is None else secrecy.size, dtype, settings.deadline_seconds)
+
+    # -- the server's state ----------------------------------------------------------------------------------------
+
+    def _leader(self, state: RoleState | None = None, rounds: int = 0) -> Elected:
+        """A leader at the start, or in a state after so many rounds."""
+        parts, settings, seat = self._parts, self._settings, self._learner.seat
+        rules, first, aggregation = settings.rules, int(not settings.server_trains), parts.aggregation
+        if parts.secrecy is not None:  # with fewer, each round would fail at once
+            rules = replace(rules, min_clients=max(rules.min_clients, _FEWEST_IN_A_SUM))
+        if self._slicer is not None and parts.secrecy is None:
+            aggregation = partial(sliced.SlicedMean, self._slicer, self.council)
+        elif self._slicer is not None and parts.secrecy is not None:
+            aggregation = partial(sliced.SlicedMasks, parts.secrecy, self._slicer, self.council)
+        fixed = [other for other in range(first, self._context.topology.n) if other != seat]
+        seats = fixed if parts.opening is None else replace(parts.opening, first_seat=first)
+        clients = Clients(seats, rules, self._learner, self._client, strategy=parts.strategy, certify=True)
+        clients.profiles = ProfileCollector() if settings.ask else None
+        leader = Elected(settings, clients, aggregation)
+        if state is not None:  # up to 0.3.0, a state was only the model
+            leader.resume(
+                state if "round" in state else {**leader.state(), **state, "round": rounds, "updates": rounds}
+            )
+        return leader
+
+    def _check(self, state: RoleState) -> None:
         try:
-            if self._done:  # killed after the last round: nodes that missed the end learn it from us
-                await self._conclude(node)
-                self._end()
-            while not self._over.is_set():
-                looked = node.changes
-                await self._catch_up(node)
-                if self.council.leads:
-                    await self._run_term(node)
-                elif not self._over.is_set():
-                    await node.change(looked)
-        finally:
-            self.outbox.close()
-        node.emit(CourseEnded(self.rounds, self._reason))
+            fits = self._leader(state).params.shape == self._model.shape
+        except (AssertionError, KeyError, RuntimeError, TypeError, ValueError, JournalError):
+            fits = False
+        if not fits:
+            raise RemoteProtocolError("received a state that the server of this course cannot have")
+
+    async def _replay(self, base: RoleState, step: Step, peer: Peer) -> tuple[RoleState, Tensor]:
+        """See replica.Replay. A mean that cannot be made from its slices is fetched from the peer."""
+        leader, mean = self._leader(base, step.round), None
+        request = await leader.request(step.round)
+        if (step.mean.dtype, step.mean.shape) != ("f32", (self._parts.strategy.up.numel,)):
+            raise RemoteProtocolError("received a mean of another size than an update")
+        if self._slicer is not None and step.recipe is not None:
+            total = await self._slicer.whole(peer.node, step.recipe.slices)
+            mean = None if isinstance(total, list) else await leader.mean(step, step.recipe, total, request)
+        if mean is None:
+            mean = await self.replica.fetch(step.mean, peer)
+        return await leader.repeat(step, mean), mean
+
+    # -- following -------------------------------------------------------------------------------------------------
+
+    async def run(self, node: Node) -> None:
+        strategy = self._parts.strategy
+        node.agree((strategy.served or self._learner.parts).schema, *strategy.down.schemas, *strategy.up.schemas)
+        self._began, resumed = asyncio.get_running_loop().time(), self.council.committed
+        while True:
+            looked = node.changes
+            await self._catch_up(node)
+            if (last := self._last) is not None and last.reason:
+                break
+            await (self._run_term(node) if self.council.leads else node.change(looked))
+        served = await last.result()
+        self._model = last.params
+        await self._conclude(node, lingers=self.council.leads or self.council.committed is resumed)
         self.council.adjourn()
+        last.require_updates()
+        if self._client is not None:
+            self._client.params = self._model
+            self._client.end(await self._client.outbox.read(served), self.rounds)
+        self._reason = last.reason
+        node.emit(CourseEnded(self.rounds, self._reason))
 
-    async def _catch_up(self, node: Node) -> None:
-        """Adopt the last committed round."""
+    async def _catch_up(self, node: Node, metrics: Mapping[str, float] | None = None) -> None:
+        """Adopt the last committed round. If its saved state is damaged, any member gives it again."""
         certificate = self.council.committed
-        if certificate is None or certificate.round < self.rounds:
+        if certificate is None or (self._last is not None and self._last.rounds > certificate.round):
             return
-        self.params, self.rounds = self._models[certificate.aggregate_hash], certificate.round + 1
-        await self.durable.commit(node, self.rounds, self.state(), {}, certificate, final=self._done)
-        if self._done and not self.council.leads:
-            self._end()
+        snapshot, rounds = None, certificate.round + 1
+        for peer in (None, *self.council.members()):
+            with suppress(P2pflError):
+                snapshot = snapshot or await self.replica.obtain(self.replica.hash_in(certificate), peer)
+        if snapshot is None:
+            return
+        last = self._leader(snapshot.state, rounds)
+        self._model = last.params
+        if self.rounds < rounds:
+            loss = {} if snapshot.step is None or snapshot.step.loss is None else {"train_loss": snapshot.step.loss}
+            state: RoleState = {"params": last.params, "rounds": rounds}
+            await self._durable.commit(node, rounds, state, metrics or loss, certificate, final=bool(last.reason))
+        self._last, self.rounds = last, rounds
+        node.notify_change()
 
-    @property
-    def _done(self) -> bool:
-        """Whether all rounds are committed."""
-        return self.rounds >= self.settings.rounds
+    async def obey(self, peer: Peer) -> None:
+        await self.council.obey(peer)
 
-    def _end(self) -> None:
-        self._reason = f"all {self.rounds} rounds are done"
-        self._over.set()
+    async def model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
+        if self.council.committed is not None and round <= self.council.committed.round:
+            raise CourseError(f"round {round + 1} is already committed")
+        if not (digest := hash_in(sent)):
+            return sent
+        snapshot = await self.replica.obtain(digest, peer)
+        return (await self._leader(snapshot.state, round).request(round)).params
 
-    # -- coordinating ----------------------------------------------------------------------------------------------
+    def withhold(self, vector: Vector, digest: str) -> Tensors:
+        assert self._slicer is not None, "only sums by slices leave an update at its client"
+        return self._slicer.withhold(vector, digest)
+
+    def has_met(self, node: Node, peer_id: str) -> bool:
+        seat, end = node.members.seat_of(peer_id), math.inf if self._parts.opening else self._context.topology.n
+        if seat is None or not int(not self._settings.server_trains) <= seat < end:
+            return False
+        return peer_id == node.id or _was_linked(node.peer(peer_id))
+
+    # -- leading ---------------------------------------------------------------------------------------------------
 
     async def _run_term(self, node: Node) -> None:
+        """Lead until the course is over or another node leads. A round that is not committed by then is void."""
         leading = asyncio.create_task(self._lead(node))
         deposed = asyncio.create_task(self.council.deposed(node))
         try:
@@ -186,143 +250,108 @@ class Candidate(Remembering):
             for task in (leading, deposed):
                 task.cancel()
             await asyncio.wait((leading, deposed))
-        if leading.cancelled() or not (reason := leading.result()):
-            return  # rounds that we had not committed are void; we continue as a client
-        await self._conclude(node)
-        self._reason = reason
-        self._over.set()
+        if not leading.cancelled():
+            leading.result()
 
-    async def _lead(self, node: Node) -> str:
-        """Coordinate until the course is over, and return the reason.
-
-        An empty string means that we no longer coordinate.
-        """
+    async def _lead(self, node: Node) -> None:
         term = await self.council.elected(node)
         try:
             if (pending := self.council.pending) is not None:
                 await self.council.certify(node, replace(pending, term=term, signatures={}))
-                await self._catch_up(node)
-            return await Elected(self, term).lead(node)
+                return  # `run` adopts it, and comes back
+            await self._await_voters(node)
+            await self._catch_up(node)
+            if (committed := self.council.committed) is None:
+                self.replica.add(start := await self.replica.snapshot(self._leader().state()))
+            elif self._last is not None and self._last.rounds > committed.round:
+                start = self.replica[self.replica.hash_in(committed)]
+            else:
+                raise JournalError("no linked node has the state of the last round")
+            leader = self._leader(start.state, self.rounds)
+            await leader.lead_term(node, start.manifest.hash, partial(self._propose, leader, term))
         except Deposed:
-            return ""
-        except JournalError as error:  # a server must be able to save what it proposes
+            return
+        except JournalError as error:  # a leader must be able to save what it proposes
             node.emit(NotDurable("a round that this node coordinates", str(error)))
             self.council.resign()
-            return ""
 
-    async def _conclude(self, node: Node) -> None:
-        """Tell all nodes that the course is over, including those that return in a while. Most know it and have left.
-
-        Nodes that we have never met get as much time as if we had lost them at our start.
-        """
-        others = [seat for seat in self.voters if seat != node.seat]
-        members = [member for seat in others if (member := node.members.at(seat)) is not None]
-        await self._tell_end(node, [node.peer(member.id) for member in members])
-        met = {member.seat for member in members if node.peer(member.id).statistics().bytes_received}
-        if unmet := [seat for seat in others if seat not in met]:
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(self._began + self._linger_seconds):
-                    await node.meet(unmet, at_least=len(unmet))
-            await self._tell_end(node, await node.meet(unmet, at_least=0))
-
-    async def _tell_end(self, node: Node, voters: Sequence[Peer]) -> None:
-        linger = self._linger_seconds
-        certificate = self.council.committed
-        assert certificate is not None, "a finished course has a committed round"
+    async def _await_voters(self, node: Node) -> None:
+        """Wait until all seats are taken with which a course begins. Give nodes that have not been met time to link."""
+        settings, since = self._settings, self._began
+        wanted = [seat for seat in self.council.voters if seat != node.seat and (seat or settings.server_trains)]
+        if self.council.committed is None:
+            if settings.min_clients:
+                return
+            with node.waiting("links") as reword:
+                while empty := [seat for seat in wanted if node.members.at(seat) is None]:
+                    reword(missing_seats(node, empty, len(empty)))
+                    await node.change()
+            since = asyncio.get_running_loop().time()
         with suppress(TimeoutError):
-            async with asyncio.timeout(linger):
-                while voters:
-                    async with node.ask_all(voters, Conclude(certificate), rejoin_seconds=linger) as replies:
-                        async for _ in replies:
-                            pass
-                    voters = [peer for peer, error in replies.failed.items() if isinstance(error, RemoteError)]
-                    await asyncio.sleep(_RETRY_SECONDS if voters else 0)
+            async with asyncio.timeout_at(since + self._linger_seconds):
+                await node.meet(seat for seat in wanted if not _was_linked(_peer_at(node, seat)))
 
-    async def certify(self, node: Node, certificate: Certificate, params: Tensor) -> Certificate:
-        """Propose a round that we have coordinated. It is committed when this returns. Raises Deposed."""
-        self._remember(certificate.aggregate_hash, params)
-        certified = await self.council.certify(node, certificate)
-        self.params, self.rounds = params, certificate.round + 1
-        return certified
+    async def _propose(
+        self, leader: Elected, term: int, node: Node, collected: Collected, metrics: Mapping[str, float]
+    ) -> str:
+        """See elected.Propose."""
+        snapshot = await self.replica.snapshot(leader.state(), collected.mean)
+        self.replica.add(replace(snapshot, step=leader.step(collected, snapshot.mean) if snapshot.mean else None))
+        manifest, voters = snapshot.manifest, self.council.next_voters(term)
+        about = self._run, leader.rounds - 1, term, manifest.tensors["params"].hash, collected.contributions
+        await self.council.certify(node, Certificate(*about, state=manifest.hash, voters=voters))
+        await self._catch_up(node, metrics)
+        return manifest.hash
 
-    # -- saved for the council -------------------------------------------------------------------------------------
+    # -- the end ---------------------------------------------------------------------------------------------------
 
-    async def _keep_vote(self, vote: Mapping[str, int | str]) -> None:
-        if self.durable.journal is not None:
-            await self.durable.journal.keep(_VOTE, vote)
+    async def _conclude(self, node: Node, *, lingers: bool) -> None:
+        """Tell the linked members that the course is over, since the leader may die before it has told all.
 
-    async def _hold(self, certificate: Certificate, peer: Peer | None) -> None:
-        """Save the model of a certificate; see voting.Hold."""
-        wanted = certificate.aggregate_hash
-        if wanted not in self._models:
-            if peer is None:
-                raise LinkClosed("no linked node has the model of that round")
-            fetched = await peer.ask(Fetch(wanted))
-            params = await self.learner.decoded(fetched.params)
-            if await self.learner.digest(params) != wanted:
-                raise RemoteProtocolError("received a different model than requested")
-            self._remember(wanted, params)
-        journal = self.durable.journal
-        if journal is not None:
-            await journal.keep(f"{_HELD}{wanted}", {"params": self._models[wanted]})
-            for name in journal.names():
-                if name.startswith(_HELD) and name.removeprefix(_HELD) not in self._models:
-                    await journal.drop(name)
-
-    def _remember(self, digest: str, params: Tensor) -> None:
-        self._models.pop(digest, None)
-        self._models[digest] = params
-        for oldest in list(self._models)[:-_MAX_MODELS]:
-            del self._models[oldest]
-
-    # -- handlers --------------------------------------------------------------------------------------------------
-
-    async def _obey(self, peer: Peer) -> None:
-        """Wait until this peer is the server.
-
-        Raises RemoteProtocolError if it has no seat, CourseError if it does not coordinate.
+        `lingers`: also wait for voters that were cut off a short time ago, or have not been met since our start.
         """
-        seat = require_seat(peer, *self.voters)
-        try:
-            async with asyncio.timeout(_OBEY_SECONDS):
-                while (await self.council.led_by(peer.node)).seat != seat:
-                    await peer.node.change()
-        except TimeoutError as error:
-            raise CourseError(f"{peer.label} is not the server, as far as this node knows") from error
+        certificate, clock, told = self.council.committed, asyncio.get_running_loop().time, set[Peer]()
+        assert certificate is not None, "a finished course has a committed round"
+        ended = clock()
 
-    @Train.handler
-    async def train(self, request: Train, peer: Peer) -> Update:
-        await self._obey(peer)
-        if self.council.committed is not None and request.round <= self.council.committed.round:
-            raise CourseError(f"round {request.round + 1} is already committed")
-        self._duties.check_training(request.round)
-        return await self.outbox.update(peer.node, request.round, request.params)
+        def since(peer: Peer | None) -> float:
+            if peer is None or not _was_linked(peer):
+                return self._began
+            return -math.inf if peer in told else ended if peer.connected else peer.lost_at or -math.inf
 
-    @Evaluate.handler
-    async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
-        await self._obey(peer)
-        self._duties.check_evaluation(request.round)
-        return await self.outbox.score(request.round, request.params)
-
-    @Fetch.handler
-    async def fetch(self, request: Fetch, peer: Peer) -> Fetched:
-        require_seat(peer, *self.voters)
-        if request.hash not in self._models:
-            raise CourseError("this node no longer has the requested model")
-        return Fetched(await self.learner.encoded(self._models[request.hash]))
+        while True:
+            looked, untold = node.changes, [peer for peer in self.council.members() if peer not in told]
+            with suppress(TimeoutError):
+                async with (
+                    asyncio.timeout(self._linger_seconds + self._model.nbytes * len(untold) / _SLOWEST),
+                    node.ask_all(untold, Conclude(certificate)) as replies,
+                ):
+                    async for peer, _ in replies:
+                        told.add(peer)
+            others = [_peer_at(node, seat) for seat in self.council.voters if seat != node.seat]
+            if not lingers or max(map(since, others), default=-math.inf) + self._linger_seconds <= clock():
+                return
+            with suppress(TimeoutError), node.waiting("peers that have missed the end of the course"):
+                async with asyncio.timeout(_RETRY_SECONDS):
+                    await node.change(looked)
 
     @Conclude.handler
     async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
-        """Accept the end of the course.
-
-        Only the server may end it early; after the last round, any seat may report it.
-        """
-        require_seat(peer, *self.voters)
-        if request.certificate.round + 1 < self.settings.rounds:
-            await self._obey(peer)
+        """Adopt the last round. Only its state says that the course is over."""
+        await self.council.asker(peer)
         await self.council.learn(request.certificate, peer)
         while self.rounds <= request.certificate.round:
             await peer.node.change()
-        self._over.set()
-        peer.node.notify_change()
         return Concluded()
+
+
+def _peer_at(node: Node, seat: int) -> Peer | None:
+    """The peer in this seat, linked or not."""
+    return None if (member := node.members.last_at(seat)) is None else node.peer(member.id)
+
+
+def _was_linked(peer: Peer | None) -> bool:
+    return peer is not None and (peer.connected or peer.statistics().bytes_received > 0)
+
+
+ROLES = (Candidate, Council, Replica, Slicer, sliced.Slicing)

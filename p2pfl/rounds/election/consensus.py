@@ -15,6 +15,11 @@ the promises of a quorum, which includes a voter that endorsed it. This voter ei
 leader must propose it again in its own term; or it knows that the round is committed, and promises nothing to a
 candidate that does not.
 
+In an open course, each certificate names the voters of the next round, as in chapter 4 of D. Ongaro: "Consensus:
+Bridging Theory and Practice", 2014. A quorum that has endorsed a round in one term accepts nothing from lower terms
+later. So the leader goes on without an election if that quorum overlaps with every quorum of the next voters, or if
+there is no lower term.
+
 Deviations: the first term belongs to the first seat, without an election. The term of a leader ends when it restarts,
 since it forgets what it found in its election. The protocol tolerates crashes and lost messages, but not voters that
 lie about their promises.
@@ -31,13 +36,17 @@ import msgspec
 from p2pfl.errors import JournalError
 from p2pfl.journal.certificate import Certificate
 
-__all__ = ["Candidacy", "Refusal", "SignatureCount", "Verify", "Voter", "is_certified", "majority", "same_round"]
+__all__ = [
+    "Candidacy", "Refusal", "SignatureCount", "Verify", "Voter", "changed_voters", "is_certified", "majority",
+    "overlap", "same_round",
+]  # fmt: skip
 
 Verify = Callable[[str, bytes, str], bool]
 """Checks a signature, given the peer's id, the signed content and the signature; see Signer.verifies."""
 
 
 _NOBODY = -1
+_FEWEST_VOTERS = 3  # two would need both to commit, as three do
 _MAX_TERMS_AHEAD = 1_000_000
 """A voter ignores terms that are further above its own, so that a single message cannot use up all terms."""
 
@@ -49,6 +58,26 @@ def majority(voters: int) -> int:
     [1, 2, 2, 3, 3]
     """
     return voters // 2 + 1
+
+
+def overlap(one: frozenset[int], other: frozenset[int]) -> bool:
+    """Whether these voters differ by at most one, so that a quorum of each has a voter in common."""
+    return len(one ^ other) <= 1
+
+
+def changed_voters(voters: Mapping[str, int], present: Mapping[str, int], term: int) -> dict[str, int]:
+    """Vote out one voter that is absent, or else vote in one member; in the first term, all members. By id.
+
+    >>> changed_voters({"a": 0, "b": 1, "c": 2}, {"b": 1, "c": 2, "d": 3, "e": 4}, term=2)
+    {'a': 0, 'b': 1, 'c': 2, 'd': 3}
+    >>> changed_voters(_, {"b": 1, "c": 2, "d": 3, "e": 4}, term=2)
+    {'b': 1, 'c': 2, 'd': 3}
+    """
+    absent = [peer for peer in voters if peer not in present]
+    if absent and len(voters) > _FEWEST_VOTERS:
+        return {peer: seat for peer, seat in voters.items() if peer != absent[0]}
+    new = [(peer, seat) for peer, seat in present.items() if seat not in voters.values()]
+    return {**voters, **dict(new if term == 1 else new[:1])}
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from p2pfl.errors import CourseError, LinkError, P2pflError, RemoteError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.rounds.election.consensus import SignatureCount, Voter, same_round
+from p2pfl.rounds.election.consensus import SignatureCount, Voter, changed_voters, overlap, same_round
 from p2pfl.rounds.election.election import Election
 from p2pfl.rounds.election.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
 from p2pfl.rounds.election.voting import Hold, Keep, Voting
@@ -28,6 +28,7 @@ from p2pfl.rounds.election.voting import Hold, Keep, Voting
 __all__ = ["Council", "Deposed"]
 
 _RETRY_SECONDS = 1.0  # wait before asking a voter again that did not endorse
+_OBEY_SECONDS = 5.0  # time to learn about a new server that already sends requests
 
 
 class Deposed(CourseError):
@@ -45,14 +46,16 @@ class Council:
         keep: Keep,
         hold: Hold,
         restored: Mapping[str, object] | None = None,
+        *,
+        is_open: bool = False,
     ) -> None:
         """`run`: the name of the run, the same on all nodes; `seat`: our own seat; `restored`: the last state passed to
-        `keep`.
+        `keep`; `is_open`: whether each committed round names the voters of the next.
 
         A voter that has lost its state must not vote again in this run. Raises JournalError for a damaged state.
         """
         voter = Voter.first(run, min(voters)) if restored is None else Voter.restored(run, restored)
-        self._voting = Voting(voter, seat, voters, keep, hold)
+        self._voting = Voting(voter, seat, voters, keep, hold, is_open=is_open)
         self._election = Election(self._voting)
 
     async def run(self, node: Node) -> None:
@@ -80,6 +83,24 @@ class Council:
             await node.change()
         return self._election.lead
 
+    async def asker(self, peer: Peer) -> int:
+        """The seat of a member that sends a request. Raises RemoteProtocolError for any other peer."""
+        return await self._voting.asker(peer)
+
+    def is_leader(self, peer: Peer) -> bool:
+        """Whether this peer leads, as far as this node knows."""
+        return self._election.lead is not None and self._election.lead.seat == peer.seat
+
+    async def obey(self, peer: Peer) -> None:
+        """Wait until this peer leads. Raises RemoteProtocolError if it is no member, CourseError if another leads."""
+        await self.asker(peer)
+        try:
+            async with asyncio.timeout(_OBEY_SECONDS):
+                while not self.is_leader(peer):
+                    await peer.node.change()
+        except TimeoutError as error:
+            raise CourseError(f"{peer.label} is not the server, as far as this node knows") from error
+
     async def elected(self, node: Node) -> int:
         """Wait until this node coordinates, and return the term."""
         while not self.leads:
@@ -96,12 +117,36 @@ class Council:
         if self.leads:
             self._election.lose(self._election.lead)
 
+    # -- the members -----------------------------------------------------------------------------------------------
+
+    @property
+    def voters(self) -> tuple[int, ...]:
+        """The seats that vote on the next round."""
+        return self._voting.seats
+
+    def members(self) -> list[Peer]:
+        """The other members that are linked."""
+        return list(self._voting.members())
+
+    def next_voters(self, term: int) -> dict[str, int]:
+        """The voters that the leader of this term names for the round after the next. None in a closed course."""
+        voting, own = self._voting, {self._voting.node.id: self._voting.seat}
+        if not voting.is_open:
+            return {}
+        ready = {peer.id: seat for peer, seat in voting.members().items() if seat in self._election.rounds}
+        return changed_voters(voting.named or own, ready | own, term)
+
     # -- certificates ----------------------------------------------------------------------------------------------
 
     @property
     def committed(self) -> Certificate | None:
         """The last round that is known to be committed."""
         return self._voting.voter.committed
+
+    @property
+    def endorsed(self) -> Certificate | None:
+        """The certificate of the next round that this node has signed last."""
+        return self._voting.voter.accepted
 
     @property
     def pending(self) -> Certificate | None:
@@ -129,6 +174,10 @@ class Council:
         if self.pending is not None and not same_round(certificate, self.pending):
             raise CourseError(f"an earlier server has begun round {certificate.round}; certify `pending` first")
         await voting.begun()
+        electorate = frozenset(voting.seats)
+        if certificate.term > 1 and not overlap(electorate, self._election.electorate):
+            self.resign()
+            raise Deposed(f"other seats vote now than those that elected seat {voting.seat}")
         tally = SignatureCount(certificate, voting.quorum, voting.signer.verifies)
         await self._endorse_own(certificate, tally)
         await self._canvass(certificate, tally)
@@ -137,7 +186,9 @@ class Council:
                 await voting.record(voting.voter.learn(tally.certificate))
         if self.committed is None or not same_round(self.committed, certificate):
             raise Deposed(f"seat {voting.seat} no longer coordinates in term {certificate.term}")
-        node.spawn(self._election.announce(voting.linked()))
+        if tally.complete:
+            self._election.electorate = electorate
+        node.spawn(self._election.announce(voting.members()))
         return self.committed
 
     async def _endorse_own(self, certificate: Certificate, tally: SignatureCount) -> None:
@@ -183,8 +234,11 @@ class Council:
                         if peer not in asking and peer.id not in tally.signatures:
                             asking[peer] = group.create_task(self._ask_to_endorse(peer, certificate, tally))
                             asking[peer].add_done_callback(partial(asked, peer))
-                    missing = voting.quorum - len(tally.signatures)
-                    reword(f"{missing} more signatures of voters, to commit round {certificate.round + 1}")
+                    missing = f"{voting.quorum - len(tally.signatures)} more signatures of voters"
+                    absent = voting.quorum - 1 - len(voting.linked())
+                    reword(
+                        f"{voting.absent(absent) if absent > 0 else missing}, to commit round {certificate.round + 1}"
+                    )
                     await voting.node.change()
             for task in asking.values():
                 task.cancel()

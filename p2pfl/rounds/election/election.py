@@ -42,9 +42,10 @@ class Election:
         self.lead: Leadership | None = None
         self.pending: Certificate | None = None  # see Council.pending
         self.holders: tuple[int, ...] = ()  # the seats that have the model of `pending`
+        self.electorate: frozenset[int] = frozenset()  # the voters of which a quorum has last backed this leader
         self.highest_term = 0  # the highest term that any voter has reported
         self._voting = voting
-        self._rounds: dict[int, int] = {}  # by seat: the number of committed rounds in each voter's last message
+        self.rounds: dict[int, int] = {}  # by seat: the number of committed rounds in each member's last message
         self._since = 0.0  # when the candidates began to take turns, on the event loop's clock
         self._rng = Random(f"election/{voting.voter.run}/{voting.seat}")
         self._over = False
@@ -98,13 +99,14 @@ class Election:
         self._since, jitter = loop.time(), self._rng.uniform(0, _JITTER_SECONDS)
         with self._voting.node.waiting("a server") as reword:
             while self.lead is None and not self._over:
-                linked = self._voting.linked()
-                for peer in linked:
+                linked, members, votes = self._voting.linked(), self._voting.members(), self._voting.votes
+                for peer in members:
                     if peer not in consulted:
                         self._voting.node.spawn(self._consult(peer))
-                consulted = set(linked)
-                if not self._voting.backed:
-                    reword(f"{self._voting.quorum - 1 - len(linked)} more voters, to elect a server")
+                consulted = set(members)
+                if not (self._voting.backed and votes):
+                    needed = self._voting.quorum - votes - len(linked)
+                    reword(f"{self._voting.absent(needed)}, to elect a server" if needed > 0 else "a server")
                     await self._voting.change()
                     self._since = loop.time()
                     continue
@@ -125,7 +127,7 @@ class Election:
         They have more committed rounds, or as many and a lower seat.
         """
         ours = (-self._voting.voter.rounds, self._voting.seat)
-        return sum((-self._rounds.get(seat, 0), seat) < ours for seat in linked)
+        return sum((-self.rounds.get(seat, 0), seat) < ours for seat in linked)
 
     async def _consult(self, peer: Peer) -> None:
         voter = self._voting.voter
@@ -169,9 +171,9 @@ class Election:
                 self._begin_to_lead(candidacy.term, candidacy.proposal, candidacy.holders)
 
     def _begin_to_lead(self, term: int, pending: Certificate | None, holders: tuple[int, ...]) -> None:
-        self.pending, self.holders = pending, holders
+        self.pending, self.holders, self.electorate = pending, holders, frozenset(self._voting.seats)
         self._set_lead(Leadership(term, self._voting.seat))
-        self._voting.node.spawn(self.announce(self._voting.linked()))
+        self._voting.node.spawn(self.announce(self._voting.members()))
 
     async def announce(self, peers: Iterable[Peer]) -> None:
         """Announce our leadership and the last committed round. Voters that are not reached will ask us."""
@@ -211,7 +213,7 @@ class Election:
         """Record the state of a voter, which decides the order of the candidates."""
         self.highest_term = max(self.highest_term, standing.term)
         if peer.seat is not None:
-            self._rounds[peer.seat] = standing.rounds
+            self.rounds[peer.seat] = standing.rounds
             self._voting.node.notify_change()
 
     def consulted(self, peer: Peer, seat: int) -> None:

@@ -11,7 +11,9 @@ from p2pfl.errors import ConfigError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.election.consensus import Voter, is_certified, majority
+from p2pfl.rounds.server.roll_call import seated
 
 __all__ = ["Hold", "Keep", "Voting"]
 
@@ -31,12 +33,15 @@ class Voting:
     node: Node
     signer: Signer
 
-    def __init__(self, voter: Voter, seat: int, voters: Collection[int], keep: Keep, hold: Hold) -> None:
+    def __init__(
+        self, voter: Voter, seat: int, voters: Collection[int], keep: Keep, hold: Hold, *, is_open: bool = False
+    ) -> None:
+        """`voters`: the seats that vote; in an open course only in its first round."""
         self.voter = voter
         self.seat = seat
-        self.quorum = majority(len(voters))
+        self.is_open = is_open
         self.hold = hold
-        self._seats = tuple(sorted(voters))
+        self._first = tuple(sorted(voters))
         self._keep = keep
         self._entered = asyncio.Event()
         self._lock = asyncio.Lock()
@@ -61,25 +66,55 @@ class Voting:
         """Wait until voting has started."""
         await self._entered.wait()
 
-    async def asker(self, peer: Peer) -> int:
-        """The seat of a voter that sends a request, once voting has started.
+    @property
+    def named(self) -> Mapping[str, int]:
+        """The ids and seats of the voters that the last committed round names. Empty in a closed course."""
+        return self.voter.committed.voters if self.is_open and self.voter.committed is not None else {}
 
-        Raises RemoteProtocolError if it is not a voter.
+    @property
+    def seats(self) -> tuple[int, ...]:
+        """The seats that vote on the next round."""
+        return tuple(sorted(self.named.values())) or self._first
+
+    @property
+    def votes(self) -> bool:
+        """Whether this node votes on the next round."""
+        return self.seat in self.seats
+
+    @property
+    def quorum(self) -> int:
+        """The number of voters that commit the next round."""
+        return majority(len(self.seats))
+
+    async def asker(self, peer: Peer) -> int:
+        """The seat of a member that sends a request, once voting has started.
+
+        Raises RemoteProtocolError if it is not a member.
         """
         await self.begun()
-        return require_seat(peer, *self._seats)
+        return peer.seat if self.is_open and peer.seat is not None else require_seat(peer, *self._first)
+
+    def members(self) -> dict[Peer, int]:
+        """The other members that are linked, with their seats. In an open course, not all of them vote."""
+        return {peer: seat for seat in self._others() if (peer := self.node.at(seat)) is not None}
 
     def linked(self) -> dict[Peer, int]:
         """The other voters that are linked, with their seats."""
-        return {peer: seat for seat in self._others() if (peer := self.node.at(seat)) is not None}
+        named, first = self.named, self._first
+        return {peer: at for peer, at in self.members().items() if (peer.id in named if named else at in first)}
+
+    def absent(self, needed: int) -> str:
+        """A description of the voters that are not linked, of which so many are needed."""
+        there = {self.seat, *self.linked().values()}
+        return missing_seats(self.node, [seat for seat in self.seats if seat not in there], needed)
 
     @property
     def backed(self) -> bool:
         """Whether a quorum is linked, including this node."""
-        return len(self.linked()) + 1 >= self.quorum
+        return len(self.linked()) + self.votes >= self.quorum
 
     async def change(self) -> None:
-        """Wait for a change at the node, and keep links to all voters in the meantime; see Node.change."""
+        """Wait for a change at the node, and keep links to all members in the meantime; see Node.change."""
         self.node.want(self._others())
         await self.node.change()
 
@@ -117,11 +152,19 @@ class Voting:
         """
         async with self.turn():
             voter = self.voter.learn(certificate)
-            seated = [self.node.members.at(seat) for seat in self._seats]
-            ids = {member.id for member in seated if member is not None}
-            if voter != self.voter and is_certified(certificate, ids, self.quorum, self.signer.verifies):
+            if voter != self.voter and self._is_certified(certificate):
                 await self.hold(certificate, peer)
                 await self.record(voter)
 
+    def _is_certified(self, certificate: Certificate) -> bool:
+        """Whether a quorum has signed.
+
+        In an open course, a node that has missed rounds cannot know who has voted since, and believes the signers.
+        """
+        if self.is_open and (certificate.round > self.voter.rounds or not self.named):
+            return is_certified(certificate, certificate.signatures, 1, self.signer.verifies)
+        ids = self.named or {member.id for seat in self._first if (member := self.node.members.at(seat)) is not None}
+        return is_certified(certificate, ids, self.quorum, self.signer.verifies)
+
     def _others(self) -> list[int]:
-        return [seat for seat in self._seats if seat != self.seat]
+        return [seat for seat in (seated(self.node) if self.is_open else self._first) if seat != self.seat]

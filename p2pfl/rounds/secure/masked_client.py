@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Generic, TypeVar
 
 import numpy as np
@@ -45,6 +46,7 @@ __all__ = ["PledgedTrainer", "SecretTrainer"]
 
 _NAME = "secagg"  # the name under which the journal keeps the records of this client
 _MAX_REMEMBERED = 1000  # recorded digests of sent updates
+_MEETING_SECONDS = 5.0
 _USED = "this client has already helped to reveal a sum from this model, so it needs a slightly shifted one"
 
 
@@ -60,6 +62,8 @@ class PledgedUpdate(Generic[ClientT]):
     given: SessionInput
     digest: str
     round: int
+    server: str
+    """The id of the node that runs the session. Its successor has to begin another one."""
 
 
 class PledgedTrainer(Trainer, Generic[ClientT]):
@@ -70,7 +74,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     helped to reveal a sum with its update from that model. Revealing a sum takes several honest clients, and none of
     them is in a later sum from the same model. Therefore no combination of such sums can single out one client. If a
     round fails before anything is revealed, it may start again from the same model. After a later failure, the server
-    has to send a different model: see `SummedClients`.
+    has to send a different model: see `SecureAggregation`.
 
     A client takes part in one session at a time, and never gives the same update to a second one. It records what it
     gives and reveals before sending it, so that it still refuses after a restart. Subclasses add the stages after the
@@ -144,15 +148,15 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     @Train.handler
     async def train(self, request: Train, peer: Peer) -> Update:
         """Always refuses: the answer would be the update in the clear."""
-        raise self._refusal(peer, request.round, "the server asked for this client's update in the clear")
+        raise await self._refusal(peer, request.round, "the server asked for this client's update in the clear")
 
     @Evaluate.handler
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
         """Always refuses: a score reveals something about the examples."""
-        raise self._refusal(peer, request.round, "the server asked for this client's score in the clear")
+        raise await self._refusal(peer, request.round, "the server asked for this client's score in the clear")
 
-    def _refusal(self, peer: Peer, round: int, what: str) -> AggregationAborted:
-        require_seat(peer, self.server)
+    async def _refusal(self, peer: Peer, round: int, what: str) -> AggregationAborted:
+        await self.obey(peer)
         peer.node.emit(AggregationLeft(round + 1, what))
         return AggregationAborted(f"{what}, which course.privacy forbids")
 
@@ -160,17 +164,18 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
 
     @Enlist.handler
     async def enlist(self, request: Enlist, peer: Peer) -> Keys:
-        require_seat(peer, self.server)
+        await self.obey(peer)
         self._duties.check_training(request.round)
         node, strategy = peer.node, self._secrecy.strategy
-        received = strategy.down.vector(request.params)
+        params = await self._model(request.round, request.params, peer)
+        received = strategy.down.vector(params)
         model = await self._learner.digest(received)
         session = AggregationSession(request.run, request.round, request.session, model, self._secrecy.terms)
         if (self._pledge is None or self._pledge.client.session != session) and self._is_used(model):
             self._leave()
             node.emit(AggregationLeft(request.round + 1, _USED))
             return Keys(b"", "")
-        update = await self.outbox.update(node, request.round, request.params)
+        update = await self.outbox.update(node, request.round, params)
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
                 difference = strategy.up.vector(update.params) - self._secrecy.reference(received)
@@ -192,7 +197,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         floors = self._floors_with(server, signer.peer_id)
         client, weight = self.client_type(session, signer, floors), self._secrecy.weight(update.num_examples)
         given = SessionInput(difference, weight, update.loss, self._secrecy.seed(signer))
-        self._pledge = PledgedUpdate(client, given, found, session.round)
+        self._pledge = PledgedUpdate(client, given, found, session.round, server.id)
         if isinstance(encoding := session.terms.encoding, Encoding):  # with noise, clipping is intended
             self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
             self._cuts.entries(server.node, session.round, encoding, difference, weight)
@@ -201,6 +206,9 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     def _floors_with(self, server: Peer, me: str) -> SiteMinimums:
         """This client's requirements in a session of this server, which is a member only if the course says so."""
         trains, trusts = self._secrecy.server_trains, server.node.transport.admits
+        if (elected := self.elected) is not None:  # every member sees the sum, so one of them counts as a server
+            met = partial(elected.has_met, server.node)
+            return replace(self._floors, admits=lambda peer: peer == me or (met(peer) and trusts(peer)), server=me)
         return replace(
             self._floors,
             admits=lambda peer: peer == me or (trains if peer == server.id else trusts(peer)),
@@ -213,8 +221,20 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     # -- shared parts ----------------------------------------------------------------------------------------------
 
     def _asked(self, peer: Peer, session: str) -> PledgedUpdate[ClientT]:
-        require_seat(peer, self.server)
-        return self._pledged(session)
+        if self.elected is None:
+            require_seat(peer, self.server)
+        if (pledge := self._pledged(session)).server != peer.id:
+            raise AggregationAborted("another node runs this session")
+        return pledge
+
+    async def _listed(self, peer: Peer, session: str, members: Sequence[str]) -> PledgedUpdate[ClientT]:
+        """`_asked`, after a short time for links with members that this node has not met."""
+        self._asked(peer, session)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_MEETING_SECONDS):
+                while self.elected and not all(self.elected.has_met(peer.node, member) for member in members):
+                    await peer.node.change()
+        return self._asked(peer, session)
 
     def _pledged(self, session: str) -> PledgedUpdate[ClientT]:
         """The current pledge. Raises AggregationAborted if `session` is not the current session."""
@@ -276,7 +296,7 @@ class SecretTrainer(PledgedTrainer[Client]):
 
     @Share.handler
     async def share(self, request: Share, peer: Peer) -> Shares:
-        pledge = self._asked(peer, request.session)
+        pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
             dealt = pledge.client.share([AdvertisedKeys(*each) for each in request.adverts])
         return Shares(dealt.commitment, dict(dealt.sealed), dealt.signature)
@@ -291,6 +311,8 @@ class SecretTrainer(PledgedTrainer[Client]):
             found = await digest(words)
             await self._give(pledge)
             signature = self._pledged(request.session).client.sign_masked(found)
+        if self.elected is not None and self.elected.withholds:
+            return Masked(self.elected.withhold(words, found.hex()), signature)
         return Masked(tensors_of(words), signature)
 
     @Confirm.handler

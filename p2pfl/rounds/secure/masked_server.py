@@ -7,14 +7,15 @@ is no other way to get one.
 from __future__ import annotations
 
 import asyncio
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Contribution
@@ -22,25 +23,24 @@ from p2pfl.node.events import AggregationFailed, Event, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
-from p2pfl.privacy.encoding import Encoding, Words
+from p2pfl.privacy.encoding import Encoding, Mean, Words
 from p2pfl.privacy.protocols.enlisting import ListKeeper
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
 from p2pfl.rounds.client_metrics import weighted_mean
-from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
 from p2pfl.rounds.secure.session import SecAggContext, digest, signer_of, unhurried
-from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
-from p2pfl.rounds.server.collector import Collected, seat_of
-from p2pfl.rounds.server.roll_call import Opening
-from p2pfl.rounds.server.round_rules import RoundRules
+from p2pfl.rounds.server.aggregation import Aggregation
+from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT, seat_of
+from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.message import Request
 
-__all__ = ["ModelShifted", "SecretClients", "SessionState", "SummedClients"]
+__all__ = ["MaskedAggregation", "ModelShifted", "SecureAggregation", "SessionState"]
 
 _NONCE_BYTES = 16
 _SHIFT = 0.05  # the largest relative change of an entry; rounds of the examples move a model by 3 %
@@ -82,8 +82,8 @@ class ModelShifted(Event):
         )
 
 
-class SummedClients(Clients, ABC, Generic[AggregatorT]):
-    """The clients of a server that sees their updates only as a sum, in any kind of session.
+class SecureAggregation(Aggregation, Generic[AggregatorT]):
+    """The leader sees the updates only as a sum, in any kind of session.
 
     A client rejects a model once it has helped to reveal a sum from it. Such a sum can be lost, because the server
     crashes or because too few clients are left to reveal it. Then the next round sends a slightly different model,
@@ -91,30 +91,22 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
     Sums from these two models reveal no more than the sums of two ordinary rounds.
     """
 
-    def __init__(
-        self,
-        seats: Iterable[int] | Opening,
-        rules: RoundRules,
-        learner: Learner,
-        secrecy: SecAggContext,
-        own: PledgedTrainer[Any] | None = None,
-        *,
-        certify: bool = False,
-    ) -> None:
-        """`own`: the server's own client, if it trains too. It is a member of the sessions like any other.
+    def __init__(self, secrecy: SecAggContext, clients: Clients) -> None:
+        """A server that trains is a member of the sessions like any other client.
 
-        `certify`: record the hash of each masked update. Its weight is unknown and recorded as 1.
+        A certificate has the hash of each masked update. Its weight is unknown and recorded as 1.
         """
-        outbox = None if own is None else own.outbox
-        super().__init__(seats, rules, learner, outbox, strategy=secrecy.strategy, certify=certify)
-        self._member = own
+        super().__init__(clients)
+        self._rules, self._learner = clients.rules, clients.learner
         self._cuts = CutWatch()
         self._secrecy = secrecy
         self._revealing = False  # whether clients have begun to reveal a sum from the current model
         self._refused = False  # whether a client has refused the model of this round
         self._received = torch.empty(0)  # the server's model, as clients would receive it
 
-    async def train(self, node: Node, cohort: Cohort, request: Train, diagnosis: Diagnosis | None = None) -> Collected:
+    async def collect(
+        self, node: Node, cohort: Cohort, request: Train, diagnosis: Diagnosis | None = None
+    ) -> Collected:
         """Let the cohort train and add up the updates.
 
         The result is empty if the session fails. Each group has its own session.
@@ -131,9 +123,10 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
                     node, cohort, request, self._shifted(node, request.round, self._secrecy.run)
                 )
         finally:
-            await self.dismiss(node, cohort.peers)
-        if 0 < found.count < self.rules.enough(self.total) and self.absences.below_minimum(node, found.count):
-            few = f"it has {found.count} updates, and course.min_clients is {self.rules.min_clients}"
+            await self._clients.dismiss(node, cohort.peers)
+        is_short = 0 < found.count < self._rules.enough(self._clients.total)
+        if is_short and self._clients.absences.below_minimum(node, found.count):
+            few = f"it has {found.count} updates, and course.min_clients is {self._rules.min_clients}"
             node.emit(AggregationFailed(request.round + 1, few))  # not repeated: an update goes into one session only
             found = Collected(None, 0, 0, None)
         self._revealing &= found.mean is None
@@ -141,7 +134,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 
     async def _all_summed(self, node: Node, cohort: Cohort, request: Train, sent: Train) -> Collected:
         """Run the session of the cohort, or those of its groups. `sent`: what the clients train from."""
-        if not self.rules.robust.groups:
+        if not self._rules.robust.groups:
             return await self._summed(node, cohort, sent)
         async with asyncio.TaskGroup() as tasks:
             summing = [tasks.create_task(self._summed(node, group, sent)) for group in self._groups(cohort)]
@@ -150,7 +143,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
     def _shifted(self, node: Node, round: int, *salt: str) -> Train:
         """Ask for updates from a slightly different model. Positive entries, such as variances, stay positive."""
         node.emit(ModelShifted(round + 1))
-        rng = torch.Generator().manual_seed(seed_of(self.learner.seed, "shift", round, *salt))
+        rng = torch.Generator().manual_seed(seed_of(self._learner.seed, "shift", round, *salt))
         more = torch.rand(len(self._received), generator=rng)
         shifted = self._received * (1 + _SHIFT * more) + _LEAST_SHIFT * more
         return Train(round, self._secrecy.strategy.down.tensors(shifted))
@@ -167,28 +160,33 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 
         If all clients are asked, the groups stay the same, because changing groups reveal more.
         """
-        many, asked = self.rules.robust.groups, [seat_of(peer) for peer in cohort.peers]
-        own = [self.learner.seat] if cohort.own else []
-        dealt = self._trainers if self.rules.asked(self.total) == self.total else (*own, *asked)
-        drawn = sorted(dealt, key=lambda seat: seed_of(self.learner.seed, "group", seat))
+        many, asked = self._rules.robust.groups, [seat_of(peer) for peer in cohort.peers]
+        own = [self._learner.seat] if cohort.own else []
+        dealt = (
+            self._clients.trainers if self._rules.asked(self._clients.total) == self._clients.total else (*own, *asked)
+        )
+        drawn = sorted(dealt, key=lambda seat: seed_of(self._learner.seed, "group", seat))
         group = {seat: place % many for place, seat in enumerate(drawn)}
         return [
             Cohort(
                 tuple(peer for peer, seat in zip(cohort.peers, asked, strict=True) if group.get(seat) == number),
-                cohort.own and group[self.learner.seat] == number,
+                cohort.own and group[self._learner.seat] == number,
             )
             for number in range(many)
         ]
 
     async def _joined(self, node: Node, request: Train, found: list[Collected]) -> Collected:
         """Apply the robust rule to the means of the groups."""
-        reducer, there = self.reducer(range(len(found)), request), [each for each in found if each.mean is not None]
+        reducer, there = (
+            reducer_of(self._clients, range(len(found)), request),
+            [each for each in found if each.mean is not None],
+        )
         reducer.refused = sum(each.refused for each in found)
         for rank, each in enumerate(found):
             if each.mean is not None:
                 reducer.add(rank, each.mean, 1.0)
         try:
-            mean = await self.reduced(reducer)
+            mean = await reduced(reducer, self._secrecy.strategy.up.numel)
         except AggregationAborted as error:
             node.emit(AggregationFailed(request.round + 1, str(error)))
             return Collected(None, 0, 0, None)
@@ -209,7 +207,7 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
 
     async def _begin(self, node: Node, request: Train) -> AggregationSession:
         """Create a session for this round."""
-        model = await self.learner.digest(self._secrecy.strategy.down.vector(request.params))
+        model = await self._learner.digest(self._secrecy.strategy.down.vector(request.params))
         nonce = signer_of(node).draw(_NONCE_BYTES).hex()
         return AggregationSession(self._secrecy.run, request.round, nonce, model, self._secrecy.terms)
 
@@ -227,16 +225,17 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         node, own = state.node, state.own
         others = {peer: each for peer, each in requests.items() if peer is not own}
         first = None if own is None or own not in requests else partial(self._ask_own, state, own, requests[own], take)
-        asking = Replies(node, others, self.patience(node))
-        await self._gather(asking, node, state.round, take, enough or len(requests), first)
+        asking = Replies(node, others, self._clients.patience(node))
+        await self._clients.gather(asking, node, state.round, take, enough or len(requests), first)
 
     async def _ask_own(
         self, state: SessionState[AggregatorT], own: Peer, request: Request[ReplyT], take: _Take[ReplyT]
     ) -> int:
         """Let the server's own client answer. Returns the number of usable answers."""
-        assert self._member is not None, "the server is in the cohort but does not train"
+        member = self._clients.own
+        assert isinstance(member, PledgedTrainer), "the server is in the cohort but does not train"
         try:
-            await take(own, await self._member.answer(request, own), 0.0)
+            await take(own, await member.answer(request, own), 0.0)
         except (P2pflError, ValueError) as error:
             state.node.emit(UpdateMissing.because(state.round + 1, state.node.name, error))
             return 0
@@ -249,9 +248,16 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
                 raise AggregationAborted("it has already helped to reveal a sum from this model")
             state.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
 
-        enlist = Enlist(state.nonce, self._secrecy.run, request.round, request.params)
-        enough = min(self.rules.enough(self.total) // (self.rules.robust.groups or 1), len(state.peers))
+        enlist = Enlist(state.nonce, self._secrecy.run, request.round, self._clients.as_sent(request.params))
+        enough = min(
+            self._rules.enough(self._clients.total) // (self._rules.robust.groups or 1),
+            len(state.peers),
+        )
         await self._ask(state, dict.fromkeys(state.peers.values(), enlist), take, enough)
+
+    def _vector(self, mean: Mean, received: Tensor) -> Tensor:
+        """The mean of the updates, from the mean of their differences."""
+        return torch.from_numpy(mean.vector.astype(np.float32)).add_(self._secrecy.reference(received))
 
     def _collected(
         self, state: SessionState[AggregatorT], total: Words, hashes: Mapping[str, bytes], request: Train, members: int
@@ -264,20 +270,19 @@ class SummedClients(Clients, ABC, Generic[AggregatorT]):
         mean = secrecy.decode(total, members, state.aggregator.session)
         if isinstance(encoding := secrecy.terms.encoding, Encoding):
             self._cuts.rounding(state.node, state.round, encoding, members, mean.weight)
-        vector = torch.from_numpy(mean.vector.astype(np.float32)).add_(secrecy.reference(self._received))
         contributions = (Contribution(seat_of(peer), peer.id, hashes[peer.id].hex(), 1.0) for peer in clients)
         return Collected(
-            vector,
+            self._vector(mean, self._received),
             members,
             round(mean.weight * secrecy.terms.most_examples),
             mean.loss,
-            tuple(contributions) if self.certify else (),
+            tuple(contributions) if self._clients.certify else (),
             metrics={"clipped": mean.clipped},
         )
 
 
-class SecretClients(SummedClients[Aggregator]):
-    """Clients that mask their updates."""
+class MaskedAggregation(SecureAggregation[Aggregator]):
+    """The clients mask their updates."""
 
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         session = await self._begin(node, request)
@@ -300,15 +305,18 @@ class SecretClients(SummedClients[Aggregator]):
         await self._ask(state, dict.fromkeys(state.of(advert.peer for advert in adverts), request), take)
 
     async def _mask(self, state: SessionState[Aggregator]) -> None:
-        async def take(peer: Peer, masked: Masked, _: float) -> None:
-            words = self._secrecy.words(masked.words)
-            state.aggregator.add(peer.id, words, await digest(words), masked.signature)
-
         sharers = state.aggregator.close_shares()
         asked = state.of(state.aggregator.roster.chosen(sharers))
         asks = {peer: Mask(state.nonce, sharers, state.aggregator.sealed_for(peer.id)) for peer in asked}
-        await self._ask(state, asks, take)
-        state.survivors = state.aggregator.close_sum()
+        await self._ask(state, asks, lambda peer, masked, _: self._take_masked(state.aggregator, peer, masked))
+        state.survivors = await self._close_sum(state)
+
+    async def _take_masked(self, aggregator: Aggregator, peer: Peer, masked: Masked) -> None:
+        words = self._secrecy.words(masked.words)
+        aggregator.add(peer.id, words, await digest(words), masked.signature)
+
+    async def _close_sum(self, state: SessionState[Aggregator]) -> list[int]:
+        return state.aggregator.close_sum()
 
     async def _confirm(self, state: SessionState[Aggregator]) -> None:
         async def take(peer: Peer, confirmation: Confirmation, _: float) -> None:
@@ -334,8 +342,8 @@ class SecretClients(SummedClients[Aggregator]):
             await unhurried(aggregator.unmasking())
         finally:
             for peer_id, what in aggregator.culprits.items():
-                self.missed(state.node, state.round, state.peers[peer_id], AggregationAborted(what), 0.0)
+                self._clients.missed(state.node, state.round, state.peers[peer_id], AggregationAborted(what), 0.0)
         total = aggregator.unmask()
         for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):
-            self._welcome(state.node, peer, state.round)
+            self._clients.welcome(state.node, peer, state.round)
         return self._collected(state, total, aggregator.masked, request, len(aggregator.masked))

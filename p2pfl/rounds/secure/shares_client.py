@@ -28,7 +28,7 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
 
     @Split.handler
     async def split(self, request: Split, peer: Peer) -> SplitShares:
-        pledge = self._asked(peer, request.session)
+        pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         with self._watched(peer.node, pledge.round):
             pledge.client.join([AdvertisedKeys(*each) for each in request.adverts])
             sealed: list[memoryview] = []

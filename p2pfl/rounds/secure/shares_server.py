@@ -13,7 +13,7 @@ from p2pfl.privacy.encoding import Ring
 from p2pfl.privacy.protocols.additive import MAX_CLIENTS, Adder, sealed_bytes
 from p2pfl.privacy.protocols.threshold_shares import Interpolator
 from p2pfl.rounds.messages import Train
-from p2pfl.rounds.secure.masked_server import SessionState, SummedClients
+from p2pfl.rounds.secure.masked_server import SecureAggregation, SessionState
 from p2pfl.rounds.secure.messages import Masked
 from p2pfl.rounds.secure.session import digest, signer_of, unhurried
 from p2pfl.rounds.server.clients import Cohort
@@ -22,7 +22,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
-__all__ = ["AddShares", "AdditiveClients", "Split", "SplitShares", "agreed", "packed"]
+__all__ = ["AddShares", "ShareAggregation", "Split", "SplitShares", "agreed", "packed"]
 
 
 class SplitShares(Message, reveals=Reveals.OWN_SHARES):
@@ -63,8 +63,8 @@ def _schema(count: int, nbytes: int) -> Schema:
     return tuple(TensorSpec(str(place), "u8", (nbytes,)) for place in range(count))
 
 
-class AdditiveClients(SummedClients[Adder]):
-    """Clients that add up their updates by shares. All of them, or most, must stay until the end."""
+class ShareAggregation(SecureAggregation[Adder]):
+    """The clients add up their updates by shares. All of them, or most, must stay until the end."""
 
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
@@ -74,7 +74,7 @@ class AdditiveClients(SummedClients[Adder]):
         await self._split(state)
         await self._add(state)
         for peer in state.of(state.aggregator.added):
-            self._welcome(node, peer, request.round)
+            self._clients.welcome(node, peer, request.round)
         await unhurried(state.aggregator.totalling())
         total = state.aggregator.total()
         return self._collected(state, total, state.aggregator.added, request, len(state.survivors))

@@ -20,8 +20,8 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.requirement import Requirement, only
-from p2pfl.rounds.server.clients import LATE, Clients, Cohort
-from p2pfl.rounds.server.collector import Collected, UpdateCollector, seat_of
+from p2pfl.rounds.server.clients import LATE, Clients, Cohort, seat_of
+from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.staleness import DISCOUNTS, Staleness
@@ -182,7 +182,8 @@ class AsyncServer(Server, ABC):
         await self._clients.absences.outlast(node)
         pace, request = self._settings.pace, await self._ask(round)
         until = asyncio.get_running_loop().time() + pace.seconds
-        collector = UpdateCollector(node, self._clients, range(pace.goal), request, self._diagnosis(request))
+        reducer = reducer_of(self._clients, range(pace.goal), request)
+        collector = UpdateCollector(node, self._clients, reducer, round, self._diagnosis(request))
         heard = _Heard()
         await self._ask_more(node, request, heard)
         node.emit(RoundStarted(round + 1, len(self._at_work)))

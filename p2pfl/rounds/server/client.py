@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from functools import partial
+from typing import Any, Protocol
 
+import numpy.typing as npt
 from torch import Tensor
 
 from p2pfl.journal.journal import Journal
@@ -20,7 +23,7 @@ from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Traini
 from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Outbox", "Trainer", "duties_of"]
+__all__ = ["ElectedServer", "Outbox", "Trainer", "duties_of"]
 
 _LOCAL = "local."  # prefix for the state of the client's half
 _SERVED = "served"  # in the state of a client that has received the result
@@ -86,8 +89,30 @@ def duties_of(context: SeatContext, each: int = 1) -> AllowedRequests:
     return AllowedRequests.of(settings.name, settings.rounds * each, settings.evaluate, noisy=not context.privacy.plain)
 
 
+class ElectedServer(Protocol):
+    """A server that changes, as its client sees it; see `election/candidate.py`."""
+
+    withholds: bool
+    """Whether an update stays at its client, and other peers fetch slices of it."""
+
+    async def obey(self, peer: Peer) -> None:
+        """Wait until this peer leads. Raises a P2pflError if it does not."""
+
+    async def model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
+        """The model to train from, which `sent` may only name. Raises a P2pflError if the round is over."""
+
+    def withhold(self, vector: npt.NDArray[Any], digest: str) -> Tensors:
+        """Keep an update for the peers that add it up. Returns the tensors that the leader gets in its place."""
+
+    def has_met(self, node: Node, peer_id: str) -> bool:
+        """Whether this peer trains in the course, and has proved its identity on a link with this node."""
+
+
 class Trainer:
     """A client that trains whenever its server asks, until the course is over."""
+
+    elected: ElectedServer | None = None
+    """Takes the place of the seat `server`, if the server is elected."""
 
     def __init__(
         self,
@@ -132,6 +157,8 @@ class Trainer:
         return self.outbox.local.state()
 
     def resume(self, state: RoleState) -> None:
+        if self.elected is not None:  # the journal's rounds have the server's state
+            return
         if _SERVED in state:  # the state of the client's half was saved with its last update
             self._final, self._rounds = as_tensor(state[_SERVED]), int(state["rounds"])
             self._over.set()
@@ -160,30 +187,49 @@ class Trainer:
         """Stop all work for the server."""
         self.outbox.close()
 
+    async def obey(self, peer: Peer) -> None:
+        """Raise a P2pflError unless this peer is the server."""
+        if self.elected is None:
+            require_seat(peer, self.server)
+        else:
+            await self.elected.obey(peer)
+
+    async def _model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
+        return sent if self.elected is None else await self.elected.model(round, sent, peer)
+
+    async def update(self, node: Node, request: Train, peer: Peer | None = None) -> Update:
+        """Answer the server, which is this very node if there is no `peer`."""
+        params = await self._model(request.round, request.params, peer)
+        update = await self.outbox.update(node, request.round, params)
+        self._last_request = replace(request, params=params) if self._duties.endless else None
+        if self.elected is None or not self.elected.withholds:
+            return update
+        vector = await offload(self._strategy.up.numel, self._strategy.up.vector, update.params)
+        return replace(update, params=self.elected.withhold(vector.numpy(), await self._learner.digest(vector)))
+
     @Train.handler
     async def train(self, request: Train, peer: Peer) -> Update:
-        require_seat(peer, self.server)
+        await self.obey(peer)
         self._duties.check_training(request.round)
-        update = await self.outbox.update(peer.node, request.round, request.params)
-        self._last_request = request if self._duties.endless else None
-        return update
+        return await self.update(peer.node, request, peer)
 
     @Evaluate.handler
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
-        require_seat(peer, self.server)
+        await self.obey(peer)
         self._duties.check_evaluation(request.round)
         return await self.outbox.score(request.round, request.params)
 
     @Finish.handler
     async def finish(self, request: Finish, peer: Peer) -> Finished:
         """Save the result, then answer. The server may stop after that, and nobody else could send it again."""
-        require_seat(peer, self.server)
+        require_seat(peer, *(() if self.elected else (self.server,)))  # among peers, the committed state is the result
         if not self._over.is_set():
             served = await self.outbox.read(request.params)
             result: RoleState = {_SERVED: served, "rounds": request.rounds}
-            await self._durable.conclude(peer.node, request.rounds, result, lambda: self._end(served, request.rounds))
+            await self._durable.conclude(peer.node, request.rounds, result, lambda: self.end(served, request.rounds))
         return Finished()
 
-    def _end(self, served: Tensor, rounds: int) -> None:
+    def end(self, served: Tensor, rounds: int) -> None:
+        """End with the result of so many rounds."""
         self._final, self._rounds = served, rounds
         self._over.set()

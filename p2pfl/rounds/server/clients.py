@@ -4,18 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from random import Random
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from torch import Tensor
-
-from p2pfl.aggregators.mean import WeightedMean
-from p2pfl.aggregators.ranked import Ranked
-from p2pfl.aggregators.robust import Robust
 from p2pfl.errors import AggregationAborted, ComputeError, RemoteProtocolError, require
 from p2pfl.learn.specs import CLIENT, UNSEEN
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
@@ -25,31 +20,28 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking, Calls, Replies
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
-from p2pfl.rounds.learner import LARGE, Learner, seed_of
-from p2pfl.rounds.messages import Evaluate, Finish, Score, Train, Update, number
-from p2pfl.rounds.offload import offload
+from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.messages import Evaluate, Finish, Score, Update, number
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
-from p2pfl.rounds.server.client import Outbox
+from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.client_sampling import ClientRecord
-from p2pfl.rounds.server.collector import Collected, UpdateCollector, seat_of
-from p2pfl.rounds.server.deadline import AdaptiveDeadline, DeadlineDoubled
+from p2pfl.rounds.server.deadline import AdaptiveDeadline
 from p2pfl.rounds.server.exclusion import Attendance, ClientExcluded, ClientReadmitted
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening, RollCall
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy, averaging
-from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["LATE", "Clients", "Cohort"]
+__all__ = ["AT_ONCE", "LATE", "Clients", "Cohort", "seat_of"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 LATE = "no answer before the deadline"
 _PAUSE_SECONDS = 1.0
 _LINGER_SECONDS = 5.0
 _SLOWEST = 1 << 20  # assumed lowest total rate, in bytes per second, at which clients receive the result
-_AT_ONCE = 1000  # clients that are asked at the same time when all clients are asked
+AT_ONCE = 1000  # clients that are asked at the same time when all clients are asked
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +64,7 @@ class Clients:
         seats: Iterable[int] | Opening,
         rules: RoundRules,
         learner: Learner,
-        own: Outbox | None = None,
+        own: Trainer | None = None,
         *,
         strategy: Strategy | None = None,
         certify: bool = False,
@@ -87,16 +79,16 @@ class Clients:
         self.seats = () if isinstance(seats, Opening) else tuple(seats)
         self.rules = replace(rules, most_asked=seats.most) if isinstance(seats, Opening) else rules
         self.learner = learner
-        self._own = own
+        self.own = own
+        """The server's own client, if it trains too."""
         everybody = self.seats if own is None else tuple(sorted((*self.seats, learner.seat)))
         drawn = Random(seed_of(learner.seed, "unseen")).sample(everybody, rules.unseen_of(len(everybody)))
         self.unseen = frozenset(drawn)
         """The seats that never train."""
-        self._trainers = tuple(seat for seat in everybody if seat not in self.unseen)
-        self.total = len(self._trainers)
+        self.trainers = tuple(seat for seat in everybody if seat not in self.unseen)
+        self.total = len(self.trainers)
         """The number of clients that train, including the server if it does."""
         self.certify = certify
-        self._averages = rules.robust.plain  # whether there is no robust rule
         self._awake: tuple[int, ...] | None = None
         self._known: dict[int, Peer] = {}  # clients that have been linked, except those that sleep between requests
         trains = own is not None and learner.seat not in self.unseen
@@ -106,6 +98,10 @@ class Clients:
         self.sampler = rules.sampling.sampler()
         self.profiles: ProfileCollector | None = None
         """Asks clients before they are first drawn, in a course with `course.ask`."""
+        self.address: Callable[[Any, Iterable[int]], Awaitable[Mapping[int, Any]]] | None = None
+        """Makes the request of each seat from a common one, if they differ."""
+        self.known_model: tuple[Tensors, Tensors] | None = None
+        """A model that all clients can derive themselves, and the name that is sent in its place."""
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
 
     def state(self) -> RoleState:
@@ -125,8 +121,8 @@ class Clients:
         """In an open course, take the clients that are linked now as all clients."""
         if self._roll is not None:
             self._awake = self.seats = self._roll.call(node)
-            self._trainers = self.seats if self._own is None else tuple(sorted((*self.seats, self.learner.seat)))
-            self.total = len(self._trainers)
+            self.trainers = self.seats if self.own is None else tuple(sorted((*self.seats, self.learner.seat)))
+            self.total = len(self.trainers)
 
     def awake(self, node: Node) -> tuple[int, ...]:
         """Seats that stay connected. All others are started on demand; see Membership.on_call."""
@@ -153,7 +149,7 @@ class Clients:
             await self._roll.begin(node)
         else:
             least = self.rules.min_clients
-            await self.assemble(node, least - (self._own is not None) if least else len(self.seats))
+            await self.assemble(node, least - (self.own is not None) if least else len(self.seats))
 
     async def _attend(self, node: Node) -> None:
         """Wait until a round can begin, and note which clients are there."""
@@ -183,7 +179,7 @@ class Clients:
             if cohort := await self.draw(node, round, wanted, *salt):
                 return cohort
             rng = Random(seed_of(self.learner.seed, "cohort", *salt, round))
-            if cohort := await self._call(node, self.sampler.draw(self._trainers, self._there(node), wanted, rng)):
+            if cohort := await self._call(node, self.sampler.draw(self.trainers, self._there(node), wanted, rng)):
                 return cohort
             # all sleeping clients are unavailable, and nothing signals their return
             await asyncio.sleep(_PAUSE_SECONDS)
@@ -198,83 +194,68 @@ class Clients:
             return there(seat) and self._attendance.admits(seat, round) and seat not in but
 
         rng = Random(seed_of(self.learner.seed, "cohort", *salt, round))
-        return await self._call(node, self.sampler.draw(self._trainers, admits, many, rng))
+        return await self._call(node, self.sampler.draw(self.trainers, admits, many, rng))
 
     async def _call(self, node: Node, drawn: Collection[int]) -> Cohort:
-        own = self._own is not None and self.learner.seat in drawn
+        own = self.own is not None and self.learner.seat in drawn
         seats = [seat for seat in drawn if not own or seat != self.learner.seat]
         calls = None if node.caller is None else node.caller(seats)
         return Cohort(tuple(await node.call(seats)) if calls is None else calls.peers, own, calls)
 
-    async def _asking(self, node: Node, cohort: Cohort, request: Request[ReplyT]) -> Asking[ReplyT]:
+    async def asking(self, node: Node, cohort: Cohort, request: Request[ReplyT]) -> Asking[ReplyT]:
+        """The requests to a cohort, not yet sent."""
         if cohort.calls is not None:
             return cohort.calls.ask_all(request)
-        return await self.asking(node, cohort.peers, request, self.patience(node))
+        return await self._addressed(node, cohort.peers, request, self.patience(node))
 
-    async def _release(self, node: Node, cohort: Cohort) -> None:
+    def as_sent(self, model: Tensors) -> Tensors:
+        """The tensors that go into a request to train from this model."""
+        return self.known_model[1] if self.known_model is not None and self.known_model[0] is model else model
+
+    async def release(self, node: Node, cohort: Cohort) -> None:
+        """Let the clients of a cohort go that are started on demand."""
         await (self.dismiss(node, cohort.peers) if cohort.calls is None else cohort.calls.close())
 
     def _there(self, node: Node) -> Callable[[int], bool]:
-        own = None if self._own is None else self.learner.seat
+        own = None if self.own is None else self.learner.seat
         return lambda seat: seat == own or node.members.would_wake(seat) or node.at(seat) is not None
 
     async def dismiss(self, node: Node, peers: Iterable[Peer]) -> None:
         """Let the clients sleep that are started on demand."""
         await node.dismiss(peer for peer in peers if peer.seat is not None and node.members.on_call(peer.seat))
 
-    async def train(self, node: Node, cohort: Cohort, request: Train, diagnosis: Diagnosis | None = None) -> Collected:
-        """Let the cohort train. Returns the mean of the updates once there are enough of them or the time is up.
+    def must_repeat(self, node: Node, round: int, updates: int, failed: Mapping[Peer, Exception]) -> bool:
+        """Whether a round has lost so many clients that it begins again."""
+        if updates < self.rules.enough(self.total) and self.absences.spoil(node, updates, failed):
+            node.emit(RoundRepeated(round + 1, updates))
+            return True
+        return False
 
-        `diagnosis`: measures how similar the updates are.
-        """
-        own, pulse = [self.learner.seat] if cohort.own else [], Pulse()
-        collector = UpdateCollector(node, self, sorted([*map(seat_of, cohort.peers), *own]), request, diagnosis)
-
-        async def take(peer: Peer, update: Update, seconds: float) -> None:
-            collector.skip(asking.failed)
-            await collector.take(peer, update, request.round)
-            self.came(node, peer, update, seconds)
-            await collector.settle()
-            if len(cohort) > _AT_ONCE and pulse.is_due():
-                pulse.report(TrainingBeat(request.round, "update", collector.reducer.count, len(cohort)))
-
-        async def train_too() -> int:
-            await self._train_too(node, request, collector)  # the others train meanwhile
-            return collector.reducer.count
-
-        enough = min(self.rules.enough(self.total), len(cohort))
-        asking = await self._asking(node, cohort, request)
-        began = asyncio.get_running_loop().time()
-        expired = await self._gather(asking, node, request.round, take, enough, train_too if cohort.own else None)
-        seconds = asyncio.get_running_loop().time() - began
-        await self._release(node, cohort)
-        count = collector.reducer.count
-        if count < self.rules.enough(self.total) and self.absences.spoil(node, count, asking.failed):
-            node.emit(RoundRepeated(request.round + 1, count))
-            return Collected(None, 0, 0, None, must_repeat=True)
+    def adapt(self, updates: int, enough: int, seconds: float, *, expired: bool) -> bool:
+        """Fit an adaptive deadline to a round that took `seconds`. Returns whether the deadline has grown."""
         if (deadline := self._deadline) is None:
-            return await collector.collected()
-        if not self._too_few(count, enough):
+            return False
+        if not self._too_few(updates, enough):
             deadline.met(seconds)
         elif expired:
             deadline.double()
         used, self.rules = self.rules.deadline_seconds, replace(self.rules, deadline_seconds=deadline.seconds)
-        if deadline.seconds > used:
-            node.emit(DeadlineDoubled(request.round + 1, count, deadline.seconds))
-            return Collected(None, 0, 0, None, must_repeat=True)
-        return await collector.collected(deadline_seconds=used)
+        return deadline.seconds > used
 
     def _too_few(self, updates: int, enough: int) -> bool:
         """Whether an adaptive deadline is too short if it ends a round with so many updates."""
         return self._deadline is not None and updates < min(self.rules.min_clients, enough)
 
-    async def asking(
+    async def _addressed(
         self, node: Node, peers: Iterable[Peer], request: Request[ReplyT], rejoin_seconds: float
     ) -> Asking[ReplyT]:
-        """The requests to these clients, not yet sent."""
-        return node.ask_all(peers, request, rejoin_seconds=rejoin_seconds)
+        if self.address is None:
+            return node.ask_all(peers, request, rejoin_seconds=rejoin_seconds)
+        seats = {peer: seat for peer in peers if (seat := seat_of(peer)) >= 0}
+        own = await self.address(request, sorted(seats.values()))
+        return Replies(node, {peer: own[seat] for peer, seat in seats.items()}, rejoin_seconds)
 
-    async def _gather(
+    async def gather(
         self,
         asking: Asking[ReplyT],
         node: Node,
@@ -322,47 +303,20 @@ class Clients:
         self._outrun(node, round, outrun, clock() - began, late=came < enough)
         return limit.expired()
 
-    async def _train_too(self, node: Node, request: Train, collector: UpdateCollector) -> None:
-        """Train on the server itself. If that fails, only its update is missing in this round."""
-        assert self._own is not None, "the server is in the cohort but does not train"
-        clock = asyncio.get_running_loop().time
-        began = clock()
-        try:
-            update = await self._own.update(node, request.round, request.params)
-            await collector.take(None, update, request.round)
-            self._note(self.learner.seat, update, clock() - began)
-            await collector.settle()
-        except (ComputeError, RemoteProtocolError, ValueError) as error:
-            node.emit(UpdateMissing.because(request.round + 1, node.name, error))
-
-    def reducer(self, ranks: Iterable[int], request: Train) -> Ranked:
-        """Create the aggregator for the updates that this request brings."""
-        if self._averages:
-            return WeightedMean(ranks)
-        seed = seed_of(self.learner.seed, "robust", self.learner.seat, request.round)
-        return Robust(ranks, self.rules.robust, self.strategy.unchanged(request.params), seed)
-
-    async def reduced(self, reducer: Ranked) -> Tensor | None:
-        """The aggregator's result. Robust rules can take seconds, so they run on another thread."""
-        if self._averages:
-            return await offload(self.strategy.up.numel, reducer.value)
-        if self.strategy.up.numel * reducer.count < LARGE:
-            return reducer.value()
-        return await asyncio.to_thread(reducer.value)
-
     def patience(self, node: Node) -> float:
         """Seconds to wait for a client that is cut off; 0 for those on demand, which do not return by themselves."""
         return self.rules.rejoin_seconds if len(self.awake(node)) == len(self.seats) else 0.0
 
     def came(self, node: Node, peer: Peer, update: Update, seconds: float) -> None:
         """Record that a client has sent a usable update, `seconds` after the request."""
-        self._note(seat_of(peer), update, seconds)
-        self._welcome(node, peer, update.round)
+        self.note(seat_of(peer), update, seconds)
+        self.welcome(node, peer, update.round)
 
-    def _note(self, seat: int, update: Update, seconds: float) -> None:
+    def note(self, seat: int, update: Update, seconds: float) -> None:
+        """Tell the sampler of an update."""
         self.sampler.note(seat, ClientRecord(seconds, update.num_examples, number(update.loss), update.round))
 
-    def _welcome(self, node: Node, peer: Peer, round: int) -> None:
+    def welcome(self, node: Node, peer: Peer, round: int) -> None:
         """Record that a client has done what it was asked to do."""
         if self._attendance.came(seat_of(peer)):
             node.emit(ClientReadmitted(round + 1, peer.name))
@@ -406,16 +360,16 @@ class Clients:
             await self.absences.outlast(node)
         there = filter(self._there(node), (seat for seat in self.seats if (seat in self.unseen) is unseen))
         scores = ClientScores(self.learner.metrics, self.learner.tables)
-        if self._own is not None and not unseen:
-            await self._score_too(node, self._own, request, scores)
+        if self.own is not None and (self.learner.seat in self.unseen) is unseen:
+            await self._score_too(node, self.own, request, scores)
         pulse, asked = Pulse(), 0
-        while seats := list(islice(there, _AT_ONCE)):
+        while seats := list(islice(there, AT_ONCE)):
             if asked and pulse.is_due():
                 pulse.report(TrainingBeat(request.round, "evaluation", asked, len(self.seats)))
             asked += len(seats)
             batch = await self._call(node, seats)
             await self._score(node, batch, request, scores)
-            await self._release(node, batch)
+            await self.release(node, batch)
         return scores
 
     async def finish(self, node: Node, request: Finish) -> None:
@@ -429,23 +383,23 @@ class Clients:
         since = asyncio.get_running_loop().time() - self.rules.rejoin_seconds
         lost = (peer for peer in self._known.values() if peer.lost_at is not None and peer.lost_at > since)
         peers = {*lost, *await node.meet(self.awake(node), at_least=0)}
-        asking = await self.asking(node, peers, request, linger)
+        asking = await self._addressed(node, peers, request, linger)
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds), asking as replies:
                 async for _ in replies:
                     pass
 
-    async def _score_too(self, node: Node, own: Outbox, request: Evaluate, scores: ClientScores) -> None:
+    async def _score_too(self, node: Node, own: Trainer, request: Evaluate, scores: ClientScores) -> None:
         """Evaluate on the server itself. If that fails, only its score is missing."""
         try:
-            score = await own.score(request.round, request.params)
+            score = await own.outbox.score(request.round, request.params)
         except ComputeError as error:
             node.emit(UpdateMissing.because(request.round + 1, node.name, error))
         else:
-            scores.take(self.learner.seat, score if self._averages else _once(score))
+            scores.take(self.learner.seat, score if self.rules.robust.plain else _once(score))
 
     async def _score(self, node: Node, clients: Cohort, request: Evaluate, scores: ClientScores) -> None:
-        asking = await self._asking(node, clients, request)
+        asking = await self.asking(node, clients, request)
         with suppress(TimeoutError):
             async with asyncio.timeout(self.rules.deadline_seconds or None), asking as replies:
                 async for peer, score in replies:
@@ -454,11 +408,17 @@ class Clients:
                         reason = f"its score claims {claimed} examples; course.most_examples is {most}"
                         node.emit(UpdateMissing(request.round + 1, peer.name, reason, "unusable"))
                         continue
-                    scores.take(seat_of(peer), score if self._averages else _once(score))
+                    scores.take(seat_of(peer), score if self.rules.robust.plain else _once(score))
         for peer, error in asking.failed.items():
             node.emit(UpdateMissing.because(request.round + 1, peer.name, error))
         for peer in _by_seat(asking.waiting):
             node.emit(UpdateMissing(request.round + 1, peer.name, LATE, "late"))
+
+
+def seat_of(peer: Peer) -> int:
+    """The seat of a client; -1 if it has lost its seat."""
+    seat = peer.seat
+    return -1 if seat is None else seat
 
 
 def _once(score: Score) -> Score:

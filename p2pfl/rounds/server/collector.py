@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Protocol
 
 from torch import Tensor
 
 from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.aggregators.ranked import Ranked
+from p2pfl.aggregators.robust import Robust
 from p2pfl.aggregators.single import SingleUpdate, SingleUpdates
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Contribution
@@ -19,15 +19,14 @@ from p2pfl.node.events import AggregationFailed
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.client_metrics import weighted_mean
-from p2pfl.rounds.learner import LARGE, Learner
+from p2pfl.rounds.learner import LARGE, seed_of
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.offload import HUGE, offload
-from p2pfl.rounds.server.round_rules import RoundRules
-from p2pfl.rounds.server.strategy import Strategy
+from p2pfl.rounds.server.clients import Clients, seat_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.memory import is_allocated
 
-__all__ = ["Collected", "UpdateCollector", "seat_of"]
+__all__ = ["Collected", "UpdateCollector", "reduced", "reducer_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,32 +45,14 @@ class Collected:
     updates: Mapping[int, SingleUpdate] = field(default_factory=dict)  # by seat, in place of `mean`, if kept apart
 
 
-class RoundClients(Protocol):
-    """The clients of a server, as far as a collector needs them; see Clients."""
-
-    learner: Learner
-    rules: RoundRules
-    strategy: Strategy
-    certify: bool
-
-    def reducer(self, ranks: Iterable[int], request: Train) -> Ranked: ...
-    async def reduced(self, reducer: Ranked) -> Tensor | None: ...
-
-
 class UpdateCollector:
     """Collects the updates of one round as they arrive."""
 
     def __init__(
-        self,
-        node: Node,
-        clients: RoundClients,
-        ranks: Iterable[int],
-        request: Train,
-        diagnosis: Diagnosis | None = None,
+        self, node: Node, clients: Clients, reducer: Ranked, round: int, diagnosis: Diagnosis | None = None
     ) -> None:
-        """`ranks`: the order in which updates are added: the seats of the clients, or other numbers."""
-        self.reducer = clients.reducer(ranks, request)
-        self._round = request.round
+        self.reducer = reducer
+        self._round = round
         self._node = node
         self._clients = clients
         self._diagnosis = diagnosis
@@ -112,10 +93,7 @@ class UpdateCollector:
             raise RemoteProtocolError(
                 f"the update claims {update.num_examples} examples; course.most_examples is {rules.most_examples}"
             )
-        strategy = self._clients.strategy
-        up = strategy.up if strategy.parts_of is None else strategy.parts_of(seat)
-        vector = await offload(up.numel, up.vector, update.params)
-        digest = await learner.digest(vector) if self._clients.certify else ""
+        vector, digest = await self._read(seat, update)
         whole = update.num_examples if rules.by_examples else 1
         weight = whole * discount
         # from here on the update counts, even if this is cancelled
@@ -126,8 +104,15 @@ class UpdateCollector:
             self._contributions.append(Contribution(seat, peer_id, digest, float(weight)))
         if self._diagnosis is not None:
             await self._diagnose(self._diagnosis, vector, weight)
-        elif up.numel >= HUGE and isinstance(self.reducer, WeightedMean) and is_allocated(update.params.buffers[0]):
+        elif len(vector) >= HUGE and isinstance(self.reducer, WeightedMean) and is_allocated(update.params.buffers[0]):
             self.reducer.donate(vector)  # it is a link's buffer, or decoded from one
+
+    async def _read(self, seat: int, update: Update) -> tuple[Tensor, str]:
+        """The vector of an update, and its hash if rounds are certified."""
+        strategy = self._clients.strategy
+        up = strategy.up if strategy.parts_of is None else strategy.parts_of(seat)
+        vector = await offload(up.numel, up.vector, update.params)
+        return vector, await self._clients.learner.digest(vector) if self._clients.certify else ""
 
     @staticmethod
     async def _diagnose(diagnosis: Diagnosis, vector: Tensor, weight: float) -> None:
@@ -144,7 +129,7 @@ class UpdateCollector:
     async def collected(self, **metrics: float) -> Collected:
         """The result of the round. `metrics`: further metrics to report."""
         try:
-            mean = await self._clients.reduced(self.reducer)
+            mean = await reduced(self.reducer, self._clients.strategy.up.numel)
         except AggregationAborted as error:
             self._node.emit(AggregationFailed(self._round + 1, str(error)))
             return Collected(None, 0, 0, None)
@@ -158,7 +143,16 @@ class UpdateCollector:
         return Collected(mean, count, num_examples, loss, by_seat, discount, metrics, updates=updates)
 
 
-def seat_of(peer: Peer) -> int:
-    """The seat of a client; -1 if it has lost its seat."""
-    seat = peer.seat
-    return -1 if seat is None else seat
+def reducer_of(clients: Clients, ranks: Iterable[int], request: Train) -> Ranked:
+    """Create the reducer for the updates that this request brings: their mean, or the course's robust rule."""
+    if (robust := clients.rules.robust).plain:
+        return WeightedMean(ranks)
+    seed = seed_of(clients.learner.seed, "robust", clients.learner.seat, request.round)
+    return Robust(ranks, robust, clients.strategy.unchanged(request.params), seed)
+
+
+async def reduced(reducer: Ranked, numel: int) -> Tensor | None:
+    """The result of a reducer. Robust rules can take seconds, so they run on another thread."""
+    if not isinstance(reducer, Robust):
+        return await offload(numel, reducer.value)
+    return reducer.value() if numel * reducer.count < LARGE else await asyncio.to_thread(reducer.value)

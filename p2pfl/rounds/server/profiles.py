@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 
 from p2pfl.compute.job import FitJob
@@ -18,7 +18,7 @@ from p2pfl.compute.speed import estimate_seconds
 from p2pfl.errors import ImpossibleValue
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.node.node import Node
-from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.peer import Peer
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.server.client_sampling import ClientRecord
 from p2pfl.rounds.server.round_rules import RoundRules
@@ -50,15 +50,16 @@ class ProfileServer:
 
     accompanies = True  # the client's role ends the node
 
-    def __init__(self, learner: Learner, asked: Collection[str]) -> None:
-        """`asked`: course.ask."""
+    def __init__(self, learner: Learner, asked: Collection[str], obey: Callable[[Peer], Awaitable[None]]) -> None:
+        """`asked`: course.ask; `obey` raises unless a peer is the server."""
+        self._obey = obey
         self._learner = learner
         self._asked = asked
         self._seconds: float | None = None
 
     @FetchProfile.handler
     async def profile(self, request: FetchProfile, peer: Peer) -> ClientProfile:
-        require_seat(peer, 0)
+        await self._obey(peer)
         learner, shard = self._learner, self._learner.shard
         if shard is None or isinstance(learner.model, BareModel):  # only the site's own code has the examples
             return ClientProfile(0, 0.0)

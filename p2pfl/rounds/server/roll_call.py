@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count, takewhile
@@ -14,7 +14,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.server.absences import Absences
 
-__all__ = ["Opening", "RollCall"]
+__all__ = ["Opening", "RollCall", "seated"]
 
 _LINKING_SECONDS = 1.0  # for clients that arrive together with the last one that the start needs
 
@@ -26,6 +26,7 @@ class Opening:
     least: int  # to begin with
     fewest: int = 1  # for any round
     most: int = 0  # that a round may ask; 0: no limit
+    first_seat: int = 0  # lower seats have no examples
 
     @classmethod
     def of(cls, least: int, check: Callable[[int], object], most: int = 0) -> Opening:
@@ -35,6 +36,15 @@ class Opening:
                 check(clients)
                 return cls(least, clients, most)
         return cls(least, least, most)
+
+
+def seated(node: Node, parted: Mapping[str, int] | None = None) -> list[int]:
+    """The seats of all other known nodes. `parted`: by id, versions of records that do not count."""
+    members = node.members
+    unlisted = takewhile(bool, map(members.at, count(1)))  # the table of a simulation only answers questions
+    known = (*members, *filter(None, (members.at(0), *unlisted)))
+    heard = (each for each in known if each.id != node.id and (parted or {}).get(each.id) != each.version)
+    return sorted({seat for each in heard if (seat := members.seat_of(each.id)) is not None})
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -80,11 +90,7 @@ class RollCall(Absences):
 
     def _seated(self, node: Node) -> list[int]:
         """The seats of all known clients, except those of which nothing was heard since their goodbye."""
-        members = node.members
-        unlisted = takewhile(bool, map(members.at, count(1)))  # the table of a simulation only answers questions
-        heard = (each for each in (*members, *filter(None, unlisted)) if self._parted.get(each.id) != each.version)
-        seats = {members.seat_of(each.id) for each in heard if each.id != node.id}
-        return sorted(seat for seat in seats if seat is not None)
+        return [seat for seat in seated(node, self._parted) if seat >= self.opening.first_seat]
 
     def _drop(self, node: Node, seat: int, peer: Peer) -> None:
         del self.known[seat]

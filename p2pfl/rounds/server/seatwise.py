@@ -3,48 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import TypeVar, cast
 
 from torch import Tensor
 
-from p2pfl.aggregators.ranked import Ranked
 from p2pfl.aggregators.single import SingleUpdates
 from p2pfl.node.node import Node
-from p2pfl.node.peer import Peer
-from p2pfl.node.replies import Asking, Replies
 from p2pfl.rounds.messages import Evaluate, Finish, Train
 from p2pfl.rounds.offload import offload
-from p2pfl.rounds.server.clients import Clients
-from p2pfl.rounds.server.collector import Collected, seat_of
-from p2pfl.rounds.server.roll_call import Opening
+from p2pfl.rounds.server.aggregation import PlainAggregation
+from p2pfl.rounds.server.collector import Collected, UpdateCollector
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.strategy import Seatwise
-from p2pfl.wire.message import Message, Request
+from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["SeatwiseServer"]
+__all__ = ["SeatwiseServer", "SingleAggregation"]
 
-ReplyT = TypeVar("ReplyT", bound=Message)
 _Addressable = Train | Evaluate | Finish
 
 
-class SeatwiseClients(Clients):
-    """Clients that each get their own request, and whose updates are kept apart."""
+class SingleAggregation(PlainAggregation):
+    """The leader receives each update, and keeps them apart."""
 
-    address: Callable[[_Addressable, Iterable[int]], Awaitable[dict[int, _Addressable]]]
-    """Makes the request of each seat. The server sets it."""
-
-    def reducer(self, ranks: Iterable[int], request: Train) -> Ranked:
-        return SingleUpdates(ranks)
-
-    async def asking(
-        self, node: Node, peers: Iterable[Peer], request: Request[ReplyT], rejoin_seconds: float
-    ) -> Asking[ReplyT]:
-        seats = {peer: seat for peer in peers if (seat := seat_of(peer)) >= 0}
-        own = await self.address(cast("_Addressable", request), sorted(seats.values()))
-        return Replies(node, {peer: cast("Request[ReplyT]", own[seat]) for peer, seat in seats.items()}, rejoin_seconds)
+    def _collector(
+        self, node: Node, seats: Sequence[int], request: Train, diagnosis: Diagnosis | None
+    ) -> UpdateCollector:
+        return UpdateCollector(node, self._clients, SingleUpdates(seats), request.round, diagnosis)
 
 
 class SeatwiseServer(Server):
@@ -52,13 +38,8 @@ class SeatwiseServer(Server):
 
     _central: Seatwise  # server_algorithm has checked the strategy
 
-    def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
-        certify = self._durable.journal is not None
-        clients = SeatwiseClients(seats, self._settings.rules, self._learner, strategy=self._strategy, certify=certify)
-        clients.address = self._address
-        return clients
-
     async def _run(self, node: Node) -> None:
+        self._clients.address = self._address
         if (parts_of := self._strategy.parts_of) is not None:
             node.agree(*{schema: None for seat in self._clients.seats for schema in parts_of(seat).schemas})
         await super()._run(node)

@@ -17,6 +17,7 @@ from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Finish, Train, number
 from p2pfl.rounds.offload import offload
+from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.cohort_share import Totals
@@ -24,15 +25,15 @@ from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Strategy, averaging, rescale
+from p2pfl.rounds.server.strategy import Strategy, rescale
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Best", "Leader", "Server"]
+__all__ = ["CENTRAL", "Best", "Leader", "Server"]
 
 _FIRST_TERM = 1
-_CENTRAL = "central."  # prefix for the state of the server's half
+CENTRAL = "central."  # prefix for the state of the server's half
 _SAMPLER = "sampler."  # prefix for the state of the sampler
 _OWN = "own."  # prefix for the state of the server's own client
 _CLIENTS = "clients."  # prefix for the clients of an open course
@@ -45,7 +46,7 @@ class Best:
     def __init__(self, goal: Goal) -> None:
         self.params: Tensor | None = None
         self._goal = goal
-        self._value: float | None = None
+        self.value: float | None = None
         self._since = 0
 
     def note(self, params: Tensor, metrics: Mapping[str, float]) -> None:
@@ -53,20 +54,19 @@ class Best:
         value = self._goal.merit(metrics)
         if value is None:
             return
-        if self._value is None or value > self._value:
-            self.params, self._value, self._since = params, value, 0
+        if self.value is None or value > self.value:
+            self.params, self.value, self._since = params, value, 0
         else:
             self._since += 1
 
     def state(self) -> RoleState:
-        if self.params is None or self._value is None:
-            return {}
-        return {"best": self.params, "best_value": self._value, "since_best": self._since}
+        value = {} if self.value is None else {"best_value": self.value}
+        return {} if self.params is None else {"best": self.params, **value, "since_best": self._since}
 
     def resume(self, state: RoleState) -> None:
         if "best" in state:
-            self.params = as_tensor(state["best"])
-            self._value, self._since = float(state["best_value"]), int(state["since_best"])
+            self.params, self._since = as_tensor(state["best"]), int(state["since_best"])
+            self.value = float(state["best_value"]) if "best_value" in state else None
 
     def ended(self, metrics: Mapping[str, float]) -> str | None:
         """Why the course stops early, or None if it goes on."""
@@ -82,38 +82,34 @@ def _all_done(rounds: int) -> str:
 
 
 class Leader(ABC):
-    """Runs the rounds of a course. A fixed server and an elected server both use it."""
+    """Runs the rounds of a course. A fixed and an elected server differ only in how they commit a round."""
 
     def __init__(
         self,
-        learner: Learner,
         settings: FedAvgSettings,
-        clients: Iterable[int] | Opening,
-        durable: RoundStore,
+        clients: Clients,
+        aggregation: MakeAggregation = PlainAggregation,
         stop: int | None = None,
-        rule: Strategy | None = None,
     ) -> None:
-        """`stop`: pause before this round (from 0); `rule`: the strategy, federated averaging by default."""
-        self.params: Tensor = learner.model.initial
-        self._strategy = averaging(learner) if rule is None else rule
-        self._served = self._strategy.served or learner.parts
+        """`clients` have the strategy and the leader's own learner. `stop`: pause before this round (from 0)."""
+        self._clients, self._aggregation = clients, aggregation(clients)
+        self._learner, self._strategy = clients.learner, clients.strategy
+        self.params: Tensor = self._learner.model.initial
+        self._served = self._strategy.served or self._learner.parts
         self._central = self._strategy.central()
         self._round = 0  # the next round
         self._stop = settings.rounds if stop is None else min(stop, settings.rounds)
         self._updates = 0
         self._reason = ""  # why the course is over, once it is
-        self._learner = learner
         self._settings = settings
-        self._durable = durable
-        self._clients = self._clients_of(clients)
         self._goal = settings.aim
         self._best = Best(self._goal)
         self._latest: Tensor | None = None  # the model of the last round, if the course ends with an earlier one
         self._totals = Totals()
 
     @abstractmethod
-    def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
-        """Create the clients in these seats, which decide how updates are asked for and combined."""
+    async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
+        """Make the round that has just ended final. `state` has its result."""
 
     @property
     def strategy(self) -> Strategy:
@@ -142,10 +138,10 @@ class Leader(ABC):
         cohort = await self._clients.cohort(node, round)
         node.emit(RoundStarted(round + 1, len(cohort)))
         request = await self._ask(round)
-        collected = await self._clients.train(node, cohort, request, self._diagnosis(request))
+        collected = await self._aggregation.collect(node, cohort, request, self._diagnosis(request))
         while collected.must_repeat:  # clients that have trained already send the same update again
             cohort = await self._clients.cohort(node, round)
-            collected = await self._clients.train(node, cohort, request, self._diagnosis(request))
+            collected = await self._aggregation.collect(node, cohort, request, self._diagnosis(request))
         await self._absorb(collected, round)
         return collected
 
@@ -191,9 +187,7 @@ class Leader(ABC):
         self._best.note(self.params, metrics)
         self._round = round + 1
         self._reason = self._best.ended(metrics) or self._ended()
-        if self._clients.certify:  # the round is saved in a journal, or the clients vote on it
-            certificate = await self._certificate(node, round, collected)
-            await self._durable.commit(node, self._round, self.state(), metrics, certificate, final=bool(self._reason))
+        await self._commit(node, collected, metrics)
         node.emit(RoundEnded(self._round, collected.count, metrics))
 
     def _ended(self) -> str:
@@ -205,20 +199,33 @@ class Leader(ABC):
         where = self._settings.evaluate
         if (round + 1) % self._settings.evaluate_every and round + 1 < self._settings.rounds:
             return found
-        if where in ("server", "both") and self._learner.test is not None:
-            found |= await self._learner.at(round).figures(self.params, self._learner.test)
+        found |= await self._measure(self.params, round)
         if where in ("clients", "both"):
             found |= await self._clients.metrics(node, round, await self._serve())
         return found
 
-    async def _certificate(self, node: Node, round: int, collected: Collected) -> Certificate:
-        """The certificate of a round, which is saved with it."""
-        aggregate = await self._learner.digest(self.params)
-        return Certificate(self._durable.run, round, _FIRST_TERM, aggregate, collected.contributions)
+    async def _measure(self, params: Tensor, round: int) -> dict[str, float]:
+        """The metrics of a model on the leader's own test examples, if the course asks for them."""
+        if self._settings.evaluate not in ("server", "both") or self._learner.test is None:
+            return {}
+        return await self._learner.at(round).figures(params, self._learner.test)
+
+    def _settle(self) -> None:
+        """Take the result of a course that is over as the model."""
+        if self._reason and self._settings.keep == "best" and self._best.params is not None:
+            self._latest, self.params = self.params, self._best.params
+
+    def require_updates(self) -> None:
+        """Raise NoUpdates if no round has changed the model."""
+        if not self._updates:
+            raise NoUpdates(
+                f"none of {self._round} rounds brought an update; the log says why each client's update is missing; "
+                "when that is mended, begin again with --fresh"
+            )
 
     def state(self) -> RoleState:
         counts: RoleState = {"round": self._round, "updates": self._updates, "ended": self._reason}
-        central = prefixed(_CENTRAL, self._central.state())
+        central = prefixed(CENTRAL, self._central.state())
         sampler = prefixed(_SAMPLER, self._clients.sampler.state())
         totals = prefixed(_TOTALS, self._totals.state())
         clients = prefixed(_CLIENTS, self._clients.state())
@@ -229,9 +236,9 @@ class Leader(ABC):
         self.params = as_tensor(state["params"])
         self._round, self._updates = int(state["round"]), int(state["updates"])
         prolonged = state["ended"] == _all_done(self._round) and self._round < self._settings.rounds
-        self._reason = "" if prolonged else str(state["ended"])
+        self._reason = "" if prolonged else str(state["ended"]) or self._ended()
         self._best.resume(state)
-        self._central.resume(below(_CENTRAL, state))
+        self._central.resume(below(CENTRAL, state))
         self._clients.sampler.resume(below(_SAMPLER, state))
         self._totals.resume(below(_TOTALS, state))
         self._clients.resume(below(_CLIENTS, state))
@@ -240,7 +247,7 @@ class Leader(ABC):
 class Server(Leader):
     """A server that is not elected."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the last two are options, given by their names
         self,
         learner: Learner,
         settings: FedAvgSettings,
@@ -248,22 +255,30 @@ class Server(Leader):
         stop: int | None = None,
         journal: Journal | None = None,
         rule: Strategy | None = None,
+        *,
+        aggregation: MakeAggregation = PlainAggregation,
+        own: Trainer | None = None,
     ) -> None:
-        """`clients`: the other seats that train, or an Opening; `stop`: pause before this round (from 0)."""
-        self._own = self._own_client(learner, journal, rule) if settings.server_trains else None
-        super().__init__(learner, settings, clients, RoundStore(journal), stop, rule)
+        """`clients`: the other seats that train, or an Opening; `stop`: pause before this round (from 0).
+
+        `rule`: the strategy, federated averaging by default. `own`: its client, with `course.server_trains`; by default
+        a plain one. No peer can reach it, because it is no role.
+        """
+        self._own = own or (Trainer(learner, learner.seat, journal, rule) if settings.server_trains else None)
+        self._durable = RoundStore(journal)
+        asked = Clients(clients, settings.rules, learner, self._own, strategy=rule, certify=journal is not None)
+        super().__init__(settings, asked, aggregation, stop)
 
     def ask_clients(self, collector: ProfileCollector) -> None:
         """Let the sampler know the answers to `course.ask`. The clients need the role ProfileServer."""
         self._clients.profiles = collector
 
-    def _own_client(self, learner: Learner, journal: Journal | None, strategy: Strategy | None) -> Trainer:
-        """The client that trains on the server's own examples. No peer can reach it, because it is no role."""
-        return Trainer(learner, learner.seat, journal, strategy)
-
-    def _clients_of(self, seats: Iterable[int] | Opening) -> Clients:
-        own, certify = self._own.outbox if self._own else None, self._durable.journal is not None
-        return Clients(seats, self._settings.rules, self._learner, own, strategy=self._strategy, certify=certify)
+    async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
+        """Save the round, if there is a journal."""
+        if self._durable.journal is not None:
+            aggregate = await self._learner.digest(self.params)
+            record = Certificate(self._durable.run, self._round - 1, _FIRST_TERM, aggregate, collected.contributions)
+            await self._durable.commit(node, self._round, self.state(), metrics, record, final=bool(self._reason))
 
     def state(self) -> RoleState:
         if self._own is None or self._durable.journal is not None:  # a journal has this state with the newest update
@@ -293,14 +308,9 @@ class Server(Leader):
         except UserError:  # a restart does not help, and the clients would wait for the server
             await self._clients.finish(node, Finish(self._round, await self._serve()))
             raise
-        if reason and self._settings.keep == "best" and self._best.params is not None:
-            self._latest, self.params = self.params, self._best.params
+        self._settle()
         await self._clients.finish(node, Finish(self._round, await self._serve()))
         if not reason:
             return  # a pause
-        if not self._updates:
-            raise NoUpdates(
-                f"none of {self._round} rounds brought an update; the log says why each client's update is missing; "
-                "when that is mended, begin again with --fresh"
-            )
+        self.require_updates()
         node.emit(CourseEnded(self._round, reason))

@@ -79,7 +79,7 @@ def test_a_course_with_an_elected_coordinator_is_sound() -> None:
     assert flow.problems == ()
     edges = {(edge.sender, edge.message, edge.receiver, edge.reply) for edge in flow.edges}
     assert ("Council", "Endorse", "Council", "Endorsed") in edges
-    assert ("Candidate", "Train", "Candidate", "Update") in edges
+    assert ("Candidate", "Train", "Trainer", "Update") in edges
 
 
 def test_what_is_passed_on_is_sent() -> None:

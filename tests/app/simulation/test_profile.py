@@ -50,7 +50,11 @@ COMPUTED = ["p2pfl.compute.job.FitJob.__call__", "p2pfl.compute.inline.Inline.ru
         (Purpose.EVALUATION, ["p2pfl.learn.model.Model._bind", "p2pfl.learn.evaluation.evaluate.evaluate", *COMPUTED]),
         (
             Purpose.AGGREGATION,
-            ["p2pfl.aggregators.mean.WeightedMean.add", "p2pfl.rounds.server.clients.Clients.train", *TURN],
+            [
+                "p2pfl.aggregators.mean.WeightedMean.add",
+                "p2pfl.rounds.server.aggregation.PlainAggregation.collect",
+                *TURN,
+            ],
         ),
         (Purpose.AGGREGATION, ["p2pfl.learn.params.is_finite", "p2pfl.rounds.gossip.synchronous.Mixer._mix", *TURN]),
         (Purpose.AGGREGATION, ["p2pfl.rounds.gossip.synchronous.Mixer._mix.<locals>.<dictcomp>"]),

@@ -11,18 +11,19 @@ from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.assembly.summing import SECRET_ROLES, SecretServer, SummingServer
-from p2pfl.rounds.secure.masked_server import ModelShifted, SummedClients
+from p2pfl.rounds.assembly.summing import SECURE_SUMS
+from p2pfl.rounds.secure.masked_server import MaskedAggregation, ModelShifted
 from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.secure_settings import CONSISTENT, PRIVACY, SecAggSpec
 from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 
 
 def test_every_mode_has_its_roles() -> None:
-    assert {"plain", *SECRET_ROLES} == set(PRIVACY)
+    assert {"plain", *SECURE_SUMS} == set(PRIVACY)
 
 
 @pytest.mark.parametrize(
@@ -38,10 +39,10 @@ def test_a_rule_is_taken_if_its_updates_are_models(course: str) -> None:
         ):
             ALGORITHMS[course].play(at)
     else:
-        assert isinstance(ALGORITHMS[course].play(at)[0], SecretServer)
+        assert isinstance(ALGORITHMS[course].play(at)[0]._aggregation, MaskedAggregation)
 
 
-class Repeating(SummingServer):
+class Repeating(Server):
     """Sends the model of the first round again in the second, as if the first had brought nothing."""
 
     async def _collect(self, node: Node, round: int) -> Collected:
@@ -90,8 +91,7 @@ def test_a_sum_from_a_shifted_model_is_added_to_the_true_one() -> None:
 
     def recast(seat: int, roles: Roles) -> Roles:
         if seat == 0:
-            assert isinstance(roles[0], SummingServer) and isinstance(roles[0]._clients, SummedClients)
-            roles[0]._clients._revealing = True
+            roles[0]._aggregation._revealing = True
         return roles
 
     settings = FedAvgSettings(rounds=1, privacy=CONSISTENT, secagg=SecAggSpec(bits=24, most_examples=100))

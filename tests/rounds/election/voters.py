@@ -57,7 +57,7 @@ class Counter:
             certificate = Certificate(RUN, round, lead.term, f"model {round} of term {lead.term}", (by,))
             await self.disk.write(certificate.aggregate_hash, b"a model")
         signed = await self.council.certify(node, certificate)
-        assert len(signed.signatures) >= len(self.council._voting._seats) // 2 + 1
+        assert len(signed.signatures) >= len(self.council._voting.seats) // 2 + 1
 
 
 @dataclass

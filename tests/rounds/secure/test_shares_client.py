@@ -7,17 +7,17 @@ import pytest
 from p2pfl.errors import AggregationAborted, RemoteError
 from p2pfl.node.events import AggregationFailed
 from p2pfl.node.node import Node
-from p2pfl.rounds.assembly.summing import SecretServer
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.secure.shares_client import AdditiveTrainer
 from p2pfl.rounds.secure.shares_server import Split
+from p2pfl.rounds.server.server import Server
 from tests.rounds.kit import Roles
 from tests.rounds.secure.test_shares_server import fedavg
 
 
-class Curious(SecretServer):
+class Curious(Server):
     """Asks its clients in the clear, or for a session that there is not, before the course begins."""
 
     refused = 0

@@ -28,7 +28,6 @@ from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.algorithm import Algorithm
-from p2pfl.rounds.assembly.summing import SecretServer
 from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.gossip.push_sum_account import MassShare, PushSumAccount
 from p2pfl.rounds.gossip.strategy import MixedModel
@@ -201,7 +200,7 @@ class Talkative(SecretTrainer):
         return await self.outbox.update(peer.node, ask.round, ask.params)
 
 
-class Curious(SecretServer):
+class Curious(Server):
     """Asks its clients for updates in the clear, before it plays by the rules."""
 
     async def lead(self, node: Node) -> str:
@@ -219,12 +218,12 @@ def test_i4_sees_what_is_not_masked() -> None:
 
 def test_i4_sees_an_update_in_the_clear() -> None:
     def recast(role: object) -> object:
-        return as_a(Talkative, SecretTrainer)(as_a(Curious, SecretServer)(role))
+        return as_a(Talkative, SecretTrainer)(as_a(Curious, Server)(role))
 
     violations = found(secret("I4", recast=recast))
     assert "has sent an unmasked Update" in sentences(violations)
     assert "has sent an unmasked model" in sentences(violations)
-    assert not found(secret("I4", recast=as_a(Curious, SecretServer)))  # whoever asks gets nothing
+    assert not found(secret("I4", recast=as_a(Curious, Server)))  # whoever asks gets nothing
 
 
 def private(mode: str, *invariants: str, course: Algorithm = FEDAVG, **spec: Any) -> Trial:

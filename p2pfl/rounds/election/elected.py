@@ -1,0 +1,100 @@
+"""The leader of a course among peers. Each peer can make one from any state: to lead, or to repeat another's step."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+
+from torch import Tensor
+
+from p2pfl.node.node import Node
+from p2pfl.rounds.algorithm import RoleState
+from p2pfl.rounds.election.replica import Entry, Recipe, Step
+from p2pfl.rounds.election.sliced import SlicedMasks, SlicedMean
+from p2pfl.rounds.election.slicer import Vector
+from p2pfl.rounds.messages import Train, by_hash, number
+from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.roll_call import RollCall
+from p2pfl.rounds.server.server import CENTRAL, Leader
+from p2pfl.wire.tensor import Tensors
+
+__all__ = ["Elected", "Propose"]
+
+Propose = Callable[[Node, Collected, Mapping[str, float]], Awaitable[str]]
+"""Lets a quorum commit the leader's state after a round, and returns its hash. Raises Deposed."""
+
+
+class Elected(Leader):
+    """Runs the rounds of one term. A quorum commits each of them."""
+
+    _base = ""  # the hash of the state with which the current round began
+    _propose: Propose
+    _judges_alone = False  # whether the best model is chosen on this node's own examples
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds that have ended."""
+        return self._round
+
+    @property
+    def reason(self) -> str:
+        """The reason why the course is over; empty while it goes on."""
+        return self._reason
+
+    async def lead_term(self, node: Node, base: str, propose: Propose) -> None:
+        """Run rounds until the course is over. `base`: the hash of this state. Raises Deposed."""
+        self._base, self._propose = base, propose
+        if not self._round and (isinstance(self._clients.absences, RollCall) or self._settings.min_clients):
+            await self._clients.begin(node)
+        if self._best.params is not None and self._best.value is None:  # measured on another leader's examples
+            self._best.value = self._goal.merit(await self._measure(self._best.params, self._round - 1))
+        await self.lead(node)
+
+    async def _ask(self, round: int) -> Train:
+        request = await super()._ask(round)
+        self._clients.known_model = request.params, by_hash(self._base)
+        return request
+
+    async def _measure(self, params: Tensor, round: int) -> dict[str, float]:
+        found = await super()._measure(params, round)
+        self._judges_alone = self._goal.merit(found) is not None
+        return found
+
+    async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
+        self._base = await self._propose(node, collected, metrics)
+
+    def state(self) -> RoleState:
+        """The state that all peers hold. It has no value that was measured on this node's own examples."""
+        hidden = {"best_value"} if self._judges_alone else set()
+        if self._settings.keep != "best" and not self._settings.patience:
+            hidden = set(self._best.state())
+        return {name: value for name, value in super().state().items() if name not in hidden}
+
+    def step(self, collected: Collected, mean: Entry) -> Step:
+        """The step of the round that has just ended."""
+        recipe = self._aggregation.recipe if isinstance(self._aggregation, SlicedMean | SlicedMasks) else None
+        counts = collected.count, collected.num_examples, self._clients.total
+        return Step(self._base, self._round - 1, mean, *counts, number(collected.loss), recipe)
+
+    # -- at a peer that follows ------------------------------------------------------------------------------------
+
+    async def request(self, round: int) -> Train:
+        """The request that the leader makes from this state."""
+        await self._round_model()
+        return await self._ask(round)
+
+    async def mean(self, step: Step, recipe: Recipe, total: Vector, request: Train) -> Tensor:
+        """The mean of a step, from the sum of its slices."""
+        assert isinstance(self._aggregation, SlicedMean | SlicedMasks), "only slices have such a sum"
+        return await self._aggregation.mean(recipe, total, request, step.count)
+
+    async def repeat(self, step: Step, mean: Tensor) -> RoleState:
+        """Apply the mean of the round of `request`. Returns the part of the state that follows from it."""
+        self._clients.total = step.clients
+        await self._absorb(Collected(mean, step.count, step.num_examples, step.loss), step.round)
+        await self._round_model()
+        return {name: value for name, value in self.state().items() if name == "params" or name.startswith(CENTRAL)}
+
+    async def result(self) -> Tensors:
+        """Settle on the model that the course ends with. Returns it as a server would send it."""
+        self._settle()
+        return await self._serve()

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from p2pfl.errors import CourseError, JournalError, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Certificate
-from p2pfl.node.events import CourseEnded
+from p2pfl.node.events import CourseEnded, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waiting import missing_seats
@@ -28,7 +28,7 @@ from p2pfl.rounds.election.council import Council, Deposed
 from p2pfl.rounds.election.elected import Elected
 from p2pfl.rounds.election.replica import Replica, Snapshot, Step
 from p2pfl.rounds.election.slicer import Slicer, Vector
-from p2pfl.rounds.messages import hash_in
+from p2pfl.rounds.messages import Finish, hash_in
 from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.aggregation import Parts
 from p2pfl.rounds.server.client import Trainer
@@ -70,20 +70,19 @@ class Candidate:
         self._settings: FedAvgSettings = context.settings
         self._durable = RoundStore(context.journal)
         self._run = self._durable.run or "simulated"
-        self._model = self._learner.model.initial
+        self.common = self._learner.model.initial
+        """The model of the last committed round. At the end it is the course's result, which may be an earlier one."""
         self._reason = ""  # why the course is over, once it is
         self._last: Elected | None = None  # in the state of the last committed round
         self._linger_seconds = max(_LINGER_SECONDS, self._settings.rejoin_seconds)  # to wait for nodes that are away
         self._began = 0.0  # on the event loop's clock
         self.replica = Replica(
-            context.journal, len(self._model), self._replay, self._check,
+            context.journal, len(self.common), self._replay, self._check,
             lambda peer: self.council.asker(peer), lambda: (self.council.committed, self.council.endorsed),
         )  # fmt: skip
         is_open = parts.opening is not None
-        voters, vote = range(1 if is_open else context.topology.n), self._vote()
-        self.council = Council(
-            self._run, context.seat, voters, self._keep_vote, self.replica.hold, vote, is_open=is_open
-        )
+        voters, hold = range(1 if is_open else context.topology.n), self.replica.hold
+        self.council = Council(self._run, context.seat, voters, self._keep_vote, hold, self._vote(), is_open=is_open)
         self._slicer = self._slicer_of(context)
         self.withholds = self._slicer is not None
         if self.council.committed is None:
@@ -98,14 +97,14 @@ class Candidate:
 
     @property
     def params(self) -> Tensor:
-        """The model of the last committed round. At the end it is the seat's result, which may be a personal model."""
-        return self._client.params if self._client is not None and self._reason else self._model
+        """The common model; at the end the seat's own result, which may be a personal model."""
+        return self._client.params if self._client is not None and self._reason else self.common
 
     def state(self) -> RoleState:
-        return {"params": self._model, "rounds": self.rounds}
+        return {"params": self.common, "rounds": self.rounds}
 
     def resume(self, state: RoleState) -> None:
-        self._model, self.rounds = as_tensor(state["params"]), int(state["rounds"])
+        self.common, self.rounds = as_tensor(state["params"]), int(state["rounds"])
 
     def _vote(self) -> RoleState | None:
         """The saved vote. Raises JournalError if it is damaged: a voter that may have forgotten it must not vote."""
@@ -148,14 +147,13 @@ class Candidate:
         clients.profiles = ProfileCollector() if settings.ask else None
         leader = Elected(settings, clients, aggregation)
         if state is not None:  # up to 0.3.0, a state was only the model
-            leader.resume(
-                state if "round" in state else {**leader.state(), **state, "round": rounds, "updates": rounds}
-            )
+            counts = {} if "round" in state else {**leader.state(), "round": rounds, "updates": rounds}
+            leader.resume({**counts, **state})
         return leader
 
     def _check(self, state: RoleState) -> None:
         try:
-            fits = self._leader(state).params.shape == self._model.shape
+            fits = self._leader(state).params.shape == self.common.shape
         except (AssertionError, KeyError, RuntimeError, TypeError, ValueError, JournalError):
             fits = False
         if not fits:
@@ -187,13 +185,13 @@ class Candidate:
                 break
             await (self._run_term(node) if self.council.leads else node.change(looked))
         served = await last.result()
-        self._model = last.params
+        self.common = last.params
         await self._conclude(node, lingers=self.council.leads or self.council.committed is resumed)
         self.council.adjourn()
         last.require_updates()
         if self._client is not None:
-            self._client.params = self._model
-            self._client.end(await self._client.outbox.read(served), self.rounds)
+            self._client.params = self.common
+            await self._client.conclude(Finish(self.rounds, served))
         self._reason = last.reason
         node.emit(CourseEnded(self.rounds, self._reason))
 
@@ -209,7 +207,7 @@ class Candidate:
         if snapshot is None:
             return
         last = self._leader(snapshot.state, rounds)
-        self._model = last.params
+        self.common = last.params
         if self.rounds < rounds:
             loss = {} if snapshot.step is None or snapshot.step.loss is None else {"train_loss": snapshot.step.loss}
             state: RoleState = {"params": last.params, "rounds": rounds}
@@ -258,7 +256,10 @@ class Candidate:
         try:
             if (pending := self.council.pending) is not None:
                 await self.council.certify(node, replace(pending, term=term, signatures={}))
-                return  # `run` adopts it, and comes back
+                await self._catch_up(node)
+                if self._last is not None:  # its own leader may have died before it could report it
+                    node.emit(RoundEnded(self.rounds, len(pending.contributions), await self._last.own_metrics()))
+                return  # the course may be over
             await self._await_voters(node)
             await self._catch_up(node)
             if (committed := self.council.committed) is None:
@@ -323,7 +324,7 @@ class Candidate:
             looked, untold = node.changes, [peer for peer in self.council.members() if peer not in told]
             with suppress(TimeoutError):
                 async with (
-                    asyncio.timeout(self._linger_seconds + self._model.nbytes * len(untold) / _SLOWEST),
+                    asyncio.timeout(self._linger_seconds + self.common.nbytes * len(untold) / _SLOWEST),
                     node.ask_all(untold, Conclude(certificate)) as replies,
                 ):
                     async for peer, _ in replies:

@@ -235,10 +235,9 @@ class Council:
                             asking[peer] = group.create_task(self._ask_to_endorse(peer, certificate, tally))
                             asking[peer].add_done_callback(partial(asked, peer))
                     missing = f"{voting.quorum - len(tally.signatures)} more signatures of voters"
-                    absent = voting.quorum - 1 - len(voting.linked())
-                    reword(
-                        f"{voting.absent(absent) if absent > 0 else missing}, to commit round {certificate.round + 1}"
-                    )
+                    if (absent := voting.quorum - 1 - len(voting.linked())) > 0:
+                        missing = voting.absent(absent)
+                    reword(f"{missing}, to commit round {certificate.round + 1}")
                     await voting.node.change()
             for task in asking.values():
                 task.cancel()

@@ -29,6 +29,7 @@ class Elected(Leader):
     _base = ""  # the hash of the state with which the current round began
     _propose: Propose
     _judges_alone = False  # whether the best model is chosen on this node's own examples
+    _is_at_target = False
 
     @property
     def rounds(self) -> int:
@@ -60,14 +61,16 @@ class Elected(Leader):
         return found
 
     async def _commit(self, node: Node, collected: Collected, metrics: Mapping[str, float]) -> None:
+        self._is_at_target = self._goal.reached(metrics) is not None
         self._base = await self._propose(node, collected, metrics)
 
     def state(self) -> RoleState:
         """The state that all peers hold. It has no value that was measured on this node's own examples."""
+        state = {**super().state(), **({"ended": "the target is reached"} if self._is_at_target else {})}
         hidden = {"best_value"} if self._judges_alone else set()
         if self._settings.keep != "best" and not self._settings.patience:
             hidden = set(self._best.state())
-        return {name: value for name, value in super().state().items() if name not in hidden}
+        return {name: value for name, value in state.items() if name not in hidden}
 
     def step(self, collected: Collected, mean: Entry) -> Step:
         """The step of the round that has just ended."""
@@ -93,6 +96,10 @@ class Elected(Leader):
         await self._absorb(Collected(mean, step.count, step.num_examples, step.loss), step.round)
         await self._round_model()
         return {name: value for name, value in self.state().items() if name == "params" or name.startswith(CENTRAL)}
+
+    async def own_metrics(self) -> dict[str, float]:
+        """The metrics of the last round's model on this node's own examples."""
+        return await self._measure(self.params, self._round - 1)
 
     async def result(self) -> Tensors:
         """Settle on the model that the course ends with. Returns it as a server would send it."""

@@ -206,9 +206,9 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
     def _floors_with(self, server: Peer, me: str) -> SiteMinimums:
         """This client's requirements in a session of this server, which is a member only if the course says so."""
         trains, trusts = self._secrecy.server_trains, server.node.transport.admits
-        if (elected := self.elected) is not None:  # every member sees the sum, so one of them counts as a server
+        if (elected := self.elected) is not None:  # every member sees the sum
             met = partial(elected.has_met, server.node)
-            return replace(self._floors, admits=lambda peer: peer == me or (met(peer) and trusts(peer)), server=me)
+            return replace(self._floors, admits=lambda peer: peer == me or (met(peer) and trusts(peer)), all_read=True)
         return replace(
             self._floors,
             admits=lambda peer: peer == me or (trains if peer == server.id else trusts(peer)),

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from p2pfl.errors import ComputeError, RemoteProtocolError
+from p2pfl.errors import ComputeError, PrivacySpent, RemoteProtocolError
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
@@ -116,5 +116,5 @@ class PlainAggregation(Aggregation):
             await collector.take(None, update, request.round)
             clients.note(clients.learner.seat, update, clock() - began)
             await collector.settle()
-        except (ComputeError, RemoteProtocolError, ValueError) as error:
+        except (ComputeError, PrivacySpent, RemoteProtocolError, ValueError) as error:
             node.emit(UpdateMissing.because(request.round + 1, node.name, error))

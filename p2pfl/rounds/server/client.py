@@ -226,10 +226,13 @@ class Trainer:
         if not self._over.is_set():
             served = await self.outbox.read(request.params)
             result: RoleState = {_SERVED: served, "rounds": request.rounds}
-            await self._durable.conclude(peer.node, request.rounds, result, lambda: self.end(served, request.rounds))
+            await self._durable.conclude(peer.node, request.rounds, result, lambda: self._end(served, request.rounds))
         return Finished()
 
-    def end(self, served: Tensor, rounds: int) -> None:
-        """End with the result of so many rounds."""
+    async def conclude(self, result: Finish) -> None:
+        """End with a result that this node has derived itself, and saved."""
+        self._end(await self.outbox.read(result.params), result.rounds)
+
+    def _end(self, served: Tensor, rounds: int) -> None:
         self._final, self._rounds = served, rounds
         self._over.set()

@@ -69,7 +69,7 @@ def test_a_coordinator_in_the_minority_commits_nothing_and_catches_up_after_the_
         await asyncio.sleep(10)
         assert max(world.rounds(0), world.rounds(1)) == before
         assert world.leaders(0, 1) == {None} and world.counter(0).deposed == 1
-        assert any("more voters, to elect" in what for what in world.world.waits())
+        assert any("of the seats 2" in what and "to elect" in what for what in world.world.waits())
         ahead = world.rounds(2)
         assert ahead > before + 10
         world.heal()

@@ -1,0 +1,154 @@
+"""Peers that elect their leader get what a fixed server gets, with every algorithm and every protection."""
+
+import asyncio
+
+import pytest
+
+from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
+from p2pfl.errors import ConfigError
+from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
+from p2pfl.rounds.election.candidate import Candidate
+from p2pfl.rounds.election.replica import Replica, StateDiffers
+from p2pfl.rounds.secure_settings import PRIVACY
+from tests.matrix.table import ALGORITHMS, BOTH
+from tests.rounds.election.peers import peers
+
+
+def has_a_mean(name):
+    algorithm = KNOWN[name.partition(",")[0]]
+    traits = algorithm.traits
+    is_a_star = traits is not None and traits.server and algorithm.family == "star" and not algorithm.party_model
+    return is_a_star and traits.rounds and not traits.needs_each_update and ALGORITHMS[name].in_step
+
+
+WITH_A_MEAN = [name for name in ALGORITHMS if has_a_mean(name)]
+USUAL = ("fedopt", "scaffold", "fedavg, compressed", "ditto", "fedex")
+EACH = [pytest.param(name, marks=() if name in USUAL else pytest.mark.full) for name in WITH_A_MEAN]
+pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+DP_SGD = {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 8.0, "deterministic_noise": True}}
+FEATURES = {
+    **{privacy: {"privacy": privacy} for privacy in PRIVACY[1:]},
+    "best": {"keep": "best", "rounds": 6, "server_lr": 1.0},
+    "patience": {"patience": 1, "rounds": 30, "server_lr": 1.0},
+    "target": {"target_accuracy": 0.5, "rounds": 30},
+    "cohorts": {"fraction": 0.6},
+    "a sampler": {"fraction": 0.6, "sampler": "power-of-choice", "ask": ["examples"]},
+    "a robust rule": {"robust": {"rule": "median"}},
+    "clients' metrics": {"evaluate": "both", "best_by": "client_loss", "keep": "best"},
+    "compression": {"more": BOTH},
+    "bfloat16": {"more": {"model": {"wire": "bfloat16"}}},
+    "DP-SGD": {"more": DP_SGD},
+}
+
+
+def dies_in_round(run, round):
+    """Kill seat 0 for good when it begins this round."""
+
+    def on_event(seat, event):
+        if isinstance(event, RoundStarted) and (seat, event.round) == (0, round):
+            asyncio.get_running_loop().call_soon(lambda: run.world.kill(0, for_good=True))
+
+    run.on_event = on_event
+    return run
+
+
+@pytest.mark.parametrize("name", EACH)
+def test_each_algorithm_gives_the_bits_of_a_fixed_server_whoever_leads(name):
+    """Seat 0 has no examples here, so its death changes nothing but the leader."""
+    fixed = peers(name, coordinator="fixed", server_trains=False).run()
+    calm = peers(name, server_trains=False).run()
+    assert [calm.model(seat) for seat in range(4)] == [fixed.model(seat) for seat in range(4)]
+    stricken = dies_in_round(peers(name, server_trains=False), 2).run()
+    assert [stricken.model(seat) for seat in (1, 2, 3)] == [fixed.model(seat) for seat in (1, 2, 3)]
+    assert [event.round for event in stricken.told(RoundEnded, 1)][-2:] == [2, 3]
+    assert not calm.told(StateDiffers) and not stricken.told(StateDiffers)
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_all_peers_end_with_the_bits_of_a_fixed_server_that_trains(feature):
+    fixed = peers("fedopt", 5, coordinator="fixed", **FEATURES[feature]).run()
+    run = peers("fedopt", 5, **FEATURES[feature]).run()
+    assert {run.model(seat) for seat in range(5)} == {fixed.model(0)}
+    assert [event.metrics for event in run.told(RoundEnded)] == [event.metrics for event in fixed.told(RoundEnded)]
+    assert [event.rounds for event in run.told(CourseEnded)] == [fixed.told(CourseEnded)[0].rounds] * 5
+    assert run.troubles == []
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_the_survivors_of_a_leader_that_trains_end_with_one_model(feature):
+    run = dies_in_round(peers("fedopt", 5, **FEATURES[feature]), 2).run()
+    assert len({run.model(seat) for seat in range(1, 5)}) == 1
+    assert all(event.participants for event in run.told(RoundEnded)) and not run.told(StateDiffers)
+
+
+@pytest.mark.parametrize("settings", [FEATURES["best"], FEATURES["patience"], FEATURES["a sampler"]], ids=str)
+def test_a_successor_knows_the_best_model_and_what_the_sampler_has_seen(settings):
+    fixed = peers("fedopt", 5, coordinator="fixed", server_trains=False, **settings).run()
+    last = fixed.told(CourseEnded)[0].rounds
+    run = dies_in_round(peers("fedopt", 5, server_trains=False, **settings), last).run()
+    assert {run.model(seat) for seat in range(1, 5)} == {fixed.model(0)}
+    assert {event.rounds for event in run.told(CourseEnded)} == {last}
+
+
+def test_a_personal_algorithm_runs_with_all_peers():
+    run = peers("ditto").run()
+    assert len({run.model(seat) for seat in range(4)}) == 4
+    assert len({run.role(seat, Candidate).common.numpy().tobytes() for seat in range(4)}) == 1
+
+
+def test_three_peers_are_enough_for_a_secure_sum_and_two_wait():
+    assert [event.participants for event in peers(n=3, privacy="secagg").run().told(RoundEnded)] == [3, 3, 3]
+    run = peers(n=3, privacy="secagg", rounds=5)
+
+    async def story():
+        await asyncio.sleep(0.5)
+        run.world.kill(0)
+        await asyncio.sleep(300)
+        assert len(run.told(RoundEnded)) < 3 and any("seats 0" in wait for wait in run.world.waits())
+        await run.world.restart(0)
+
+    run.run(story())
+    assert sum(event.participants == 3 for event in run.told(RoundEnded)) >= 4
+
+
+def test_the_state_tells_nothing_that_a_leader_has_measured_on_its_own_examples():
+    def values(**course):
+        candidate = peers("fedopt", **course).run().role(1, Candidate)
+        return candidate.replica[candidate.council.committed.state].state
+
+    assert not {"best", "best_value", "since_best"} & values().keys()
+    assert "best_value" not in values(keep="best") and "best" in values(keep="best")
+    assert values(target_accuracy=0.2)["ended"] == "the target is reached"
+
+
+def test_a_follower_fetches_only_the_mean(monkeypatch):
+    fetched, fetch = [], Replica.fetch
+    monkeypatch.setattr(Replica, "fetch", lambda self, *asked: fetched.append(asked) or fetch(self, *asked))
+    peers("fedopt", keep="best").run()
+    assert len(fetched) == 3 * 3, "three followers in three rounds, although the state has four tensors"
+
+
+def test_a_leader_whose_state_does_not_follow_from_the_mean_is_noticed(monkeypatch):
+    propose = Candidate._propose
+
+    async def cheat(self, leader, *more):
+        leader.params = leader.params * 1.01
+        return await propose(self, leader, *more)
+
+    monkeypatch.setattr(Candidate, "_propose", cheat)
+    run = peers("fedopt", rounds=1).run()
+    assert [(event.round, event.names) for event in run.told(StateDiffers)] == [(1, "params")] * 3
+    assert len({run.model(seat) for seat in range(4)}) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "more", "why"),
+    [
+        ("fedbuff", {}, "common rounds"),
+        ("gcfl", {}, "each single site"),
+        ("fedavg", {"privacy": {"mode": "cdp", "epsilon": 8.0}}, "trusted server"),
+    ],
+)
+def test_what_needs_one_server_is_refused(name, more, why):
+    with pytest.raises(ConfigError, match=f"course.coordinator is 'elect'.*{why}"):
+        peers(name, more=more, server_trains=False)

@@ -58,6 +58,7 @@ class Pooled(NamedTuple):
     sites: int = 0
     reason: str = ""
     min_rows: int = 0  # of this host
+    seats: tuple[int, ...] = ()  # those of the sites, in a course that any of them may have left
 
 
 @dataclass(frozen=True)
@@ -209,7 +210,8 @@ class Judge:
         notes = [] if self.setup.has_external_model else [training_rows_note(to_mapping(config), self.metrics)]
         quality: Quality | None
         if pooled.quality is not None:
-            quality, scope = pooled.quality, f"pooled over {pooled.sites} sites"
+            seats = f" in seats {', '.join(map(str, pooled.seats))}" * bool(pooled.seats)
+            quality, scope = pooled.quality, f"pooled over {pooled.sites} sites{seats}"
         elif isinstance(found, Predictions):
             most = int(np.unique(self.person_keys, return_counts=True)[1].max())  # rows of one person
             quality = quality_of(found, config.metrics.own, (pooled.min_rows - 1) * most + 1)
@@ -221,7 +223,8 @@ class Judge:
             notes.append(f"the metrics are not pooled over the sites: {pooled.reason}")
         tested = len(self.setup.dataset.test_indices) if "loss" in self.metrics and self._has_own_files else 0
         if quality is not None and 0 < tested < quality.rows and config.shape.entry.kind == "server":
-            notes.append(f"the rounds and the result are measured only on the server's {tested:,} held-out rows")
+            whose = "leader" if config.shape.settings.is_elected else "server"
+            notes.append(f"the rounds and the result are measured only on the {whose}'s {tested:,} held-out rows")
         if quality is not None and config.shape.settings.keep == "best":
             notes.append("course.keep chose the round by its metrics, so these may be slightly too good")
         if quality is not None and self.setup.parts and config.shape.settings.patience:

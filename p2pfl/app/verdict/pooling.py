@@ -2,7 +2,8 @@
 
 Each site measures the model that it has ended with. So the question is empty, and no peer chooses a model for it. The
 sum has all sites or does not happen: totals over different sets of sites would show their difference. In an open
-course it has those that are there at the end, and each site answers for one such set only.
+or elected course it has those that are there at the end, and each site answers for one such set only. In an elected
+course seat 0 may have gone too, so the lowest seat that is there adds.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 
 import numpy as np
 import numpy.typing as npt
@@ -40,7 +42,7 @@ __all__ = ["MetricsPool", "PooledTaken", "TakePooled"]
 
 log = logging.getLogger("p2pfl.app")
 
-_TOPIC, _ADDER = "verdict", 0
+_TOPIC, _HUB = "verdict", 0
 _LIMIT_SECONDS = 60.0  # for the whole exchange
 _AWAY_SECONDS = 5.0  # a node without a link for so long has gone
 _INEXACT = 2.0**-20  # added to the number of rows, it tells the adder so; earlier releases round it away
@@ -82,8 +84,10 @@ class MetricsPool:
         self._related = UNIT_TOTALS * bool(split_of(setup.config.data))  # further totals, about persons or periods
         least = self._floors.min_rows
         self._least = math.inf if setup.config.data.person and least > 1 else least  # the totals count only rows
-        self._count = 0  # of the sites in the sum
-        self._told: asyncio.Future[Quality | None] = asyncio.get_running_loop().create_future()
+        self._is_elected = self._terms.settings.is_elected
+        self._may_lack_sites = self._masked and (self._terms.is_open or self._is_elected)
+        self._summed: tuple[int, ...] = ()  # the seats in the sum
+        self._told: dict[int, Quality | None] = {}  # by the seat that has added
         if self._terms.pooling:
             from p2pfl.rounds.sums.contributor import SumRouter  # noqa: PLC0415 - only courses that pool need sums
 
@@ -99,23 +103,25 @@ class MetricsPool:
     async def _pooled(self, judge: Judge) -> Pooled:
         if not self._terms.pooling:
             return Pooled(reason=self._why_not())
-        if judge.seat != _ADDER and judge.seat not in self._seats:
+        if judge.seat != _HUB and judge.seat not in self._seats:
             return Pooled(reason="this node neither has rows nor adds the sums")
         refusal = await self._offer(judge) if judge.seat in self._seats else ""
-        try:
-            quality = await (self._add() if judge.seat == _ADDER else self._hear())
-        except TimeoutError:
-            return Pooled(reason=refusal or f"seat {_ADDER}, which adds them, has gone or does not answer")
-        if quality is None:
-            few = "fewer than three sites are there, or " * self._terms.is_open
+        waits = self._terms.settings.rejoin_seconds * self._is_elected  # the last leader, for those that are away
+        end = asyncio.get_running_loop().time() + _LIMIT_SECONDS + waits
+        while (adder := self._adder()) not in self._told:
+            await (self._add(end) if adder == judge.seat else self._hear(adder, end + _AWAY_SECONDS))
+            if adder not in self._told and adder == self._adder():
+                return Pooled(reason=refusal or f"seat {adder}, which adds them, has gone or does not answer")
+        if (quality := self._told[adder]) is None or not self._summed:
+            few = "fewer than three sites are there, or " * self._may_lack_sites
             gone = "another site has gone, or cannot take part; its own verdict says why"
             return Pooled(reason=refusal or few + gone)
-        return Pooled(quality, self._count)
+        return Pooled(quality, len(self._summed), seats=self._summed if self._is_elected else ())
 
     def _why_not(self) -> str:
         if not self._setup.config.metrics.pooled:
             return "the course does not have metrics.pooled = true"
-        if self._terms.is_hubless:
+        if self._terms.is_hubless and not self._is_elected:
             return "in an open course among peers, no node knows all sites"
         if not self._terms.noise.plain:
             return "exact sums would get around the noise"
@@ -146,15 +152,13 @@ class MetricsPool:
         async def check(sites: tuple[str, ...], masked: bool) -> None:
             if refusal or masked != self._masked or not self._is_whole(sites):
                 raise CourseError("this site does not take part in this sum")
-            self._count = len(sites)
+            self._summed = self._seats_of(sites)
 
         async def answer(question: bytes) -> Summand:
             return Summand(reals={_TOPIC: totals})
 
         node = self._node
-        rules = SumRules(
-            lambda peer_id: node.members.seat_of(peer_id) == _ADDER, check, self._floors, judge.distinct_rows
-        )
+        rules = SumRules(self._may_add, check, replace(self._floors, all_read=self._is_elected), judge.distinct_rows)
         contributor = Contributor(self._journal.run, _TOPIC, node.transport.signer, rules, answer)
         try:
             contributor.remember_in(self._journal, hashlib.sha256(totals.tobytes()).hexdigest())
@@ -163,25 +167,21 @@ class MetricsPool:
         contributor.serve(node)
         return refusal
 
-    async def _hear(self) -> Quality | None:
-        """Wait for the result. Raises TimeoutError."""
-        adder = self._node.members.at(_ADDER)
-        if adder is None:
-            raise TimeoutError
-        with suppress(TimeoutError):
-            async with self._while_there([adder.id], _LIMIT_SECONDS + _AWAY_SECONDS):
-                await asyncio.shield(self._told)
-        if not self._told.done():
-            raise TimeoutError
-        return self._told.result()
+    async def _hear(self, seat: int, end: float) -> None:
+        """Wait until this seat has told the result or has gone, or until the loop's time `end`."""
+        if (adder := self._node.members.at(seat)) is not None:
+            with suppress(TimeoutError, LinkError):  # the latter: this node has stopped
+                async with self._while_there([adder.id], end):
+                    while self._adder() not in self._told:
+                        await self._node.change()
 
     @TakePooled.handler
     async def take(self, request: TakePooled, peer: Peer) -> PooledTaken:
-        require_seat(peer, _ADDER)
+        seat = require_seat(peer, *(self._linked().values() if self._is_elected else [_HUB]))
         if request.quality is not None and not self._is_sound(request.quality):
             raise RemoteProtocolError("the pooled metrics are malformed")
-        if not self._told.done():
-            self._told.set_result(request.quality)
+        self._told.setdefault(seat, request.quality)
+        self._node.notify_change()
         return PooledTaken()
 
     def _is_sound(self, quality: Quality) -> bool:
@@ -189,26 +189,32 @@ class MetricsPool:
 
     # -- the adder ---------------------------------------------------------------------------------------------------
 
-    async def _add(self) -> Quality | None:
-        """Add the totals of all sites, and tell them the result."""
-        from p2pfl.rounds.sums.adder import SumAdder  # noqa: PLC0415 - as in __init__
-
-        node, sites, quality = self._node, self._sites(), None
-        try:
-            self._count = len(sites)
-            if len(sites) < (MIN_MASKED if self._terms.is_open else len(self._seats)):
-                raise CourseError("too few sites are there")
-            async with self._while_there(sites, _LIMIT_SECONDS):
-                total = await SumAdder(node, self._journal.run, _TOPIC, sites, masked=self._masked).total(b"")
-            quality = self._quality(np.array(total.reals.get(_TOPIC, ()), dtype=np.float64))
-        except (ConfigError, CourseError, JournalError, LinkError, TimeoutError) as error:
-            log.info("the metrics are not pooled: %s", str(error) or "a site has gone, or does not answer")
+    async def _add(self, end: float) -> None:
+        """Add the totals of all sites, and tell them the result. If a site goes before any has answered, add again."""
+        node, sites = self._node, self._sites()
+        quality = await self._total(sites, end)
+        while quality is None and set(self._sites()) < set(sites):
+            quality = await self._total(sites := self._sites(), end)
+        assert node.seat is not None, "the adder has a seat"
+        self._summed, self._told[node.seat] = self._seats_of(sites), quality
         peers = [peer for site in sites if site != node.id and (peer := node.peer(site)).connected]
         with suppress(TimeoutError):
             async with asyncio.timeout(_AWAY_SECONDS), node.ask_all(peers, TakePooled(quality)) as replies:
                 async for _ in replies:
                     pass
-        return quality
+
+    async def _total(self, sites: tuple[str, ...], end: float) -> Quality | None:
+        from p2pfl.rounds.sums.adder import SumAdder  # noqa: PLC0415 - as in __init__
+
+        try:
+            if len(sites) < (MIN_MASKED if self._may_lack_sites else len(self._seats)):
+                raise CourseError("too few sites are there")
+            async with self._while_there(sites, end):
+                total = await SumAdder(self._node, self._journal.run, _TOPIC, sites, masked=self._masked).total(b"")
+            return self._quality(np.array(total.reals.get(_TOPIC, ()), dtype=np.float64))
+        except (ConfigError, CourseError, JournalError, LinkError, TimeoutError) as error:
+            log.info("the metrics are not pooled: %s", str(error) or "a site has gone, or does not answer")
+            return None
 
     def _quality(self, totals: npt.NDArray[np.float64]) -> Quality:
         """Raises CourseError if the totals cannot be those of honest sites."""
@@ -223,27 +229,40 @@ class MetricsPool:
 
     # -- both --------------------------------------------------------------------------------------------------------
 
-    def _sites(self) -> tuple[str, ...]:
-        """The sorted ids of the nodes in the seats with rows, as far as this node knows them.
+    def _linked(self) -> dict[str, int]:
+        """The seats of this node and of those that it has a link to, by id."""
+        ids = (self._node.id, *(peer.id for peer in self._node.peers))
+        return {each: seat for each in ids if (seat := self._node.members.seat_of(each)) is not None}
 
-        In an open course, these are the linked ones.
-        """
-        if self._terms.is_open:
-            ids = (self._node.id, *(peer.id for peer in self._node.peers))
-            return tuple(sorted(each for each in ids if self._node.members.seat_of(each) in self._seats))
+    def _adder(self) -> int:
+        """The seat whose result counts. It may have left after telling it, but has not come too late for the sum."""
+        there, summed = (*self._linked().values(), *self._told) if self._is_elected else (_HUB,), self._summed
+        return min((seat for seat in there if not summed or seat in summed or seat not in self._seats), default=_HUB)
+
+    def _seats_of(self, sites: Iterable[str]) -> tuple[int, ...]:
+        return tuple(sorted(seat for seat in map(self._node.members.seat_of, sites) if seat is not None))
+
+    def _may_add(self, peer_id: str) -> bool:
+        """Whether a node may ask for the sum. Peers notice a death at different times, so each of them may."""
+        return peer_id in self._linked() if self._is_elected else self._node.members.seat_of(peer_id) == _HUB
+
+    def _sites(self) -> tuple[str, ...]:
+        """The sorted ids of the nodes in the seats with rows: all that this node knows, or else the linked ones."""
+        if self._may_lack_sites:
+            return tuple(sorted(each for each, seat in self._linked().items() if seat in self._seats))
         return tuple(sorted(member.id for member in map(self._node.members.at, self._seats) if member is not None))
 
     def _is_whole(self, sites: tuple[str, ...]) -> bool:
-        """Whether a sum has the right sites: all, or in an open course enough that have seats."""
-        if not self._terms.is_open:
+        """Whether a sum has the right sites: all, or if some may have gone, enough that have seats."""
+        if not self._may_lack_sites:
             return sites == self._sites()
         return len(sites) >= MIN_MASKED and all(self._node.members.seat_of(site) in self._seats for site in sites)
 
     @asynccontextmanager
-    async def _while_there(self, ids: Iterable[str], seconds: float) -> AsyncIterator[None]:
-        """Raise TimeoutError in the block after so many seconds, or soon after one of these nodes has gone."""
+    async def _while_there(self, ids: Iterable[str], end: float) -> AsyncIterator[None]:
+        """Raise TimeoutError in the block at the loop's time `end`, or soon after one of these nodes has gone."""
         node, clock = self._node, asyncio.get_running_loop().time
-        peers, end = [node.peer(each) for each in ids if each != node.id], clock() + seconds
+        peers = [node.peer(each) for each in ids if each != node.id]
         for member in filter(None, (node.members.get(peer.id) for peer in peers if not peer.connected)):
             node.dialler.want_peer(member)
 

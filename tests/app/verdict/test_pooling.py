@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import orjson
 import pytest
+import torch
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import course_text
@@ -234,6 +235,79 @@ async def test_an_open_course_pools_over_the_sites_that_are_there(tmp_path):
         tasks = [group.create_task(host.pool.pooled(host.judge)) for host in found]
     rows = sum(host.judge.distinct_rows for host in found)
     assert [(task.result().sites, task.result().quality.rows) for task in tasks] == [(4, rows)] * 4
+
+
+def five_peers(tmp_path, **settings):
+    return hosts(tmp_path, (*NAMES, "c", "d"), (10,) * 5, coordinator="elect", **settings)
+
+
+async def linked(found):
+    for host in found:
+        for seat in set(range(len(found))) - {host.node.seat}:
+            host.node.dialler.want_peer(host.node.members.at(seat))
+    await until(lambda: all(len(host.node.peers) == len(found) - 1 for host in found))
+
+
+def accuracy_in_torch(found):
+    """The accuracy of the final model on the held-out rows of these hosts, and the number of the rows."""
+    hits = []
+    for host in found:
+        setup = host.judge.setup
+        x, y = setup.dataset.batch(setup.dataset.test_indices)
+        w1, b1, w2, b2 = map(torch.tensor, setup.layout.views(host.judge.params.numpy()).values())
+        hits.append((torch.relu(x @ w1.T + b1) @ w2.T + b2).argmax(1) == y)
+    return torch.cat(hits).double().mean().item(), sum(map(len, hits))
+
+
+@pytest.mark.parametrize("topology", [None, {"n": 3, "least": 3, "open": True}], ids=["closed", "open"])
+@pytest.mark.parametrize(("dead", "after_seconds"), [((), 0), ((0, 1), 0), ((0, 3), 2), ((1, 4), 2)])
+async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(
+    tmp_path, topology, dead, after_seconds
+):
+    async with five_peers(tmp_path, topology=topology) as found:
+        await linked(found)
+        alive = [host for host in found if host.node.seat not in dead]
+        ending = asyncio.create_task(ends(alive, (0.5, 0.5, 1, 1, 1)))
+        await asyncio.sleep(after_seconds)  # by then, the others wait for those that die
+        for host in (host for host in found if host.node.seat in dead):
+            await host.node.stop()
+        async with asyncio.timeout(20):
+            first, *others = await ending
+        scope = (await alive[-1].judge.verdict(first))["scope"]
+    seats = sorted(set(range(5)) - set(dead))
+    assert others == [first] * len(others) and list(first.seats) == seats
+    assert (first.quality.metrics["accuracy"], first.quality.rows) == pytest.approx(accuracy_in_torch(alive))
+    assert scope.endswith(", ".join(map(str, seats)))
+    assert not any(Reveals.PLAIN_SUMS in host.sent for host in found)
+
+
+async def test_peers_wait_for_a_last_leader_that_waits_for_the_absent(tmp_path):
+    async with five_peers(tmp_path, rejoin_seconds=200.0) as found:
+        await linked(found)
+        results = await ends(found, (0, 0, 200, 0, 0))
+    assert [each.sites for each in results] == [5] * 5
+
+
+async def test_two_survivors_send_no_sum(tmp_path):
+    async with five_peers(tmp_path) as found:
+        await linked(found)
+        for host in found[:3]:
+            await host.node.stop()
+        results = await ends(found[3:], (1, 1))
+    assert all(each.quality is None and "three" in each.reason for each in results)
+    assert not any(host.sent & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS} for host in found)
+
+
+async def test_a_peer_gets_no_second_total_over_fewer_sites_and_its_own_result_is_not_believed(tmp_path):
+    async with five_peers(tmp_path) as found:
+        await linked(found)
+        ending = asyncio.create_task(ends(found, (5, 0, 0, 0, 0)))
+        await found[4].node.at(1).ask(TakePooled(Quality(9, "auc", {"auc": 1.0}, {"auc": 0.5})))
+        first, *others = await ending
+        fewer = SumAdder(found[4].node, found[4].run, "verdict", [host.node.id for host in found[1:]], masked=True)
+        with pytest.raises(CourseError, match="another set"):
+            await fewer.total(b"")
+    assert others == [first] * 4 and first.quality.rows == 100
 
 
 @pytest.mark.sockets

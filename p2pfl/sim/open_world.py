@@ -12,7 +12,7 @@ from p2pfl.node.events import Event, RoundStarted
 from p2pfl.node.membership import Member, Membership
 from p2pfl.node.node import Node
 from p2pfl.sim.loop import Stalled
-from p2pfl.sim.register import id_of, name_of
+from p2pfl.sim.register import id_of, name_of, seat_of
 from p2pfl.sim.report import Departed
 from p2pfl.sim.world import World
 
@@ -20,6 +20,7 @@ __all__ = ["OpenWorld"]
 
 _CONTACTS = 3  # of a newcomer, in case that one is about to leave
 _LOOK_SECONDS = 10.0  # between two looks for nodes that are left behind
+_SPLIT_SECONDS = 60.0  # the least time that a split lasts in which no elected server begins a round
 _CHURN = (0.1, 0.8)  # the part of the run in which nodes are replaced
 
 
@@ -87,12 +88,12 @@ class OpenWorld(World):
 
     async def _through(self, residents: Sequence[int]) -> None:
         """Wait for the end of all nodes. One that has not begun a round when the others have ended is left behind."""
-        if self.coordinators:
-            await World._through(self, residents)
-            return
         changing = self._group.create_task(self._change())
-        while running := [end for number in self._awaited() if not (end := self._end(number)).done()]:
-            await asyncio.wait(running, timeout=_LOOK_SECONDS)
+        if self.coordinators or self.elects:
+            await World._through(self, residents)
+        else:
+            while running := [end for number in self._awaited() if not (end := self._end(number)).done()]:
+                await asyncio.wait(running, timeout=_LOOK_SECONDS)
         changing.cancel()
 
     def _awaited(self) -> list[int]:
@@ -120,10 +121,15 @@ class OpenWorld(World):
         apart = round(spec.split * self.rounds)
         since = (self.rounds - apart) // 2 + 1
         while True:
-            await self._progress.wait()
+            halts = self.elects and self.memory.sides  # perhaps neither side has a majority
+            try:
+                async with asyncio.timeout(_SPLIT_SECONDS + asyncio.get_running_loop().time() if halts else None):
+                    await self._progress.wait()
+            except TimeoutError:
+                apart = 0
             self._progress.clear()
             if (splits := since <= self._reached < since + apart) != bool(self.memory.sides):
-                self.memory.split(self._side if splits else None)
+                self.memory.split((lambda peer_id: seat_of(peer_id) % 2) if splits else None)
             while leaving and leaving[0][0] <= self._reached:
                 _, number = leaving.pop(0)
                 if self.alive(number):
@@ -131,10 +137,11 @@ class OpenWorld(World):
                     await self.join(self.n + number)
 
     def _leaving(self) -> Iterator[tuple[float, int]]:
-        """The rounds in which nodes are killed, with their seats. The oldest go first, so the author is among them."""
+        """The rounds in which nodes are killed, with their seats. The oldest go first, so the author is among them.
+
+        Voters need the first round to be named, and two rounds to replace one of them.
+        """
         count, (first, last) = round(self.availability.replaced * self.n), _CHURN
         for number in range(count):
-            yield self.rounds * (first + (last - first) * number / count), number
-
-    def _side(self, peer_id: str) -> int:
-        return self._register.seat_of(peer_id) % 2
+            due = self.rounds * (first + (last - first) * number / count)
+            yield max(due, 2 * (number + 1)) if self.elects else due, number

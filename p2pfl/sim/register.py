@@ -12,12 +12,18 @@ from p2pfl.sim.signer import SimulatedSigner
 if TYPE_CHECKING:
     from p2pfl.crypto.signing import Signer
 
-__all__ = ["Register", "id_of", "name_of"]
+__all__ = ["Register", "id_of", "name_of", "seat_of"]
 
 
 def id_of(seat: int) -> str:
     """The peer id of the simulated node in a seat."""
     return f"seat{seat:07d}"
+
+
+def seat_of(peer_id: str) -> int:
+    """The seat that a peer id names, which may not exist; -1 if the id names none."""
+    digits = peer_id.removeprefix("seat")
+    return int(digits) if digits.isdecimal() else -1
 
 
 def name_of(seat: int) -> str:
@@ -49,12 +55,9 @@ class Register:
 
     def get(self, peer_id: str) -> Member | None:
         """The record of a peer id; None if there is no such node."""
-        return self._ids.get(peer_id) or self.member(self.seat_of(peer_id))
+        return self._ids.get(peer_id) or self.member(seat_of(peer_id))
 
-    def seat_of(self, peer_id: str) -> int:
-        """The seat that a peer id names, which may not exist; -1 if the id names none."""
-        digits = peer_id.removeprefix("seat")
-        return int(digits) if digits.isdecimal() else -1
+    seat_of = staticmethod(seat_of)
 
     def drop(self, seat: int) -> None:
         """Forget the record of a seat, to free memory. It is made again when needed."""

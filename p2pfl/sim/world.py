@@ -29,7 +29,7 @@ from p2pfl.sim.losses import Losses
 from p2pfl.sim.network import Network, NetworkSpec
 from p2pfl.sim.presence import Presence
 from p2pfl.sim.process import Process, note_tasks
-from p2pfl.sim.register import Register, id_of, name_of
+from p2pfl.sim.register import Register, id_of, name_of, seat_of
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.wire.session import SessionLimits
 
@@ -113,6 +113,8 @@ class World:
     only_asked: bool = False
     """Whether the roles of `sleepers` need only their handlers, and no node of their own. `Node.caller` then reaches
     them without one, so they are never among `seats`, and `made` is not called for them."""
+    elects: bool = field(default=False, kw_only=True)
+    """Whether the nodes elect their server. The course is then over as soon as any node has reached its end."""
     seats: dict[int, Seat] = field(default_factory=dict, init=False)
     wire: Network = field(init=False)
     memory: MemoryNetwork = field(init=False)
@@ -123,6 +125,7 @@ class World:
     _group: asyncio.TaskGroup = field(init=False)
     _observe: Observer = field(init=False)
     _ending: bool = field(default=False, init=False)
+    _finished: asyncio.Event = field(default_factory=asyncio.Event, init=False)  # a node has reached its end
     # killed nodes; done after the restart
     _down: dict[int, asyncio.Future[None]] = field(default_factory=dict, init=False)
     _killed: set[int] = field(default_factory=set, init=False)  # seats whose nodes were ever killed
@@ -224,6 +227,9 @@ class World:
 
         They might never hear that the course is over.
         """
+        if self.elects:
+            await self._finished.wait()
+            residents = list(self.seats)  # with the newcomers of an open course
         while waiting := [end for number in self._leading(residents) if not (end := self._end(number)).done()]:
             await asyncio.wait(waiting)
         with suppress(TimeoutError):
@@ -234,9 +240,11 @@ class World:
     def _leading(self, residents: Sequence[int]) -> Sequence[int]:
         """The seats whose end the run always waits for: the servers or, without any, all nodes that were never killed.
 
-        If no node can be cut off, these are all seats.
+        If no node can be cut off, these are all seats. An elected server may be any seat, so none is waited for.
         """
         may_be_cut_off = self.mortal or self._availability.moves_any or self.network.loss_every_seconds
+        if may_be_cut_off and self.elects:
+            return ()
         if may_be_cut_off and (leading := [number for number in residents if number in self.coordinators]):
             return leading
         return [number for number in residents if number not in self._killed] or residents
@@ -268,7 +276,7 @@ class World:
         life, peer_id = next(self._lives), self.peer_id(number)
         transport = self.memory.transport(peer_id, signer=SimulatedSigner(peer_id, f"{self.seed}/{life}"))
         node, enrolling = self._node(number, life, transport, roles)
-        node.members.given_up = self._has_left
+        node.members.given_up = self.has_left
         if self.only_asked:
             board = Switchboard(self.memory, self.wire, self._presence, self.sleepers, self._handlers)
             node.caller = partial(board.calls, node)
@@ -301,7 +309,7 @@ class World:
         members = self._register.table(number, life) if self.mortal else self._register.membership(number)
         return Node(*roles, transport=transport, listen=transport.peer_id, members=members, settings=self.settings), 0.0
 
-    def _has_left(self, number: int) -> bool:
+    def has_left(self, number: int) -> bool:
         """Whether the node in this seat never comes back."""
         dead = number in self._killed and not self.down(number) and not self.alive(number)
         return dead or self._availability.has_left(number, asyncio.get_running_loop().time())
@@ -338,6 +346,7 @@ class World:
                 await seat.node.members.announce(seat=seat.tap.seat)
             await seat.node.run()
             seat.through = not self._ending
+            self._finished.set()
             await seat.node.stop()
             if seat.asleep:
                 self._forget(seat)
@@ -355,7 +364,7 @@ class World:
 
     async def _wake(self, peer_id: str) -> None:
         """Make the node of a sleeping seat, because another node dials it."""
-        number = self._register.seat_of(peer_id)
+        number = seat_of(peer_id)
         if number not in self.sleepers:
             return
         if (falling_asleep := self.seats.get(number)) is not None and falling_asleep.life is not None:

@@ -35,7 +35,7 @@ from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.sim.faults.checkers import CHECKERS, Violation
 from p2pfl.sim.faults.invariants import checked, checked_when_open
 from p2pfl.sim.faults.nemesis import FAULTS, Fault, schedule, shrink
-from p2pfl.sim.faults.turnover import TURNOVER
+from p2pfl.sim.faults.turnover import AMBUSHES, TURNOVER
 from p2pfl.topology.families import AnySchedule, build
 from p2pfl.topology.file import loads
 from p2pfl.topology.graph import OPEN, Topology
@@ -104,7 +104,7 @@ class FuzzOptions(CodeOptions):
     """Run only this seed; the environment variable P2PFL_SEED does the same."""
     faults: str = ""
     """Kinds of faults, separated by commas: crash, vanish, cut, partition, oneway, delay, flip, repeat, disk, rot,
-    clock, swizzle, and in an open course join, leave, remove. By default all."""
+    clock, swizzle, with an elected server ambush, and in an open course join, leave, remove. By default all."""
     topologies: str = ""
     """Families and their seats, such as star:5,ring:6; by default the topology of the course."""
     invariants: str = ""
@@ -148,9 +148,11 @@ def _subject(options: FuzzOptions) -> Subject:
     course, config, own = _course(options.course, options.code)
     require(not course.of_tables, f"{course.name} has no model, whose safety fuzz checks; name another algorithm")
     opening = config.topology if config.topology.open else None
-    asked = _names("--faults", options.faults, {**FAULTS, **TURNOVER})
+    asked = _names("--faults", options.faults, {**FAULTS, **AMBUSHES, **TURNOVER})
     only_open = "which only an open course has; name a course file with topology.open = true"
     require(opening is not None or TURNOVER.keys().isdisjoint(asked), f"--faults has joining or leaving, {only_open}")
+    fixed = "--faults has ambush, which needs an elected server; name a course file with course.coordinator = 'elect'"
+    require(config.shape.settings.is_elected or AMBUSHES.keys().isdisjoint(asked), fixed)
     require(opening is None or not options.topologies, "--topologies is given, but an open course has no fixed graph")
     settings, privacy, compress = config.course, config.privacy, config.compress
     holds = checked(course, settings, privacy, compress)

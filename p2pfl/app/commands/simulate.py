@@ -50,6 +50,7 @@ from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.node.events import CourseEnded, Event, UpdateMissing
 from p2pfl.rounds.client_metrics import ClientsEvaluated
+from p2pfl.rounds.election.events import LeaderElected
 from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted
 from p2pfl.rounds.vertical.matching import ColumnsRefused, ColumnsSelected, IdsDiffer, RowsMatched
@@ -69,7 +70,7 @@ _SHOWN = (UpdateMissing, ModelRefused, NotAgreed, IdsDiffer, ColumnsRefused, Col
 _MAX_NAMED = 5  # failed seats to list by number, and warnings of one kind to print
 _MAX_BYTES = 1 << 28  # of the seats' own models that a run folder has
 _SHOWN_OF_FIRST = (CourseEnded, ModelAgreed, RowsMatched)
-"""Events that are equal for all seats, and printed for seat 0 only."""
+"""Events that are equal for all seats, and printed for seat 0 only or, with an elected server, for the first."""
 _HELP = HelpPage(
     "course.name course.rounds topology.family topology.n data.source data.label partition.scheme model.name "
     "train.epochs train.batch-size train.lr seed run resume live verbose json"
@@ -174,7 +175,7 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
                 setup,
                 compute,
                 lambda done: _show_round(display, folder, done, setup, missing),
-                _told(display, folder, losses, missing, of_tables=bool(setup.tables)),
+                _told(display, folder, losses, missing, setup),
                 start,
                 lambda reached: reached.save(folder.path),
                 learned=ModelKeeper(folder, setup.layout, options.keep_every).keep if options.keep_every else None,
@@ -426,11 +427,11 @@ def _show_round(display: Display, folder: RunFolder, done: Round, setup: Setup, 
         display.line(warning)
 
 
-def _told(
-    display: Display, folder: RunFolder, losses: LossHistory, missing: MissingLines, *, of_tables: bool
-) -> Observer:
+def _told(display: Display, folder: RunFolder, losses: LossHistory, missing: MissingLines, setup: Setup) -> Observer:
     """Log and print events. `losses` gets them too."""
     distortions: Counter[str] = Counter()  # by setting
+    speakers: dict[type, int] = {}  # by kind of event
+    of_tables, elects = bool(setup.tables), setup.config.shape.settings.is_elected
 
     def told(seconds: float, seat: int, event: Event) -> None:
         if isinstance(event, Unbalanced):
@@ -448,9 +449,11 @@ def _told(
             missing.sum_up()
         if isinstance(event, SumDistorted):
             distortions[event.setting] += 1
-        if isinstance(event, _SHOWN) or (isinstance(event, SumDistorted) and distortions[event.setting] <= _MAX_NAMED):
+        takes_over = isinstance(event, LeaderElected) and event.seat == seat and event.term > 1
+        is_shown = takes_over or isinstance(event, _SHOWN)
+        if is_shown or (isinstance(event, SumDistorted) and distortions[event.setting] <= _MAX_NAMED):
             display.line(f"{seconds:.2f} s  seat {seat}: {event}")
-        elif isinstance(event, _SHOWN_OF_FIRST) and seat == 0:
+        elif isinstance(event, _SHOWN_OF_FIRST) and seat == speakers.setdefault(type(event), seat if elects else 0):
             display.line(str(event))
 
     return told

@@ -34,8 +34,9 @@ from p2pfl.privacy.account import Account
 from p2pfl.privacy.encoding import MAX_BITS
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm, HoldsModel, SeatContext
-from p2pfl.rounds.common_settings import CommonSettings
+from p2pfl.rounds.common_settings import CommonSettings, value_at
 from p2pfl.rounds.compatibility import check_options
+from p2pfl.rounds.election.messages import Promised, Stand
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure_settings import SecAggSpec
@@ -46,11 +47,11 @@ from p2pfl.rounds.server.wrappers.partial import PartialSettings
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.faults.checkers import Evidence, Violation, check
-from p2pfl.sim.faults.history import History, WatchedDisk, WatchedLedger
+from p2pfl.sim.faults.history import History, Sent, WatchedDisk, WatchedLedger
 from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import FAULTS, Draw, Fault, Ground, Rot, haunt
 from p2pfl.sim.faults.tracer import Tracer
-from p2pfl.sim.faults.turnover import NEWCOMERS, TURNOVER, Guards
+from p2pfl.sim.faults.turnover import AMBUSHES, NEWCOMERS, TURNOVER, Guards
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.open_world import OpenWorld
@@ -157,7 +158,7 @@ class Trial:
 
     @property
     def _turnover(self) -> Mapping[str, tuple[float, Draw]]:
-        return {} if self.opening is None else TURNOVER
+        return {**({} if self.opening is None else TURNOVER), **(AMBUSHES if self._elects else {})}
 
     @property
     def _is_personal(self) -> bool:
@@ -173,9 +174,11 @@ class Trial:
         """The seats, the links and the period in which faults can happen."""
         union = self.topology.union
         links = tuple((seat, other) for seat in range(self.n) for other in union.neighbors(seat))
-        links = links or tuple(permutations(range(self.n), 2))  # an overlay may link any two
+        if self._elects or not links:  # voters and overlays may link any two
+            links = tuple(permutations(range(self.n), 2))
+        steps = tuple(sorted({Stand.tag, Promised.tag, *(sent.tag for _, sent in self._plain.of(Sent) if sent.tag)}))
         tears = not self._elects  # a node with a torn vote does not restart
-        return Ground(self.n, links, _FAULTY * self._plain.entries[-1].seconds, tears, self._turnover)
+        return Ground(self.n, links, _FAULTY * self._plain.entries[-1].seconds, tears, self._turnover, steps)
 
     @cached_property
     def leading(self) -> tuple[int, ...]:
@@ -218,10 +221,13 @@ class Trial:
         equal &= "I12" in (*self.invariants, *checked(self.course, self.settings, self.privacy, self.compress))
         # A client's own model exists nowhere else. After a damaged file, it may lack a round or have one twice.
         lost = self._is_personal and any(isinstance(fault, Rot) for fault in faults)
+        secagg = value_at(self.settings, "secagg")
+        resilience = secagg.resilience(self.settings.privacy) if isinstance(secagg, SecAggSpec) else None
         evidence = Evidence(
             history, self._model.initial, self.leading, equal, None if lost else self._plain,
             central=self.privacy.mode == "cdp", strategy=self._strategy, clients=self._clients,
             keeps_mean=self._keeps_mean, is_open=self.opening is not None, in_steps=self.privacy.in_steps,
+            voters=tuple(range(self.n if self.opening is None else 1)) if self._elects else (), resilience=resilience,
         )  # fmt: skip
         return check(evidence, self.invariants), history
 
@@ -239,15 +245,17 @@ class Trial:
 
         def roles(seat: int, device: Compute) -> tuple[object, ...]:
             journal = Journal(WatchedDisk(disks[seat], seat, history), _RUN)
-            trains = partial(history.trains, seat) if self.privacy.in_steps else lambda job: None
+            trains = partial(history.trains, seat, in_steps=self.privacy.in_steps)
             return self._roles(seat, Tracer(device, seat, self._seats, trains), journal, accounts.get(seat))
 
         network = NetworkSpec(latency_ms=30.0, latency_spread=0.5, jitter=0.5)
         devices = DeviceSpec(examples_per_second=8.0, spread=0.5, coordinator_examples_per_second=100.0)
         kind = World if self.opening is None else partial(OpenWorld, contacts=self.n)
+        all_train = self._elects and self.settings.server_trains
         world = kind(
             self.n, roles, Inline(), network, devices, seed,
-            coordinators=self.leading, settings=NodeSettings(), mortal=True, disks=disks,
+            coordinators=() if all_train else self.leading, settings=NodeSettings(), mortal=True, disks=disks,
+            elects=self._elects,
         )  # fmt: skip
         world.memory.watch = history.packet
         if isinstance(world, OpenWorld):
@@ -277,7 +285,7 @@ class Trial:
 
     @cached_property
     def _budgets(self) -> Budgets | None:
-        seats = self.course.learners(self.topology.union)
+        seats = self.course.holders(self.topology.union, self.settings)
         samplings = {seat: sampling_of(self._shards[seat], TrainSpec()) for seat in seats}
         return budgets_of(Config(self.settings, privacy=self.privacy), self.topology, seats, self.numel, samplings)
 
@@ -321,6 +329,8 @@ class Trial:
         if not nemesis.cancelled() and (error := nemesis.exception()) is not None:
             raise error
         for number, seat in world.seats.items():
+            if seat.tap.over or number not in getattr(world, "present", world.seats):
+                history.gone.add(number)
             for role in seat.roles:
                 if isinstance(role, PushSumNode):
                     history.purses[number] = role.purse

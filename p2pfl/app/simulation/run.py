@@ -46,7 +46,7 @@ class Outcome:
     bytes: int
     trace: str
     virtual_seconds: float
-    down_bytes: int = 0  # the part of `bytes` that the server sent
+    down_bytes: int = 0  # the part of `bytes` that the server sent; if it is elected, the first one
     up_bytes: int = 0  # the part that the server received
     train_flops: float | None = None  # of training on all nodes; None: unknown
     balance: Balance | None = None  # the check that averaging kept the mean, where it must
@@ -247,7 +247,9 @@ class _Stretch:
                 self.balance.begin(seat, made)
             return made
 
-        kind = partial(OpenWorld, rounds=config.course.rounds) if setup.has_overlay else World
+        elects = config.shape.settings.is_elected
+        changes = setup.has_overlay or (elects and config.topology.open)
+        kind = partial(OpenWorld, rounds=config.course.rounds) if changes else World
         return kind(
             setup.topology.n,
             roles,
@@ -260,6 +262,7 @@ class _Stretch:
             setup.servers,
             made=self.made,
             only_asked=training is not None and training.only_asked,
+            elects=elects,
         )
 
 

@@ -1,13 +1,6 @@
 """Checks invariants that must hold in every run, whatever faults happen. Each checker reads a recorded history.
 
-I1 each peer contributes at most once to the aggregate of a round I2 the aggregate is the strategy's result for exactly
-the updates that the round's certificate names I3 round numbers only increase, and committed rounds stay committed I4 if
-the course uses secure aggregation, no update is sent unmasked I5 a privacy ledger never decreases, stays within its
-limit, and is charged before the release I6 a client reveals secret shares only once per session of a secure aggregation
-I7 the queues in memory stay within their limits I8 no task runs after the end, and no exception stays unhandled I9 with
-a server, all nodes that reach the end have the same model I10 if no update was missing, the models equal those of a run
-without faults I11 after the last fault, the course reaches its end I12 the weights of an average add up to one, and
-exchanges keep the sum of all models
+Their docstrings state the invariants, which are numbered as in docs/faults.md.
 """
 
 from __future__ import annotations
@@ -16,16 +9,20 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from p2pfl.errors import ConfigError
-from p2pfl.journal.certificate import Contribution
+from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.learn.params import model_hash
 from p2pfl.node.access.guard import AccessNews, SiteRemoved
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
+from p2pfl.privacy.protocols.exposure import view
+from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.durable import RoundCommitted
+from p2pfl.rounds.election.consensus import majority, same_round
 from p2pfl.rounds.election.events import LeaderElected
 from p2pfl.rounds.gossip.push_sum_account import owed, whole
 from p2pfl.rounds.gossip.synchronous import Model
@@ -35,6 +32,7 @@ from p2pfl.rounds.server.strategy import Seatwise, SingleUpdate, Strategy, mean_
 from p2pfl.sim.faults.history import Charged, History, HistoryEntry, Injected, Opened, Sent, TrainingBegun
 from p2pfl.sim.faults.nemesis import Crash, Rot
 from p2pfl.sim.faults.tracer import traces
+from p2pfl.sim.register import id_of, seat_of
 from p2pfl.sim.report import Departed
 from p2pfl.wire.session import SessionLimits
 
@@ -72,6 +70,10 @@ class Evidence:
     """Whether nodes may join and leave."""
     in_steps: bool = False
     """Whether nodes train by DP-SGD, so that trainings are charged, and what follows from them is free."""
+    voters: tuple[int, ...] = ()
+    """The seats that vote on the first round; none if the server is not elected."""
+    resilience: Resilience | None = None
+    """The faults that secure sums survive. The number of shares that give a secret follows from them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,18 +200,28 @@ def monotone(evidence: Evidence) -> Iterator[Violation]:
 
 
 def hidden(evidence: Evidence) -> Iterator[Violation]:
-    """I4: clients never send an unmasked model or score. The initial model is an exception, since all nodes know it."""
+    """I4: clients never send an unmasked model or score. The initial model is an exception, since all nodes know it.
+
+    Any voter may pass on means and the server's state, so only vectors with the mark of a single seat count there.
+    """
     initial = model_hash(evidence.initial)
     for entry, packet in evidence.history.of(Sent):
-        if entry.seat in evidence.leading:
+        if entry.seat in evidence.leading and not evidence.voters:
             continue
         if packet.tag in (Update.tag, Score.tag):
             yield Violation("I4", f"seat {entry.seat} has sent an unmasked {packet.tag}", (entry,))
         for found in packet.hashes:
-            if found in evidence.history.vectors and found != initial:
+            vector = evidence.history.vectors.get(found)
+            if vector is not None and found != initial and (not evidence.voters or _is_single(evidence, vector)):
                 yield Violation("I4", f"seat {entry.seat} has sent an unmasked model", (entry,))
             if evidence.history.masked.get(found, 0.0) > _MAX_CLEAR:
                 yield Violation("I4", f"seat {entry.seat} has sent an update as masked that is not masked", (entry,))
+
+
+def _is_single(evidence: Evidence, vector: Tensor) -> bool:
+    """Whether a model, or a difference of models, has the mark of only one seat in some round."""
+    marks = (traces(vector, start, evidence.history.n) for start in (evidence.initial, 0 * evidence.initial))
+    return any(1 in (each.abs() > _TOLERANCE).sum(dim=1) for each in marks)
 
 
 def paid_for(evidence: Evidence) -> Iterator[Violation]:
@@ -287,8 +299,7 @@ def agreed(evidence: Evidence) -> Iterator[Violation]:
     """I9: all nodes that reached the end have the same model."""
     hashes = {seat: model_hash(model) for seat, model in evidence.history.models.items()}
     if len(set(hashes.values())) > 1:
-        shown = ", ".join(f"seat {seat} {found[:8]}" for seat, found in sorted(hashes.items()))
-        yield Violation("I9", f"the final models differ: {shown}")
+        yield Violation("I9", f"the final models differ: {_by_seat(hashes)}")
 
 
 def unharmed(evidence: Evidence) -> Iterator[Violation]:
@@ -308,12 +319,24 @@ def unharmed(evidence: Evidence) -> Iterator[Violation]:
 
 
 def progress(evidence: Evidence) -> Iterator[Violation]:
-    """I11: after the last fault, the servers or, in gossip, all nodes that were never killed reach the end."""
+    """I11: after the last fault, the servers or, in gossip, all nodes that were never killed reach the end.
+
+    With an elected server, a majority of the last voters reaches the end, unless too many of them are gone.
+    """
     history = evidence.history
+    commits = (event for _, event in history.of(RoundCommitted) if event.certificate)
+    last = max(commits, key=lambda event: event.round, default=None)
+    voters = set(map(seat_of, _voters(evidence, last and last.certificate))) if evidence.voters else set()
     if history.failure is not None:
         yield Violation("I11", f"the run failed with {type(history.failure).__name__}: {history.failure}")
+    elif voters and len(voters - history.gone) < majority(len(voters)):
+        return
     elif history.waits:
         yield Violation("I11", f"the run does not end; nodes wait: {'; '.join(history.waits)}")
+    elif voters:
+        informed = {entry.seat for entry, event in history.of(RoundCommitted) if last and event.round == last.round}
+        for seat in sorted(voters - history.gone - informed - history.models.keys()):
+            yield Violation("I11", f"seat {seat} has not learned the last round")
     else:
         ended = {entry.seat for entry, _ in history.of(CourseEnded)}
         due = set(range(history.n))
@@ -375,6 +398,53 @@ def shunned(evidence: Evidence) -> Iterator[Violation]:
                 yield Violation("I13", sentence, (known[entry.seat, to], entry))
 
 
+def unanimous(evidence: Evidence) -> Iterator[Violation]:
+    """I14: all nodes commit the same rounds, each signed by a majority of the voters that the round before named.
+
+    All nodes that reach the end have the same state of the server.
+    """
+    first: dict[int, Certificate] = {}
+    for entry, event in evidence.history.of(RoundCommitted):
+        if (certificate := event.certificate) is None:
+            continue
+        if not same_round(first.setdefault(event.round, certificate), certificate):
+            yield Violation("I14", f"seat {entry.seat} commits another round {event.round} than others", (entry,))
+        if event.round == 1 or event.round - 1 in first:
+            voters = _voters(evidence, first.get(event.round - 1))
+            if len(voters.intersection(certificate.signatures)) < majority(len(voters)):
+                yield Violation("I14", f"round {event.round} is committed without a majority of its voters", (entry,))
+    if len(set(evidence.history.states.values())) > 1:
+        yield Violation("I14", f"the final states differ: {_by_seat(evidence.history.states)}")
+
+
+def _voters(evidence: Evidence, before: Certificate | None) -> set[str]:
+    """The ids of the voters of the round after this one."""
+    return set(before.voters.values() if before is not None and getattr(before, 'voters', 0) else map(id_of, evidence.voters))
+
+
+def unsolved(evidence: Evidence) -> Iterator[Violation]:
+    """I15: no node can solve for another's update, neither from shares of both its seeds nor from several sums.
+
+    Each node is granted more than it has: all masked updates, all revealed shares, and one more share of every seed.
+    The unknowns are the updates. Those that a client has trained from the same model count as one.
+    """
+    sums: list[set[tuple[str, str]]] = []
+    for session, members in evidence.history.sessions.items():
+        assert evidence.resilience is not None, "a course with secure sums has one"
+        needed = plan(len(members), evidence.resilience).threshold - 1
+        opened = [each for each in evidence.history.seeds if each.session == session]
+        own = {peer for peer in members if len({each.seat for each in opened if peer in each.own}) >= needed}
+        for peer in sorted(own):
+            if len({each.seat for each in opened if peer in each.mask}) >= needed:
+                yield Violation("I15", f"both seeds of seat {seat_of(peer)} can be recovered in session {session[:8]}")
+        sums.append({(peer, members[peer]) for peer in own})
+    updates = sorted({update for each in sums for update in each})
+    rows = np.array([[update in each for update in updates] for each in sums], dtype=np.float64)
+    for node in sorted({peer for peer, _ in updates}):
+        for found in view(rows, [place for place, (peer, _) in enumerate(updates) if peer == node]).exposed:
+            yield Violation("I15", f"seat {seat_of(node)} can solve for an update of seat {seat_of(updates[found][0])}")
+
+
 CHECKERS: Mapping[str, Checker] = {
     "I1": once,
     "I2": certified,
@@ -391,6 +461,8 @@ CHECKERS: Mapping[str, Checker] = {
     "I12 in sum": total_mass,
     "I12 of weights": weight_of_all,
     "I13": shunned,
+    "I14": unanimous,
+    "I15": unsolved,
 }
 
 
@@ -413,6 +485,10 @@ def _killed(history: History) -> set[int]:
 
 def _participants(history: History) -> dict[tuple[int, int], int]:
     return {(entry.seat, event.round): event.participants for entry, event in history.of(RoundEnded)}
+
+
+def _by_seat(hashes: Mapping[int, str]) -> str:
+    return ", ".join(f"seat {seat} {found[:8]}" for seat, found in sorted(hashes.items()))
 
 
 def _shown(row: Tensor) -> str:

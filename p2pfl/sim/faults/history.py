@@ -22,10 +22,12 @@ from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.gossip.push_sum_account import PushSumAccount
 from p2pfl.rounds.messages import Update
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.secure.messages import Masked, Seeds
+from p2pfl.rounds.secure.messages import Masked, Seeds, Share
 from p2pfl.rounds.secure.session import masked_hash
+from p2pfl.rounds.secure.shares_server import AddShares, Split
 from p2pfl.sim.faults.nemesis import Fault
 from p2pfl.sim.process import Process
+from p2pfl.sim.register import seat_of
 from p2pfl.sim.report import NOBODY
 from p2pfl.wire.codec import decode, unpack
 from p2pfl.wire.packet import Packet
@@ -56,14 +58,15 @@ class Sent:
     def __str__(self) -> str:
         about = "" if self.round is None else f" of round {self.round + 1}"
         models = f" with model {', '.join(found[:8] for found in self.hashes)}" if self.hashes else ""
-        return f"-> seat {_seat_of(self.to)}: {self.kind} {self.number} {self.tag}{about}{models}".rstrip()
+        return f"-> seat {seat_of(self.to)}: {self.kind} {self.number} {self.tag}{about}{models}".rstrip()
 
 
 @dataclass(frozen=True, slots=True)
 class Opened:
     """A seat has revealed secret shares in a secure aggregation.
 
-    These are shares of the own seeds of some clients (`own`), and of the mask keys of others (`mask`).
+    These are shares of the own seeds of some clients (`own`), and of the mask keys of others (`mask`). In a sum
+    of shares, `own` has the clients whose shares it has added.
     """
 
     seat: int
@@ -133,7 +136,7 @@ class HistoryEntry:
         who = "        " if self.seat == NOBODY else f"seat {self.seat:3d}"
         what = str(self.what)
         if (peer := getattr(self.what, "peer", "")).startswith(_SEAT):  # shortened, all ids would look equal
-            what = what.replace(peer[:10], f"seat {_seat_of(peer)}")
+            what = what.replace(peer[:10], f"seat {seat_of(peer)}")
         return f"{self.seconds:9.3f} s  {who}  {what}"
 
 
@@ -150,10 +153,16 @@ class History:
     """All models and updates that were sent, by their hashes."""
     models: dict[int, Tensor] = field(default_factory=dict)
     """The final models of the nodes that reached the end, by seat."""
+    states: dict[int, str] = field(default_factory=dict)
+    """With an elected server, a hash of its state at each node that reached the end, by seat."""
+    gone: set[int] = field(default_factory=set)
+    """The seats whose nodes were dead at the end, or had left."""
     masked: dict[str, float] = field(default_factory=dict)
     """All masked updates that were sent, by their hashes, with the share of entries that look unmasked."""
     seeds: list[Opened] = field(default_factory=list)
     """The secret shares revealed in secure aggregations."""
+    sessions: dict[str, dict[str, str]] = field(default_factory=dict)
+    """The members of each secure aggregation in the order of its list, with a hash of the model they trained from."""
     purses: dict[int, PushSumAccount] = field(default_factory=dict)
     """The push-sum account of each node at the end, by seat."""
     repeats: int = 0
@@ -168,6 +177,8 @@ class History:
     """The waits of each node when the time limit ended the run."""
     leftovers: list[str] = field(default_factory=list)
     """Tasks that still ran after all nodes had stopped, and exceptions that were never handled."""
+    _starts: dict[int, str] = field(default_factory=dict)  # a hash of the model that each seat has last trained from
+    _adding: dict[str, Opened] = field(default_factory=dict)  # the sum of shares that each peer was last asked for
 
     # -- recording -------------------------------------------------------------------------------------------------
 
@@ -190,17 +201,15 @@ class History:
         else:
             models = (buffer for buffer in packet.buffers if buffer.nbytes == self.numel * _FLOAT_BYTES)
             hashes = tuple(self._note(from_buffer(buffer, self.numel)) for buffer in models)
-        if content.tag == Seeds.tag:
-            seeds = content.fields
-            self.seeds.append(
-                Opened(_seat_of(link.local), seeds["session"], frozenset(seeds["own"]), frozenset(seeds["mask"]))
-            )
+        self._note_step(link, content.tag, content.fields)
         sent = Sent(link.remote, kind, content.tag, number, round if isinstance(round, int) else None, hashes)
-        self.add(_seat_of(link.local), sent)
+        self.add(seat_of(link.local), sent)
 
-    def trains(self, seat: int, job: FitJob) -> None:
-        """Record a training. A Tracer calls this."""
-        self.add(seat, TrainingBegun(job.round, job.private is not None))
+    def trains(self, seat: int, job: FitJob, *, in_steps: bool = True) -> None:
+        """Record a training. A Tracer calls this. `in_steps`: whether the course trains by DP-SGD."""
+        self._starts[seat] = model_hash(job.params)
+        if in_steps:
+            self.add(seat, TrainingBegun(job.round, job.private is not None))
 
     def fault(self, fault: Fault, begins: bool) -> None:
         """Record the begin or the end of a fault. `haunt` calls this."""
@@ -214,6 +223,20 @@ class History:
     def add(self, seat: int, what: Sent | Wrote | Charged | TrainingBegun | Injected) -> None:
         """Record something that happens now."""
         self.entries.append(HistoryEntry(asyncio.get_running_loop().time(), seat, what))
+
+    def _note_step(self, link: MemoryLink, tag: str, fields: dict[str, Any]) -> None:
+        """Record the members of a secure aggregation, and the shares that they reveal."""
+        session = fields.get("session", "")
+        if tag in (Share.tag, Split.tag):
+            members = (peer for peer, *_ in fields["adverts"])
+            self.sessions.setdefault(session, {peer: self._starts.get(seat_of(peer), "") for peer in members})
+        elif tag == Seeds.tag:
+            self.seeds.append(Opened(seat_of(link.local), session, frozenset(fields["own"]), frozenset(fields["mask"])))
+        elif tag == AddShares.tag:
+            dealers = (peer for place, peer in enumerate(self.sessions[session]) if place in fields["dealers"])
+            self._adding[link.remote] = Opened(seat_of(link.remote), session, frozenset(dealers), frozenset())
+        elif tag == Masked.tag and link.local in self._adding:
+            self.seeds.append(self._adding[link.local])
 
     def _note(self, vector: Tensor) -> str:
         found = model_hash(vector)
@@ -284,7 +307,3 @@ class WatchedLedger(PrivacyLedger):
         before = self.spent.epsilon(delta)
         super().charge(run, round, cost, most, delta, person)
         self._history.add(self._seat, Charged(round, before, self.spent.epsilon(delta), most))
-
-
-def _seat_of(peer_id: str) -> int:
-    return int(peer_id.removeprefix(_SEAT))

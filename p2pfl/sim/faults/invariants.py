@@ -43,6 +43,8 @@ def checked(
         names = (names & {*_ANY, "I9"}) | {"I5"}
     if CommonSettings(settings).has_secure_sums:
         names = (names - {"I10"}) | {"I4", "I6"}
+    if CommonSettings(settings).is_elected:
+        names |= {"I14", "I15"} if "I6" in names else {"I14"}
     return tuple(sorted(names, key=lambda name: (len(name), name)))
 
 

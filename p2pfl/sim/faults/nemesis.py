@@ -43,6 +43,10 @@ class Fault(ABC):
         """End the fault. Faults that end by themselves do nothing here."""
         return
 
+    async def consequences(self, world: World) -> Sequence[Fault]:
+        """Wait for the faults that this one causes once it has begun. Most cause none."""
+        return ()
+
     def __str__(self) -> str:
         return f"{self.at:7.3f} s to {self.until:7.3f} s: {self.what}"
 
@@ -276,6 +280,7 @@ class Ground:
     seconds: float = 15.0
     tears: bool = True  # whether disks may keep truncated files after a crash
     more: Mapping[str, tuple[float, Draw]] = field(default_factory=dict)  # kinds besides FAULTS
+    steps: tuple[str, ...] = ()  # the tags of the messages at which a node may be ambushed
 
     def moment(self, rng: Random) -> float:
         """Draw the start of a fault. Most start early, while nodes exchange many messages."""
@@ -377,12 +382,19 @@ async def haunt(world: World, faults: Sequence[Fault], told: Callable[[Fault, bo
     """Apply faults to a running world. `told` is called at the start (True) and at the end (False) of each."""
     loop = asyncio.get_running_loop()
     turns = [(fault.at, True, fault) for fault in faults] + [(fault.until, False, fault) for fault in faults]
-    for due, begins, fault in sorted(turns, key=lambda turn: (turn[0], not turn[1])):
-        if due > loop.time():
-            await asyncio.sleep(due - loop.time())
-        if told is not None:
-            told(fault, begins)
-        await (fault.begin(world) if begins else fault.end(world))
+
+    async def follow(fault: Fault) -> None:
+        await haunt(world, await fault.consequences(world), told)
+
+    async with asyncio.TaskGroup() as group:
+        for due, begins, fault in sorted(turns, key=lambda turn: (turn[0], not turn[1])):
+            if due > loop.time():
+                await asyncio.sleep(due - loop.time())
+            if told is not None:
+                told(fault, begins)
+            await (fault.begin(world) if begins else fault.end(world))
+            if begins:
+                group.create_task(follow(fault))
 
 
 def shrink(faults: Sequence[Fault], fails: Callable[[Sequence[Fault]], bool]) -> tuple[Fault, ...]:

@@ -1,19 +1,24 @@
-"""Faults of open courses: nodes join, leave and are removed."""
+"""Faults of courses that outlive their nodes: these join, leave, are removed, or die at a step of the protocol."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
+from p2pfl.link.memory import MemoryLink
 from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
-from p2pfl.sim.faults.nemesis import Draw, Fault, Ground
+from p2pfl.sim.faults.nemesis import Crash, Draw, Fault, Ground
 from p2pfl.sim.open_world import OpenWorld
+from p2pfl.sim.register import seat_of
 from p2pfl.sim.world import Seat, World
+from p2pfl.wire.codec import unpack
+from p2pfl.wire.packet import Packet
 
-__all__ = ["NEWCOMERS", "TURNOVER", "Arrival", "Departure", "Expulsion", "Guards"]
+__all__ = ["AMBUSHES", "NEWCOMERS", "TURNOVER", "Ambush", "Arrival", "Departure", "Expulsion", "Guards"]
 
 NEWCOMERS = 3
 """The number of seats that may join in a run."""
@@ -26,8 +31,9 @@ def _open(world: World) -> OpenWorld:
 
 
 def _may_go(world: World, seat: int) -> bool:
-    present = _open(world).present
-    return world.alive(seat) and seat in present and len(present) > _STAYING and seat not in world.coordinators
+    present = world.present if isinstance(world, OpenWorld) else [s for s in world.seats if not world.has_left(s)]
+    needed = not world.elects and seat in world.coordinators
+    return world.alive(seat) and seat in present and len(present) > _STAYING and not needed
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +89,38 @@ class Expulsion(Fault):
             author.process.context.run(author.node.guard.remove, world.peer_id(self.seat))
 
 
+@dataclass(frozen=True, slots=True)
+class Ambush(Fault):
+    """The sender or the receiver of the next message with this tag is killed, `after` so many seconds."""
+
+    tag: str
+    of_sender: bool
+    after: float = 0.0
+    down: float | None = None  # the seconds until its restart; None: it is killed for good
+    silently: bool = False
+
+    @property
+    def what(self) -> str:
+        return f"the {'sender' if self.of_sender else 'receiver'} of the next {self.tag} will be killed"
+
+    async def begin(self, world: World) -> None:
+        """Nothing happens before the message is sent."""
+
+    async def consequences(self, world: World) -> Sequence[Fault]:
+        loop, watch = asyncio.get_running_loop(), world.memory.watch
+        victim: asyncio.Future[int] = loop.create_future()
+
+        def lurk(link: MemoryLink, packet: Packet) -> None:
+            if watch is not None:
+                watch(link, packet)
+            if not victim.done() and unpack(packet)[2].tag == self.tag:
+                victim.set_result(seat_of(link.local if self.of_sender else link.remote))
+
+        world.memory.watch = lurk
+        seat, at = await victim, loop.time() + self.after
+        return [Departure(at, at, seat, True) if self.down is None else Crash(at, at + self.down, seat, self.silently)]
+
+
 class Guards:
     """Gives each new node of a world a guard, as a host does. Use it as `World.made`."""
 
@@ -118,5 +156,13 @@ def _remove(rng: Random, ground: Ground) -> list[Fault]:
     return [Expulsion(at, at, rng.randrange(1, ground.n + 1))]
 
 
+def _ambush(rng: Random, ground: Ground) -> list[Fault]:
+    at, until = ground.period(rng)
+    after, down = rng.choice((0.0, rng.uniform(0, 0.1))), rng.choice((None, until - at))
+    return [Ambush(at, at, rng.choice(ground.steps), rng.random() < 0.5, after, down, rng.random() < 0.25)]
+
+
+AMBUSHES: Mapping[str, tuple[float, Draw]] = {"ambush": (15, _ambush)}
+"""The further kind of fault in a course with an elected server; see FAULTS."""
 TURNOVER: Mapping[str, tuple[float, Draw]] = {"join": (5, _join), "leave": (4, _leave), "remove": (3, _remove)}
-"""Further kinds of faults; see FAULTS."""
+"""The further kinds of faults in an open course."""

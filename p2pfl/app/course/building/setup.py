@@ -134,7 +134,9 @@ class Setup:
 
     @property
     def servers(self) -> list[int]:
-        """The seats that aggregate for others. They have no examples, unless `course.server_trains` is set."""
+        """The seats that exist to aggregate for others. There are none if all peers train and elect their server."""
+        if self.config.shape.settings.is_elected and self.config.shape.settings.server_trains:
+            return []
         return sorted(set(range(self.topology.n)).difference(self.algorithm.learners(self.topology.union)))
 
     @property

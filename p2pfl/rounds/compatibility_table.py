@@ -235,9 +235,9 @@ TABLE = (
     ),
     Requirement(_OPEN_PEERS, {CHECKPOINTS: UNSET}, "a checkpoint does not hold the changing links"),
     *(
-        Requirement({name: SET}, needs, "only nodes with an overlay find new neighbours")
+        Requirement({name: SET}, needs, "only an open course among peers outlives any of its nodes", unless=unless)
         for name in ("availability.replaced", "availability.split")
-        for needs in ({"topology.open": SET}, {"algorithm.server": UNSET})
+        for needs, unless in (({"topology.open": SET}, None), ({"algorithm.server": UNSET}, _ELECTS))
     ),
     # Robust rules
     Requirement(

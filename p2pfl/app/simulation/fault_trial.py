@@ -36,7 +36,9 @@ from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm, HoldsModel, SeatContext
 from p2pfl.rounds.common_settings import CommonSettings, value_at
 from p2pfl.rounds.compatibility import check_options
+from p2pfl.rounds.election.candidate import Candidate
 from p2pfl.rounds.election.messages import Promised, Stand
+from p2pfl.rounds.election.replica import Snapshot
 from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure_settings import SecAggSpec
@@ -328,20 +330,29 @@ class Trial:
         history.failure = None if course.cancelled() else course.exception()
         if not nemesis.cancelled() and (error := nemesis.exception()) is not None:
             raise error
-        for number, seat in world.seats.items():
-            if seat.tap.over or number not in getattr(world, "present", world.seats):
-                history.gone.add(number)
-            for role in seat.roles:
-                if isinstance(role, PushSumNode):
-                    history.purses[number] = role.purse
-                if isinstance(role, OwnPace):
-                    history.repeats += role.repeats
-                if isinstance(role, HoldsModel) and seat.through and number in getattr(world, "present", world.seats):
-                    history.models[number] = role.params
+        _note_results(world, history)
         await asyncio.sleep(_LINGER_SECONDS)
         gc.collect()  # asyncio reports an unread exception when its task is freed
         left = asyncio.all_tasks() - {asyncio.current_task()}
         history.leftovers += sorted(f"the task {task.get_name()} still runs" for task in left)
+
+
+def _note_results(world: World, history: History) -> None:
+    """Record what the roles of all seats have at the end."""
+    for number, seat in world.seats.items():
+        if seat.tap.over or number not in getattr(world, "present", world.seats):
+            history.gone.add(number)
+        has_ended = seat.through and number in getattr(world, "present", world.seats)
+        for role in seat.roles:
+            if isinstance(role, PushSumNode):
+                history.purses[number] = role.purse
+            if isinstance(role, OwnPace):
+                history.repeats += role.repeats
+            if isinstance(role, HoldsModel) and has_ended:
+                history.models.setdefault(number, role.params)
+            if isinstance(role, Candidate) and has_ended and (last := role.council.committed) is not None:
+                state = {**role.replica[role.replica.hash_in(last)].state, "result": role.common}
+                history.states[number] = Snapshot.of(state).manifest.hash
 
 
 def _refused(error: ConfigError) -> ConfigError:

@@ -227,6 +227,8 @@ class _Stretch:
 
     def _held(self, world: World) -> dict[int, Tensor]:
         """The models that the honest nodes have now, by seat."""
+        if self.training is not None and world.elects:
+            return self.training.held_by_voters(world.seats)
         attackers = self.setup.config.attack.seats
         honest = (number for number, seat in world.seats.items() if number not in attackers and not seat.tap.over)
         roles = ((seat, role) for seat in honest for role in world.seats[seat].roles)

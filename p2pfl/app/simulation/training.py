@@ -19,7 +19,8 @@ from p2pfl.compute.meter import FlopMeter
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.server import Server
 from p2pfl.sim.faults.invariants import checked
-from p2pfl.sim.world import Observer
+from p2pfl.sim.report import NOBODY
+from p2pfl.sim.world import Observer, Seat
 
 if TYPE_CHECKING:
     from p2pfl.sim.balance import Balance
@@ -45,6 +46,15 @@ class SimulatedTraining:
     def on(self, seat: int, device: Compute) -> Compute:
         """Wrap the device of a seat, to record and count its trainings."""
         return self.attempts.on(seat, self.meter.on(device))
+
+    def held_by_voters(self, seats: Mapping[int, Seat]) -> dict[int, Tensor]:
+        """The committed model of an elected server, as that of no seat, and the results of the honest seats."""
+        from p2pfl.rounds.election.candidate import Candidate  # noqa: PLC0415 - loads what few courses need
+
+        found = {number: role for number, seat in seats.items() for role in seat.roles if isinstance(role, Candidate)}
+        ahead = max(found, key=lambda number: (seats[number].through, found[number].rounds))
+        ended = (number for number in found if seats[number].through and number not in self._setup.config.attack.seats)
+        return {NOBODY: found[ahead].common} | {number: found[number].params for number in ended}
 
     def model(self, by_seat: Mapping[int, Tensor]) -> Tensor:
         """Combine the models of the nodes into the model of the result."""

@@ -178,6 +178,7 @@ class Candidate:
         strategy = self._parts.strategy
         node.agree((strategy.served or self._learner.parts).schema, *strategy.down.schemas, *strategy.up.schemas)
         self._began, resumed = asyncio.get_running_loop().time(), self.council.committed
+        await self.council.begun()
         while True:
             looked = node.changes
             await self._catch_up(node)

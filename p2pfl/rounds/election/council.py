@@ -66,6 +66,10 @@ class Council:
         self._voting.enter(node)
         await self._election.run()
 
+    async def begun(self) -> None:
+        """Wait until `run` has begun. Before that, this role does not know its node."""
+        await self._voting.begun()
+
     def adjourn(self) -> None:
         """End `run` and our leadership, because the course is over. The node still answers other voters."""
         self._election.close()

@@ -24,6 +24,7 @@ from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.rounds.election.consensus import majority, same_round
 from p2pfl.rounds.election.events import LeaderElected
+from p2pfl.rounds.election.slicer import PlainSlice
 from p2pfl.rounds.gossip.push_sum_account import owed, whole
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.messages import Score, Update
@@ -114,7 +115,7 @@ def certified(evidence: Evidence) -> Iterator[Violation]:
     """I2: the strategy, applied again to the updates that a certificate names, gives a model with the certified hash.
 
     Rounds in which an elected server has trained itself are skipped, because that update was never sent. For masked
-    updates, this only checks that they were sent; I1 and I12 check their sum in the model.
+    or sliced updates, this only checks that they were sent; I1 and I12 check their sum in the model.
     """
     led = {(entry.seat, event.round) for entry, event in evidence.history.of(RoundStarted)}
     sent: dict[int, set[str]] = {}
@@ -132,7 +133,7 @@ def certified(evidence: Evidence) -> Iterator[Violation]:
             sentence = f"the certificate of round {event.round} names an update that seat {unknown[0].seat} never sent"
             yield Violation("I2", sentence, (entry,))
             continue
-        if any(each.update_hash in evidence.history.masked for each in contributions):
+        if any(each.update_hash not in evidence.history.vectors for each in contributions):
             continue
         model = replay.after(event.round, contributions)
         if model is not None and model_hash(model) != event.certificate.aggregate_hash:
@@ -208,7 +209,7 @@ def hidden(evidence: Evidence) -> Iterator[Violation]:
     for entry, packet in evidence.history.of(Sent):
         if entry.seat in evidence.leading and not evidence.voters:
             continue
-        if packet.tag in (Update.tag, Score.tag):
+        if packet.tag in (Update.tag, Score.tag, PlainSlice.tag):
             yield Violation("I4", f"seat {entry.seat} has sent an unmasked {packet.tag}", (entry,))
         for found in packet.hashes:
             vector = evidence.history.vectors.get(found)
@@ -219,9 +220,9 @@ def hidden(evidence: Evidence) -> Iterator[Violation]:
 
 
 def _is_single(evidence: Evidence, vector: Tensor) -> bool:
-    """Whether a model, or a difference of models, has the mark of only one seat in some round."""
+    """Whether a model, or a difference of models, has the whole mark of one seat."""
     marks = (traces(vector, start, evidence.history.n) for start in (evidence.initial, 0 * evidence.initial))
-    return any(1 in (each.abs() > _TOLERANCE).sum(dim=1) for each in marks)
+    return any(((each - 1).abs() < _TOLERANCE).any() for each in marks)
 
 
 def paid_for(evidence: Evidence) -> Iterator[Violation]:
@@ -419,7 +420,7 @@ def unanimous(evidence: Evidence) -> Iterator[Violation]:
 
 def _voters(evidence: Evidence, before: Certificate | None) -> set[str]:
     """The ids of the voters of the round after this one."""
-    return set(before.voters.values() if before is not None and getattr(before, 'voters', 0) else map(id_of, evidence.voters))
+    return set(before.voters if before is not None and before.voters else map(id_of, evidence.voters))
 
 
 def unsolved(evidence: Evidence) -> Iterator[Violation]:

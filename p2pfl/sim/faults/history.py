@@ -19,8 +19,9 @@ from p2pfl.node.events import Event, PeerJoined, PeerLost, RoundEnded, RoundStar
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.durable import RoundCommitted
+from p2pfl.rounds.election.slicer import MaskedSlice
 from p2pfl.rounds.gossip.push_sum_account import PushSumAccount
-from p2pfl.rounds.messages import Update
+from p2pfl.rounds.messages import Update, hash_in
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure.messages import Masked, Seeds, Share
 from p2pfl.rounds.secure.session import masked_hash
@@ -194,7 +195,10 @@ class History:
         if kind in _HOUSEKEEPING:
             return
         round = content.fields.get("round")
-        if content.tag == Masked.tag:
+        sums = {Update.tag: lambda: decode(Update, content).params, Masked.tag: lambda: decode(Masked, content).words}
+        if content.tag in sums and (named := hash_in(sums[content.tag]())):
+            hashes: tuple[str, ...] = (named,)  # its slices follow
+        elif content.tag in (Masked.tag, MaskedSlice.tag):
             hashes = tuple(self._note_masked(buffer) for buffer in packet.buffers)
         elif content.tag == Update.tag and self.up is not None:
             hashes = (self._note(self.up.vector(decode(Update, content).params, finite=False)),)

@@ -175,7 +175,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             self._leave()
             node.emit(AggregationLeft(request.round + 1, _USED))
             return Keys(b"", "")
-        update = await self.outbox.update(node, request.round, params)
+        update = await self.outbox.update(node, request.round, params, is_elected=self.elected is not None)
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
                 difference = strategy.up.vector(update.params) - self._secrecy.reference(received)
@@ -190,6 +190,8 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             raise AggregationAborted("the session belongs to another run")
         if self._is_used(session.model):  # the session was revealed while we were training
             raise AggregationAborted(_USED)
+        if not isinstance(session.terms.encoding, Encoding):  # each round pays for its noise, even of an equal update
+            found = f"{session.round}/{found}"
         if found in self._given:
             raise AggregationAborted("this update was already given to another session")
         self._record.begin(self._floors.sessions_per_hour)

@@ -45,14 +45,14 @@ class Outbox:
         if self._owed is not None and (kept := self._owed.kept) is not None:
             self.local.resume(below(_LOCAL, kept))
 
-    async def update(self, node: Node, round: int, params: Tensors) -> Update:
+    async def update(self, node: Node, round: int, params: Tensors, *, is_elected: bool = False) -> Update:
         """The update of a round, trained from what the server has sent. A repeated request gets the same update."""
         down = self._strategy.down
         received = await offload(down.numel, down.vector, params)
         if self._owed is None:
             return await self._train(round, received)
         key = f"{round}/{await self._learner.digest(received)}"
-        return await self._owed.update(node, key, partial(self._train, round, received))
+        return await self._owed.update(node, key, partial(self._train, round, received), is_elected=is_elected)
 
     async def score(self, round: int, params: Tensors) -> Score:
         """Evaluate the model that this client uses in a round, on its own examples."""
@@ -200,7 +200,7 @@ class Trainer:
     async def update(self, node: Node, request: Train, peer: Peer | None = None) -> Update:
         """Answer the server, which is this very node if there is no `peer`."""
         params = await self._model(request.round, request.params, peer)
-        update = await self.outbox.update(node, request.round, params)
+        update = await self.outbox.update(node, request.round, params, is_elected=self.elected is not None)
         self._last_request = replace(request, params=params) if self._duties.endless else None
         if self.elected is None or not self.elected.withholds:
             return update

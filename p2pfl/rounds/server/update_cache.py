@@ -55,8 +55,13 @@ class UpdateCache:
         self._written = "" if found is None else str(found["key"])
         return found
 
-    async def update(self, node: Node, key: str, make: Callable[[], Awaitable[Update]]) -> Update:
-        """The update with this key, made only once. The key names the round and the model that training starts from."""
+    async def update(
+        self, node: Node, key: str, make: Callable[[], Awaitable[Update]], *, is_elected: bool = False
+    ) -> Update:
+        """The update with this key, made only once. The key names the round and the model that training starts from.
+
+        `is_elected`: if the server withdraws its request, a successor may still need the work, which is paid for.
+        """
         if key != self._key or self._work is None:
             self._drop()
             self._key = key
@@ -66,7 +71,7 @@ class UpdateCache:
         try:
             return await asyncio.shield(work)
         except asyncio.CancelledError as end:
-            if LINK_LOST not in end.args or self._closed:  # the server will not ask again
+            if not (LINK_LOST in end.args or is_elected) or self._closed:  # the server will not ask again
                 self._drop_if(work)
             raise
         except Exception:  # the server gets the error, and a new request tries again

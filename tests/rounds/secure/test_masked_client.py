@@ -178,9 +178,9 @@ async def test_a_model_is_refused_if_its_sum_was_revealed_during_the_training() 
     trainer = table.trainers[1]
     update = trainer.outbox.update
 
-    async def slow(*ask: Any) -> Any:
+    async def slow(*ask: Any, **more: Any) -> Any:
         await table.ask(1, reveal(1))
-        return await update(*ask)
+        return await update(*ask, **more)
 
     trainer.outbox.update = slow
     with pytest.raises(AggregationAborted, match="already helped to reveal"):

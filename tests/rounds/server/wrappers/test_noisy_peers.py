@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +13,20 @@ import pytest
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
+from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
+from p2pfl.link.memory import MemoryLink
+from p2pfl.node.events import RoundEnded, RoundStarted
+from p2pfl.node.settings import NodeSettings
+from p2pfl.rounds.algorithm import HoldsModel
+from p2pfl.sim.devices import DeviceSpec
+from p2pfl.sim.network import NetworkSpec
+from p2pfl.sim.world import World
+from p2pfl.wire.codec import unpack
+from p2pfl.wire.packet import Packet
 from tests.app.host.kit import course, patients
+from tests.rounds.election.peers import Peers
+from tests.sweeps import full
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 
@@ -37,16 +51,101 @@ def charges(setup: Setup) -> dict[int, list[int]]:
     return {seat: [each.round for each in account.ledger.charges] for seat, account in setup.budgets.accounts.items()}
 
 
+def peers(setup: Setup, examples_per_second: float = 20.0) -> Peers:
+    devices, network = DeviceSpec(examples_per_second), NetworkSpec(latency_ms=10)
+    return Peers(World(setup.topology.n, setup.roles, Inline(), network, devices, mortal=True, settings=NodeSettings()))
+
+
+def at_message(run: Peers, round: int, tag: str, act: Callable[[], object]) -> Peers:
+    """Act when the first message with this tag in this round has arrived."""
+    waiting = [act]
+
+    def watch(link: MemoryLink, packet: Packet) -> None:
+        if waiting and len(run.told(RoundStarted)) == round and unpack(packet)[2].tag == tag:
+            asyncio.get_running_loop().call_later(0.015, waiting.pop())
+
+    run.world.memory.watch = watch
+    return run
+
+
+def author_dies(setup: Setup, round: int, tag: str) -> Peers:
+    run = peers(setup)
+    return at_message(run, round, tag, lambda: run.world.kill(0, for_good=True)).run()
+
+
 @pytest.mark.parametrize(
-    ("mode", "unit", "n", "variance"),
-    [("ddp", "node", 3, 3 / 2), ("ddp", "example", 3, 3 / 2), ("ddp", "node", 5, 5 / 4), ("ldp", "node", 3, 3)],
+    ("mode", "unit", "n", "coordinator", "variance"),
+    [
+        ("ddp", "node", 3, "fixed", 3 / 2),
+        full("ddp", "node", 5, "fixed", 5 / 4),
+        full("ddp", "example", 3, "fixed", 3 / 2),
+        full("ldp", "node", 3, "fixed", 3),
+        ("ddp", "example", 3, "elect", 3 / 2),
+        ("ddp", "node", 5, "elect", 5 / 3),
+        ("ldp", "node", 3, "elect", 3),
+    ],
 )
-def test_a_sum_has_the_charged_noise_without_one_share(mode: str, unit: str, n: int, variance: float) -> None:
-    setup = prepared(mode, n, unit)
+def test_a_sum_has_the_charged_noise_without_one_share(
+    mode: str, unit: str, n: int, coordinator: str, variance: float
+) -> None:
+    setup = prepared(mode, n, unit, coordinator=coordinator)
     noise = simulate(setup).params - simulate(prepared(mode, n, unit, noise=1e-3)).params
     divisor = n if unit == "node" else sum(map(len, setup.shards.values())) / LR
     assert float(noise.std()) * divisor == pytest.approx(MULTIPLIER * CLIP * math.sqrt(variance), rel=0.04)
     assert charges(setup) == {seat: [0] for seat in range(n)}
+
+
+@pytest.mark.parametrize(("server_trains", "variance"), [(True, 4 / 3), (False, 4 / 2)])
+def test_the_noise_is_enough_after_the_author_has_died(server_trains: bool, variance: float) -> None:
+    """Four clients are left. If the author had no examples, the noise is still planned for a death among them."""
+    given = {"coordinator": "elect", "server_trains": server_trains}
+    noisy, exact = (
+        author_dies(prepared("ddp", 5, noise=noise, **given), 1, "Enlist").role(1, HoldsModel).params
+        for noise in (MULTIPLIER, 1e-3)
+    )
+    found = float((noisy - exact).std()) * (4 + server_trains)
+    assert found == pytest.approx(MULTIPLIER * CLIP * math.sqrt(variance), rel=0.04)
+
+
+@pytest.mark.parametrize(
+    ("mode", "unit", "tag", "updates", "charged"),
+    [
+        ("ldp", "node", "Endorse", [5, 4, 4, 4], [0, 1, 2, 3]),
+        ("ldp", "example", "Train", [5, 4, 4, 4], [0, 1, 2, 3]),
+        full("ddp", "node", "Enlist", [5, 4, 4, 4], [0, 1, 2, 3]),
+        full("ddp", "example", "Share", [5, 4, 4, 4], [0, 1, 2, 3]),
+        ("ddp", "example", "Mask", [5, 0, 4, 4], [0, 1, 2, 3]),
+        ("ddp", "node", "Reveal", [5, 4, 4, 0], [0, 1, 1, 2]),  # the dead leader may have got a sum of its own
+    ],
+)
+def test_a_dead_leader_costs_at_most_one_round_and_no_epsilon(
+    mode: str, unit: str, tag: str, updates: list[int], charged: list[int]
+) -> None:
+    setup = prepared(mode, 5, unit, coordinator="elect", rounds=4)
+    assert [each.participants for each in author_dies(setup, 2, tag).told(RoundEnded)] == updates
+    for seat in range(1, 5):
+        account = setup.budgets.accounts[seat]
+        assert charges(setup)[seat] == charged
+        assert account.spent.epsilon(1e-5) == pytest.approx(account.plan.total.epsilon(1e-5))
+
+
+def test_a_training_that_a_deposed_leader_has_begun_is_charged_once() -> None:
+    """Seat 1 stays linked to both leaders, and the first withdraws its request."""
+    setup = prepared("ldp", 5, "example", coordinator="elect", rounds=3)
+    run = peers(setup, examples_per_second=0.5)
+
+    def cut_off() -> None:
+        for seat in (2, 3, 4):
+            run.world.memory.partition(run.world.peer_id(0), run.world.peer_id(seat))
+            run.world.memory.cut(run.world.peer_id(0), run.world.peer_id(seat))
+            asyncio.get_running_loop().call_later(
+                20, run.world.memory.heal, run.world.peer_id(0), run.world.peer_id(seat)
+            )
+
+    at_message(run, 2, "Train", cut_off).run()
+    assert len(run.told(RoundStarted)) > 3
+    assert charges(setup)[1] == [0, 1, 2]
+    assert all(each.participants >= 4 for each in run.told(RoundEnded))
 
 
 def test_the_step_is_the_mean_over_all_nodes_and_the_server() -> None:
@@ -57,7 +156,7 @@ def test_the_step_is_the_mean_over_all_nodes_and_the_server() -> None:
 @pytest.mark.parametrize(("mode", "unit"), [("ddp", "node"), ("ddp", "example"), ("ldp", "node")])
 def test_the_epsilon_is_no_less_than_an_independent_accountant_finds(mode: str, unit: str) -> None:
     other = pytest.importorskip("dp_accounting", reason="needs dp-accounting: pip install dp-accounting")
-    setup = prepared(mode, 3, unit, rounds=3)
+    setup = prepared(mode, 3, unit, rounds=3, coordinator="elect")
     simulate(setup)
     exact = other.pld.PLDAccountant().compose(other.GaussianDpEvent(MULTIPLIER), 3).get_epsilon(1e-5)
     for account in setup.budgets.accounts.values():

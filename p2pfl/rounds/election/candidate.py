@@ -29,6 +29,7 @@ from p2pfl.rounds.election.elected import Elected
 from p2pfl.rounds.election.replica import Replica, Snapshot, Step
 from p2pfl.rounds.election.slicer import Slicer, Vector
 from p2pfl.rounds.messages import Finish, hash_in
+from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.aggregation import Parts
 from p2pfl.rounds.server.client import Trainer
@@ -83,7 +84,7 @@ class Candidate:
         is_open = parts.opening is not None
         voters, hold = range(1 if is_open else context.topology.n), self.replica.hold
         self.council = Council(self._run, context.seat, voters, self._keep_vote, hold, self._vote(), is_open=is_open)
-        self._slicer = self._slicer_of(context)
+        self._slicer = self._make_slicer()
         self.withholds = self._slicer is not None
         if self.council.committed is None:
             self.replica.add(Snapshot.of(self._leader().state()))
@@ -120,10 +121,11 @@ class Candidate:
         if self._durable.journal is not None:
             await self._durable.journal.keep(_VOTE, vote)
 
-    def _slicer_of(self, context: SeatContext) -> Slicer | None:
+    def _make_slicer(self) -> Slicer | None:
         """The role for sums by slices, if updates are large and nothing needs them whole."""
         settings, secrecy, numel = self._settings, self._parts.secrecy, self._parts.strategy.up.numel
-        is_a_mean = settings.robust.plain and not settings.diagnose and context.compress.up.plain
+        is_added_as_sent = type(self._parts.strategy.up).vector is Payload.vector  # unlike a compressed update
+        is_a_mean = is_added_as_sent and settings.robust.plain and not settings.diagnose
         if numel < sliced.SLICED_FROM or not is_a_mean or settings.privacy not in ("plain", SECAGG, CONSISTENT):
             return None
         dtype: DType = "f32" if secrecy is None else secrecy.schema[0].dtype
@@ -163,8 +165,6 @@ class Candidate:
         """See replica.Replay. A mean that cannot be made from its slices is fetched from the peer."""
         leader, mean = self._leader(base, step.round), None
         request = await leader.request(step.round)
-        if (step.mean.dtype, step.mean.shape) != ("f32", (self._parts.strategy.up.numel,)):
-            raise RemoteProtocolError("received a mean of another size than an update")
         if self._slicer is not None and step.recipe is not None:
             total = await self._slicer.whole(peer.node, step.recipe.slices)
             mean = None if isinstance(total, list) else await leader.mean(step, step.recipe, total, request)

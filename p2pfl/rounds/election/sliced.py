@@ -91,14 +91,10 @@ class Slicing:
         return {seat_of(peer) for peer in peers if not peer.connection().link.relay}
 
     def _cut(self, addends: list[Addend], owners: Sequence[int]) -> dict[int, AddSlice]:
-        """The request of each owner. The leader always has a slice, so it finds out which updates are lost."""
-        size, shares = self._slicer.size, [self._shares.get(seat, 1.0) for seat in owners]
-        blocks = max(0, size // _ALIGNED - len(owners)) / sum(shares)
-        ends = list(accumulate(_ALIGNED * (1 + int(blocks * share)) for share in shares))
-        if ends[-1] > size:
-            return {self._clients.learner.seat: AddSlice(addends, 0, size)}
-        cuts = pairwise((0, *ends[:-1], size))
-        return {seat: AddSlice(addends, *cut) for seat, cut in zip(owners, cuts, strict=True)}
+        """The request of each owner whose slice is not empty."""
+        size, (*before, whole) = self._slicer.size, accumulate(self._shares.get(seat, 1.0) for seat in owners)
+        cuts = pairwise((0, *(int(size * share / whole) // _ALIGNED * _ALIGNED for share in before), size))
+        return {seat: AddSlice(addends, *cut) for seat, cut in zip(owners, cuts, strict=True) if cut[0] < cut[1]}
 
     async def _ask(self, node: Node, asks: dict[int, AddSlice]) -> dict[int, SliceAdded]:
         """The answers of the owners that do answer."""

@@ -33,6 +33,8 @@ from p2pfl.data.tables.decision import Decision
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.privacy.protocols.exact import MIN_MASKED
+from p2pfl.rounds.common_settings import CommonSettings
+from p2pfl.rounds.secure_settings import CONSISTENT
 from p2pfl.text import one_line
 from p2pfl.topology.file import toml_value
 
@@ -87,6 +89,15 @@ _OF_NOISE = (
 )
 _WITH_NOISE = tuple(name for name, entry in CATALOGUE.items() if entry.noisy)  # of the methods on tables
 _PEERS = Decision("topology.family", "full", "There is no server: each site adds the sums itself.")
+_MOMENTUM = Decision("course.name", "fedavgm", "The mean of the updates, with momentum. It rarely needs tuning.")
+_ELECTED = Decision("course.coordinator", "elect", "There is no server. If the leader dies, the peers elect another.")
+_ALL_TRAIN = Decision("course.server_trains", True, "Every peer trains, also the one that starts the course.")
+_MASKED = Decision(
+    "course.privacy",
+    CONSISTENT,
+    "Peers see only the sum of all updates. A sum needs three peers, so it takes four to outlast a death.",
+)
+_UNMEASURED = Decision("course.evaluate", "none", "No peer tells the others its own metrics in each round.")
 _LINEAR = Decision("model.name", "logistic", "A linear model. Each weight gets noise, so few of them learn best.")
 _FILLED = Decision("data.missing", "fill", 'Empty cells get the middle of their range; "drop" would leave rows out.')
 _POOLING = ("data.standardise", "metrics.pooled")  # proposals that a course with noise cannot use
@@ -107,6 +118,7 @@ _MANAGERS = (
     'managers = ["what `p2pfl id` prints there"]'
 )
 _ENDLESS = Decision("course.endless", True, "Train until the nodes are stopped, and read new data as they arrive.")
+_ASKED_FOR = ("course.name", _ENDLESS.field, _ELECTED.field)  # so they stay, whatever an algorithm refuses
 _NEED_AN_END = ("course.rounds", "course.finish", "metrics.pooled")
 _TASK = Decision("data.task", "regression", "The labels are numbers, so the model predicts a number.")
 
@@ -138,7 +150,7 @@ class InitOptions:
     endless: bool = False
     """Train until the nodes are stopped."""
     peers: bool = False
-    """For a method on tables: work without a server."""
+    """Work without a server: all sites train one model by secure sums, and any of them may die."""
     epsilon: float | None = None
     """Protect each row or person by differential privacy with this epsilon, such as 3; smaller is safer."""
     policy: bool = False
@@ -182,7 +194,7 @@ def init_command(arguments: list[str]) -> int:
     code = [options.algorithm] * (":" in options.algorithm) + [*filter(None, [setup.config.data.tokenizer])]
     commands = _commands(options.folder, options.data[0] if options.data else "", code, endless=options.endless)
     sys.stdout.write(f"{file} is written, with the reason for each setting. Next:\n\n{commands}")
-    if settings["course.name"].reason:
+    if _TREES in settings["course.name"].reason:
         sys.stdout.write(f"\nThis course trains a neural network. {_TREES}\n")
     return 0
 
@@ -192,6 +204,8 @@ def _options(arguments: list[str]) -> tuple[InitOptions, dict[str, Any]]:
     typed = given_options(InitOptions, arguments, "p2pfl init", page=_HELP)
     if ("spec", "text") in typed:
         typed.setdefault(("spec", "tokenizer"), _ENCODER)
+    if typed.get(("peers",)):
+        typed.setdefault(("algorithm",), _MOMENTUM.value)
     options: InitOptions = with_values(InitOptions, typed)
     last = Path(options.data[-1] if len(options.data) > 1 and ("folder",) not in typed else "")
     if last.name and not (last.is_file() or is_table(last)):  # the folder may follow the files
@@ -211,7 +225,6 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
     require(entry_of(options.algorithm).kind != "vertical", f"{vertical}; start from the file in docs/vertical.md")
     algorithm = from_mapping({"course": {"name": options.algorithm}}, check=False).course
     of_tables = ALGORITHMS[options.algorithm].of_tables
-    require(of_tables or not options.peers, "--peers is for methods on tables; for a network, use --algorithm dpsgd")
     if options.epsilon is not None:
         require(0 < options.epsilon < math.inf, f"--epsilon is {options.epsilon:g}; give a number above 0, such as 3")
         others = f"--epsilon does not work with {options.algorithm}; choose a network, or {', '.join(_WITH_NOISE)}"
@@ -222,14 +235,16 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
     if files:
         settings["data.source"] = Decision("data.source", files[0], "The data of this host. Others name their own.")
         proposed = [*_OF_SITES, *_of_table(Path(files[0]), given, options)]
+    known = {f"course.{each.name}" for each in fields(algorithm)}
+    are_few = (options.nodes or (len(files) if len(files) > 1 else _SITES)) < MIN_MASKED
     if of_tables:
         require(bool(files), f"--algorithm is {options.algorithm}, which works on tables; name yours with --data")
-        proposed += [_PLAIN] * ((options.nodes or (len(files) if len(files) > 1 else _SITES)) < MIN_MASKED)
+        proposed += [_PLAIN] * are_few
         proposed = [_PEERS if options.peers and each.field == "course.server_trains" else each for each in proposed]
-    elif options.algorithm == DEFAULT_ALGORITHM and _CLIPPED in proposed:
-        settings["course.name"] = Decision("course.name", DEFAULT_ALGORITHM, _TREES)
-    proposed.append(_FINISH)
-    known = {f"course.{each.name}" for each in fields(algorithm)}
+    elif options.peers and _ELECTED.field in known:
+        proposed = [*proposed, _ELECTED, _ALL_TRAIN, _PLAIN if are_few and not options.open else _MASKED]
+        proposed += [_UNMEASURED] * (_MASKED in proposed and CommonSettings(algorithm).evaluate in ("clients", "both"))
+    proposed += [_name(options, of_table=_CLIPPED in proposed), _FINISH]
     settings |= {each.field: each for each in proposed if each.field in known or not each.field.startswith("course.")}
     if options.endless:
         settings = {name: each for name, each in settings.items() if name not in _NEED_AN_END}
@@ -239,6 +254,14 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
     if len(files) > 1:
         settings["data.files"] = Decision("data.files", files, "The file of each site, for a simulation.")
     return settings
+
+
+def _name(options: InitOptions, *, of_table: bool) -> Decision:
+    """The algorithm, with reasons if it is the default."""
+    usual = _MOMENTUM if options.peers else Decision("course.name", DEFAULT_ALGORITHM, "")
+    if options.algorithm != usual.value:
+        return Decision(usual.field, options.algorithm, "")
+    return replace(usual, reason=f"{usual.reason}\n{_TREES * of_table}".strip())
 
 
 def _with_noise(settings: _Settings, options: InitOptions, given: Mapping[str, Any]) -> _Settings:
@@ -276,6 +299,8 @@ def _privacy_notes(settings: _Settings, setup: Setup) -> Iterator[str]:
     """Notes on what the course shows: single rows, or with noise the values that it lists."""
     terms = Terms(to_mapping(setup.config))
     name, noisy = terms.algorithm, not terms.noise.plain
+    if terms.settings.is_elected and not terms.sums:
+        yield "this course has no secure sums, so peers see single updates; course.toml says why"
     if setup.tables and (drowned := drowning(terms, max(table.units for table in setup.tables.values()))):
         yield drowned
     if (exposure := method_exposure(terms)) is not None and exposure.is_honest:
@@ -343,15 +368,17 @@ def _of_batches(setup: Setup) -> list[Decision]:
 
 
 def _opened(settings: _Settings) -> _Settings:
-    """The settings of an open course. Among peers no node knows all sites, so they pool no metrics."""
+    """The settings of an open course. In gossip no node knows all sites, so they pool no metrics."""
     traits = ALGORITHMS[settings["course.name"].value].traits
-    among_peers = traits is not None and not traits.server
+    is_gossip = traits is not None and not traits.server
     switch, least = _OF_OPEN
+    if _MASKED in settings.values():
+        least = replace(least, value=MIN_MASKED)
     if _ENDLESS.field not in settings:
         switch = replace(switch, reason=f"{switch.reason}\n{_SOON_OVER}")
-    if among_peers:
+    if is_gossip or _ELECTED.field in settings:
         switch = replace(switch, reason=f"{_MANAGERS}\n{switch.reason}")
-    kept = {name: each for name, each in settings.items() if not (among_peers and name == "metrics.pooled")}
+    kept = {name: each for name, each in settings.items() if not (is_gossip and name == "metrics.pooled")}
     return kept | {switch.field: switch, least.field: least}
 
 
@@ -417,11 +444,13 @@ def _fitting(settings: _Settings, nodes: int | None) -> tuple[_Settings, Setup, 
         return whole, setup, [*data_notes(setup), *setup.noise_warnings, *notes]
     except ConfigError as error:
         optional = (name for name, each in settings.items() if each.reason and name.startswith(_OPTIONAL))
-        refused = next((name for name in optional if name in str(error) and name != _ENDLESS.field), None)
+        refused = next((name for name in optional if name in str(error) and name not in _ASKED_FOR), None)
         numbers = "regression" in str(error) and "data.source" in settings and _TASK.field not in settings
         if refused is None and not numbers:
             raise
-    kept = {name: each for name, each in settings.items() if name != refused}
+        kept = {name: each for name, each in settings.items() if name != refused}
+        if refused and settings[refused] == _MASKED:
+            kept[refused] = replace(_PLAIN, reason=f"Peers see single updates, as secure sums are refused:\n{error}")
     return _fitting(kept if refused else settings | {_TASK.field: _TASK}, nodes)
 
 
@@ -473,7 +502,7 @@ def _commands(folder: Path, source: str, code: Sequence[str], *, endless: bool) 
     end = " --course.no-endless --course.rounds 100" if endless else ""
     lines += [
         (f"p2pfl simulate course.toml{end}", "try it alone, in one process"),
-        ("p2pfl host course.toml", "lead the course, and show the invitation for the others"),
+        ("p2pfl host course.toml", "start the course, and show the invitation for the others"),
         (f"p2pfl join INVITATION{own}", "on each of the other hosts"),
     ]
     width = max(len(command) for command, _ in lines)

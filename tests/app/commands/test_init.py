@@ -68,6 +68,37 @@ def test_two_sites_are_told_that_their_sums_have_no_masks(here, capsys):
     assert 'note: course.privacy = "plain"' in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    ("more", "name", "privacy"),
+    [
+        ([], "fedavgm", "secagg+consistency"),
+        (["--open"], "fedavgm", "secagg+consistency"),
+        (["--open", "--endless"], "fedavgm", "plain"),
+        (["--epsilon", "3"], "fedavgm", "secagg+consistency"),
+        (["--algorithm", "fedavg"], "fedavg", "secagg+consistency"),
+        (["--algorithm", "scaffold"], "scaffold", "plain"),
+        (["--algorithm", "ditto"], "ditto", "secagg+consistency"),
+        (["--nodes", "2"], "fedavgm", "plain"),
+    ],
+)
+@pytest.mark.parametrize("data", [[], ["--data", "people.csv"]], ids=["digits", "table"])
+def test_peers_elect_their_server_and_all_train(here, capsys, data, more, name, privacy):
+    (here / "people.csv").write_text(PEOPLE + PEOPLE.partition("\n")[2].replace(",5", ",25") * 3)
+    assert main(["init", "--peers", *data, *more]) == 0
+    config = load_config("course.toml")
+    course = config.course
+    assert (course.name, course.coordinator, course.server_trains, course.privacy) == (name, "elect", True, privacy)
+    assert ("no secure sums" in capsys.readouterr().out) == (privacy == "plain")
+    assert config.metrics.pooled == (bool(data) and not {"--epsilon", "--endless"} & set(more))
+    assert (config.topology.open and config.topology.least) == 3 * ("--open" in more)
+    assert main(["simulate", "course.toml", "--course.no-endless", "--course.rounds", "2"]) == 0
+
+
+def test_a_gossip_algorithm_stays_gossip_among_peers(here):
+    assert main(["init", "a", "--peers", "--algorithm", "dpsgd"]) == main(["init", "b", "--algorithm", "dpsgd"]) == 0
+    assert (here / "a/course.toml").read_text() == (here / "b/course.toml").read_text()
+
+
 def test_without_data_the_course_is_about_digits(here: Path) -> None:
     assert main(["init", "--algorithm", "dpsgd", "--nodes", "5"]) == 0
     config = load_config("course.toml")
@@ -81,7 +112,7 @@ def test_without_data_the_course_is_about_digits(here: Path) -> None:
         (["--algorithm", "vertical-boost"], "docs/vertical.md"),
         (["--algorithm", "boost"], "--data"),
         (["--algorithm", "fedagv"], "did you mean fedavg?"),
-        (["--peers"], "--algorithm dpsgd"),
+        (["--peers", "--algorithm", "fedbuff"], "course.coordinator"),
         (["--label", "x"], "--label is for a table of yours"),
         (["new", "--algorithm", "./mine.py:MINE"], "a file beside the course; run p2pfl init in its folder"),
         (["old"], "old/course.toml exists already"),

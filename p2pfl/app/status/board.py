@@ -160,7 +160,8 @@ class StatusBoard:
         status.troubles = [] if ended else self._troubles.rows(status, gone)
         if status.state == "starting" or (facts.is_open and not ended):
             status.command = self.command
-        if status.state == "starting" or (facts.is_open and status.state == "waiting"):
+        needs_enough = facts.is_open or facts.shape.settings.is_elected
+        if status.state == "starting" or (needs_enough and status.state == "waiting"):
             reason = next((f"it waits for {what}" for what, _ in tracker.node.waits()), "")
         add_sentences(status, facts, gone, reason)
         return status

@@ -64,7 +64,8 @@ class MemberTable:
         if facts.view == "none":
             return [self._member(peer.seat) for peer in tracker.node.peers if peer.seat is not None]
         if facts.view == "client":
-            seats = {*range(min(facts.seats, MAX_MEMBERS)), facts.seat} - {facts.above}
+            linked = [peer.seat for peer in tracker.node.peers if peer.seat is not None and facts.shape.all_give_seats]
+            seats = {*range(min(facts.seats, MAX_MEMBERS)), *linked, facts.seat} - {facts.above}
             return [self._own() if seat == facts.seat else self._member(seat) for seat in sorted(seats)]
         absent, weights = set(tracker.absent()), facts.mixing_weights()
         near = facts.below if len(facts.below) <= MAX_MEMBERS else [*islice(tracker.asked | absent, MAX_MEMBERS)]

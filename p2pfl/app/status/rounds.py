@@ -171,6 +171,9 @@ class RoundTracker:
         if leads:
             self.round = round
             self._close()
+        elif self.facts.shape.settings.is_elected and round > self.round:  # a voter hears of rounds without its update
+            self._begin(round)
+            self._close()
 
     def sending(self, seat: int, body: Body) -> None:
         """Follow a message to a seat."""

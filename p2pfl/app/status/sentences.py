@@ -39,7 +39,7 @@ def add_sentences(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberS
             times = [member.since for member in gone if member.since is not None]
             since = f" since {clock(max(min(times), status.last_round_ended or 0))}" if times else ""
             status.sentence = [Phrase(f"Waiting{since} for "), *_names(gone, counted(len(gone), "node"))]
-            status.detail = _need(status, facts)
+            status.detail = (facts.shape.settings.is_elected and reason) or _need(status, facts)
         case "finished" if status.result is not None:
             status.sentence = [Phrase(f"Finished at {clock(status.time)}: {status.result.sentence}")]
         case "finished":

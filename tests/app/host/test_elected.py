@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pfl.app.course.config import Config
 from p2pfl.app.status.text import status_text
-from p2pfl.journal.json_lines import objects_of
+from p2pfl.journal.json_lines import rows_of
 from tests.app.host.kit import course
 from tests.app.host.test_open_entry import running
 
@@ -29,7 +29,7 @@ async def test_a_follower_shows_each_round_although_it_is_not_always_asked(tmp_p
             assert status.state == "running" and status.round >= number - 1
         assert len({await task for task in sites.tasks.values()}) == 1
     (recorded,) = (tmp_path / "a").glob("*/metrics.jsonl")
-    assert [row["round"] for row in objects_of(recorded)] == list(range(1, 21))
+    assert [row["round"] for row in rows_of(recorded.read_bytes())] == list(range(1, 21))
 
 
 async def test_a_minority_says_whom_it_waits_for(tmp_path: Path) -> None:

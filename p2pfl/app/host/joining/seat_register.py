@@ -52,18 +52,18 @@ class SeatRegister(SeatAllocator):
                 is_new &= committed is None
                 if is_new and sum((each.run, each.seat) == (self.run_name, self.own_seat) for each in node.members) > 1:
                     return ConfigError(f"another node has seat {self.own_seat} too; add --fresh, with another --seat")
-                if self._note({}):
+                if self._note({} if committed is None else committed.voters):
                     try:
                         await self._save()
                     except JournalError as error:
                         node.emit(NotDurable("the list of seats", str(error)))
         return None
 
-    def _note(self, voters: Mapping[int, str]) -> bool:
+    def _note(self, voters: Mapping[str, int]) -> bool:
         """Reserve the seats of these voters, and of all nodes in the run. Returns whether that is news."""
         members, before = self.members, dict(self.members.reserved)
         seats = {each.id: members.seat_of(each.id) for each in members if each.run == self.run_name}
-        members.reserve({**{seat: holder for holder, seat in seats.items() if seat is not None}, **voters})
+        members.reserve({seat: holder for holder, seat in (*seats.items(), *voters.items()) if seat is not None})
         self._holders |= members.reserved
         return members.reserved != before
 

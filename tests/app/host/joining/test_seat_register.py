@@ -89,7 +89,7 @@ async def test_the_voters_of_a_committed_round_settle_a_seat_that_was_given_twic
         await b.members.announce(seat=7, run=run)
         assert "seat 7" in str(await (await watching(a)))
         assert hub.at(7).id == a.id
-        hub.emit(RoundCommitted(1, Certificate(run, 0, 1, "0" * 64, (), voters={7: b.id})))
+        hub.emit(RoundCommitted(1, Certificate(run, 0, 1, "0" * 64, (), voters={b.id: 7})))
         await asyncio.sleep(1)
         watch.cancel()
         assert hub.at(7).id == b.id

@@ -20,7 +20,7 @@ from p2pfl.node.node import Node
 from tests.end_to_end.process import Running, node
 from tests.releases.kit import p2pfl
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.sockets, pytest.mark.timeout(200)]
 
 ROUNDS = 40
 COURSE = f"""\
@@ -99,9 +99,13 @@ class Sites:
 
     async def end(self) -> Path:
         """Check that all end well and with one model, and return the run folder of one of them."""
+
+        async def ends_well(running: Running) -> None:
+            assert await running.end() == 0, running.stderr
+
+        await asyncio.gather(*map(ends_well, self.running.values()))  # the others may wait for one that has failed
         hashes = set()
         for site, running in self.running.items():
-            assert await running.end() == 0, running.stderr
             folder = self.home / f"{site}/runs/run"
             assert (folder / "model.safetensors").exists() and "Traceback" not in running.stderr
             assert await running.row("round", round=ROUNDS)

@@ -106,7 +106,9 @@ class Voting:
     def absent(self, needed: int) -> str:
         """A description of the voters that are not linked, of which so many are needed."""
         there = {self.seat, *self.linked().values()}
-        return missing_seats(self.node, [seat for seat in self.seats if seat not in there], needed)
+        seats = [seat for seat in self.seats if seat not in there]
+        names = ", ".join(member.name for seat in seats if (member := self.node.members.last_at(seat)) and member.name)
+        return missing_seats(self.node, seats, needed) + (names and f" ({names})")
 
     @property
     def backed(self) -> bool:

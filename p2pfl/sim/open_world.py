@@ -78,7 +78,7 @@ class OpenWorld(World):
         return Node(*roles, transport=transport, listen=own.id, peers=peers, members=members, settings=self.settings), 0
 
     def _seen(self, seconds: float, number: int, event: Event) -> None:
-        self._observe(seconds, number, event)
+        World._seen(self, seconds, number, event)
         if isinstance(event, RoundStarted):
             self._started += 1
             self._training.add(number)
@@ -139,9 +139,9 @@ class OpenWorld(World):
     def _leaving(self) -> Iterator[tuple[float, int]]:
         """The rounds in which nodes are killed, with their seats. The oldest go first, so the author is among them.
 
-        Voters need the first round to be named, and two rounds to replace one of them.
+        An elected author is needed for the first two rounds, and replacing a voter takes two more.
         """
         count, (first, last) = round(self.availability.replaced * self.n), _CHURN
         for number in range(count):
             due = self.rounds * (first + (last - first) * number / count)
-            yield max(due, 2 * (number + 1)) if self.elects else due, number
+            yield max(due, 3 + 2 * number) if self.elects else due, number

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from p2pfl.link.memory import MemoryNetwork, MemoryTransport
 from p2pfl.moved import formerly
 from p2pfl.node.dispatch import Dispatch
-from p2pfl.node.events import Event, PeerLost
+from p2pfl.node.events import CourseEnded, Event, PeerLost
 from p2pfl.node.membership import Member, Membership
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
@@ -346,7 +346,6 @@ class World:
                 await seat.node.members.announce(seat=seat.tap.seat)
             await seat.node.run()
             seat.through = not self._ending
-            self._finished.set()
             await seat.node.stop()
             if seat.asleep:
                 self._forget(seat)
@@ -356,6 +355,8 @@ class World:
 
     def _seen(self, seconds: float, number: int, event: Event) -> None:
         self._observe(seconds, number, event)
+        if isinstance(event, CourseEnded):
+            self._finished.set()
         if isinstance(event, PeerLost) and number in self.sleepers and not self._ending:
             seat = self.seats[number]
             if not seat.node.peers:

@@ -322,10 +322,10 @@ def unharmed(evidence: Evidence) -> Iterator[Violation]:
 def progress(evidence: Evidence) -> Iterator[Violation]:
     """I11: after the last fault, the servers or, in gossip, all nodes that were never killed reach the end.
 
-    With an elected server, a majority of the last voters reaches the end, unless too many of them are gone.
+    With an elected server, all living voters learn the last round, unless they are no majority.
     """
     history = evidence.history
-    commits = (event for _, event in history.of(RoundCommitted) if event.certificate)
+    commits = (event for entry, event in history.of(RoundCommitted) if entry.seat not in history.gone)
     last = max(commits, key=lambda event: event.round, default=None)
     voters = set(map(seat_of, _voters(evidence, last and last.certificate))) if evidence.voters else set()
     if history.failure is not None:

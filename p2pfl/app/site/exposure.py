@@ -118,13 +118,9 @@ DECLARED: Mapping[str, RowExposure] = {
 _PREPARATION = RowExposure(
     "cheating", "a hub that prepares the data twice, with columns read in other ways, can work out single rows"
 )
-_VERDICT = RowExposure(
-    "totals",
-    "seat 0 sees the class and the score of single rows among those held out, unless a site's policy forbids it",
-    guarded=True,
-    spares_hub=True,
-)
-_PEERS_VERDICT = replace(_VERDICT, sentence=_VERDICT.sentence.replace("seat 0", "any peer"), spares_hub=False)
+_HELD_OUT = "sees the class and the score of single rows among those held out, unless a site's policy forbids it"
+_VERDICT = RowExposure("totals", f"seat 0 {_HELD_OUT}", guarded=True, spares_hub=True)
+_PEERS_VERDICT = RowExposure("totals", f"any peer {_HELD_OUT}", guarded=True)
 _NEIGHBOUR_SUMS = RowExposure(
     "differences",
     "other sites get sums of the features of as few as two nodes, whose differences can show single rows",

@@ -138,7 +138,8 @@ class Candidate:
         parts, settings, seat = self._parts, self._settings, self._learner.seat
         rules, first, aggregation = settings.rules, int(not settings.server_trains), parts.aggregation
         if parts.secrecy is not None:  # with fewer, each round would fail at once
-            rules = replace(rules, min_clients=max(rules.min_clients, _FEWEST_IN_A_SUM))
+            with_noise = parts.secrecy.terms.encoding.least(0)
+            rules = replace(rules, min_clients=max(rules.min_clients, _FEWEST_IN_A_SUM, with_noise))
         if self._slicer is not None and parts.secrecy is None:
             aggregation = partial(sliced.SlicedMean, self._slicer, self.council)
         elif self._slicer is not None and parts.secrecy is not None:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
@@ -127,6 +127,29 @@ def test_a_dead_leader_costs_at_most_one_round_and_no_epsilon(
         account = setup.budgets.accounts[seat]
         assert charges(setup)[seat] == charged
         assert account.spent.epsilon(1e-5) == pytest.approx(account.plan.total.epsilon(1e-5))
+
+
+def test_too_few_peers_for_the_noise_wait_and_spend_nothing() -> None:
+    setup = prepared("ddp", 5, coordinator="elect", rounds=4)
+    run = peers(setup)
+
+    async def story() -> None:
+        await asyncio.sleep(0.5)
+        for seat in (3, 4):
+            run.world.kill(seat)
+        await asyncio.sleep(300)
+        assert charges(setup)[1] == [0]
+        for seat in (3, 4):
+            await run.world.restart(seat)
+
+    assert [each.participants >= 4 for each in run.run(story()).told(RoundEnded)] == [False, True, True, True]
+
+
+def test_an_open_course_charges_each_peer_for_its_local_noise() -> None:
+    tables = to_mapping(prepared("ldp", 4, coordinator="elect", rounds=3).config)
+    setup = prepare(from_mapping(tables | {"topology": {"n": 4, "open": True, "least": 4}}))
+    assert [each.participants for each in simulate(setup).rounds] == [4, 4, 4]
+    assert charges(setup) == {seat: [0, 1, 2] for seat in range(4)}
 
 
 def test_a_training_that_a_deposed_leader_has_begun_is_charged_once() -> None:

@@ -162,7 +162,9 @@ class StatusBoard:
             status.command = self.command
         needs_enough = facts.is_open or facts.shape.settings.is_elected
         if status.state == "starting" or (needs_enough and status.state == "waiting"):
-            waits = (what for what, _ in tracker.node.waits() if what != "the end of the course")  # as clients always do
+            waits = (
+                what for what, _ in tracker.node.waits() if what != "the end of the course"
+            )  # as clients always do
             reason = next((f"it waits for {what}" for what in waits), "")
         add_sentences(status, facts, gone, reason)
         return status

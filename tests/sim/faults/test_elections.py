@@ -1,0 +1,223 @@
+"""Courses with an elected server under random faults, and bugs that are planted for their checkers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pfl.app.commands.fuzz import fuzz_command, try_seed
+from p2pfl.app.course.catalogue import ALGORITHMS
+from p2pfl.app.course.config import TopologySpec
+from p2pfl.app.simulation.fault_trial import Trial, settled_memory
+from p2pfl.errors import ConfigError
+from p2pfl.node.events import RoundEnded
+from p2pfl.node.node import Node
+from p2pfl.privacy.protocols.secagg_client import Client
+from p2pfl.privacy.secagg import Revealed
+from p2pfl.privacy.sum_record import SumRecord
+from p2pfl.rounds.election import sliced, voting
+from p2pfl.rounds.election.candidate import Candidate
+from p2pfl.rounds.election.events import LeaderElected
+from p2pfl.rounds.election.replica import Fetched
+from p2pfl.rounds.election.slicer import Slicer
+from p2pfl.rounds.secure import masked_client
+from p2pfl.rounds.server.client import Outbox
+from p2pfl.sim.faults.history import History, Injected, Sent
+from p2pfl.sim.faults.invariants import checked, checked_when_open
+from p2pfl.sim.faults.nemesis import Crash, Fault, Partition
+from p2pfl.sim.faults.turnover import Ambush, Departure
+from p2pfl.topology.families import build
+from tests.sweeps import full
+
+SECRET = {"privacy": "secagg"}
+CASES: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "masked": SECRET,
+    "plain, open": {"is_open": True},
+    "masked, open": {**SECRET, "is_open": True},
+    "plain, sliced": {},
+    "masked, sliced": SECRET,
+    "masked, open, sliced": {**SECRET, "is_open": True},
+    "by shares": {"privacy": "threshold"},
+    "confirmed, with an optimizer": {"privacy": "secagg+consistency", "name": "fedopt", "keep": "best"},
+    "with a state at each client": {"name": "scaffold"},
+    "seat 0 without examples": {**SECRET, "server_trains": False},
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def settled() -> Iterator[None]:
+    with settled_memory():
+        yield
+
+
+@pytest.fixture
+def slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sliced, "SLICED_FROM", 1)
+
+
+def trial_of(*invariants: str, name: str = "fedavg", is_open: bool = False, **settings: Any) -> Trial:
+    algorithm = ALGORITHMS[name]
+    chosen = algorithm.settings(**{"coordinator": "elect", "server_trains": True, **settings})
+    holds = checked(algorithm, chosen)
+    opening = TopologySpec(open=True, n=5, least=4) if is_open else None
+    holds = invariants or (checked_when_open(holds) if is_open else holds)
+    return Trial(algorithm, chosen, build("star", 5), holds, opening=opening)
+
+
+def sentences(trial: Trial, *faults: Fault) -> str:
+    return "\n".join(map(str, trial.violations(0, faults)[0]))
+
+
+def kills(history: History) -> list[Fault]:
+    faults = (injected.fault for _, injected in history.of(Injected) if injected.begins)
+    return [fault for fault in faults if isinstance(fault, Crash | Departure)]
+
+
+@pytest.mark.parametrize(
+    ("case", "seeds"),
+    [
+        *((case, 2) for case in ("plain, sliced", "masked", "masked, open", "masked, sliced")),
+        *(full(case, 500 if case == "masked, open" else 40) for case in CASES),
+    ],
+)
+def test_invariants_hold_whoever_dies(case: str, seeds: int, request: pytest.FixtureRequest) -> None:
+    if "sliced" in case:
+        request.getfixturevalue("slices")
+    trial = trial_of(**CASES[case])
+    assert ("FetchSlice" in trial.ground.steps) == ("sliced" in case)
+    for seed in range(seeds):
+        failure = try_seed(trial, trial.bears, seed)
+        assert failure is None, "\n".join([f"seed {seed}", *failure.lines()])
+
+
+@pytest.mark.parametrize("down", [None, full(0.3)])
+@pytest.mark.parametrize(
+    "step", ["Seeds", *map(full, ("Enlist", "Keys", "Share", "Shares", "Mask", "Masked", "Reveal"))]
+)
+@pytest.mark.parametrize("of_sender", [True, False])
+def test_a_death_at_any_step_of_a_session_costs_one_round_at_most(
+    step: str, of_sender: bool, down: float | None
+) -> None:
+    trial = trial_of(**SECRET)
+    assert step in trial.ground.steps
+    violations, history = trial.violations(0, [Ambush(0, 0, step, of_sender, down=down)])
+    assert not violations
+    (kill,), (entry, sent) = kills(history), next(each for each in history.of(Sent) if each[1].tag == step)
+    assert (kill.at, kill.seat) == (entry.seconds, entry.seat if of_sender else int(sent.to[-1]))  # type: ignore[attr-defined]
+    assert history.gone == ({kill.seat} if down is None else set())  # type: ignore[attr-defined]
+    assert len(history.models) >= 4
+    assert len({event.round for _, event in history.of(RoundEnded) if event.participants}) >= 2
+
+
+def test_a_peer_resumes_with_committed_rounds_in_its_journal() -> None:
+    violations, history = trial_of().violations(0, [Crash(1.5, 1.6, 2)])
+    assert not violations and sorted(history.states) == [0, 1, 2, 3, 4]
+
+
+def test_a_second_ambush_meets_the_successor() -> None:
+    faults = [Ambush(0, 0, "Mask", True), Ambush(1.5, 1.5, "Reveal", True)]
+    violations, history = trial_of(**SECRET).violations(0, faults)
+    assert not violations and history.gone == {0, 1}
+    assert [event.seat for entry, event in history.of(LeaderElected) if entry.seat == event.seat] == [0, 1, 2]
+
+
+def test_fuzz_checks_elections_and_ambushes_only_there(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    course = 'course = { name = "fedavg", coordinator = "elect", server_trains = true, privacy = "secagg" }\n'
+    (tmp_path / "peers.toml").write_text(f"{course}topology.n = 4\n")
+    assert fuzz_command([str(tmp_path / "peers.toml"), "--seeds", "1", "--faults", "ambush"]) == 0
+    assert "I14, I15" in capsys.readouterr().out
+    with pytest.raises(ConfigError, match=r"course\.coordinator"):
+        fuzz_command(["fedavg", "--faults", "ambush"])
+
+
+# -- planted bugs ------------------------------------------------------------------------------------------------------
+
+
+def test_i14_sees_two_commits_of_one_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    split = Partition(0.3, 20.0, (0, 1))
+    assert not sentences(trial_of("I14", rejoin_seconds=1.0), split)
+    monkeypatch.setattr(voting, "majority", lambda voters: 2)
+    assert "commits another round" in sentences(trial_of("I14", rejoin_seconds=1.0), split)
+
+
+def test_i14_sees_a_round_that_the_named_voters_have_not_signed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(voting, "majority", lambda voters: 1)
+    found = sentences(trial_of("I14", is_open=True))
+    assert "round 2 is committed without a majority" in found and "round 1 " not in found
+
+
+def test_i14_sees_a_state_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The models are equal, but one optimizer is not."""
+    run = Candidate.run
+
+    async def spoiling(self: Candidate, node: Node) -> None:
+        await run(self, node)
+        if node.seat == 2 and (last := self.council.committed):
+            state = self.replica[last.state].state
+            next(value for name, value in state.items() if name != "params" and hasattr(value, "mul_")).mul_(2)
+
+    monkeypatch.setattr(Candidate, "run", spoiling)
+    assert sentences(trial_of("I9", "I14", name="fedopt")).startswith("I14 is violated: the final states differ")
+
+
+@pytest.mark.usefixtures("slices")
+def test_i1_sees_an_update_that_counts_twice_in_a_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    add = Slicer._sum
+    monkeypatch.setattr(
+        Slicer, "_sum", lambda self, parts, addends: add(self, [*parts, parts[1]], [*addends, addends[1]])
+    )
+    assert "all must be equal" in sentences(trial_of("I1", "I12"))
+
+
+@pytest.mark.usefixtures("slices")
+def test_i4_sees_a_slice_without_masks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(masked_client, "masking", lambda words, masks, binding: ())
+    assert "as masked that is not masked" in sentences(trial_of("I4", **SECRET))
+
+
+def test_i4_sees_an_update_that_is_passed_on_like_a_mean(monkeypatch: pytest.MonkeyPatch) -> None:
+    update = Outbox.update
+
+    async def leaking(self: Outbox, node: Node, *request: Any) -> Any:
+        made = await update(self, node, *request)
+        if node.seat == 0:
+            await node.peers[0].tell(Fetched(made.params))
+        return made
+
+    monkeypatch.setattr(Outbox, "update", leaking)
+    assert "seat 0 has sent an unmasked model" in sentences(trial_of("I4", **SECRET))
+
+
+def test_i11_sees_a_voter_that_is_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    away, conclude = Crash(0.5, 5.0, 4), Candidate._conclude
+    trial = trial_of("I11", rounds=1, rejoin_seconds=20.0, quorum=0.8)
+    assert not sentences(trial, away)
+    monkeypatch.setattr(Candidate, "_conclude", lambda self, node, lingers: conclude(self, node, lingers=False))
+    assert "seat 4 has not learned the last round" in sentences(trial, away)
+
+
+def test_i15_sees_shares_of_both_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    reveal = Client.reveal
+
+    def careless(self: Client) -> Revealed:
+        found = reveal(self)
+        return Revealed(found.own, {"seat0000003": bytes(32)}, found.signature)
+
+    monkeypatch.setattr(Client, "reveal", careless)
+    assert "both seeds of seat 3 can be recovered" in sentences(trial_of("I15", **SECRET))
+
+
+@pytest.mark.parametrize("privacy", ["secagg", "threshold"])
+def test_i15_sees_two_sums_that_differ_by_one_update(privacy: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader dies when all have revealed, and the others add the same updates again."""
+    ambush = Ambush(0, 0, "Endorse", of_sender=True)
+    assert not sentences(trial_of("I6", "I15", privacy=privacy), ambush)
+    monkeypatch.setattr(masked_client, "_MAX_REMEMBERED", 0)
+    monkeypatch.setattr(masked_client.PledgedTrainer, "_is_used", lambda self, model: False)
+    monkeypatch.setattr(SumRecord, "use", lambda self, model: True)
+    found = sentences(trial_of("I6", "I15", privacy=privacy), ambush)
+    assert "seat 1 can solve for an update of seat 0" in found and "I6" not in found

@@ -18,8 +18,8 @@ from p2pfl.attacks.leaks import layer_input
 from p2pfl.errors import CourseError
 from p2pfl.node.events import AggregationFailed, Event
 from p2pfl.privacy.secagg import AdvertisedKeys
-from p2pfl.rounds.assembly.summing import SecretServer
 from p2pfl.rounds.secure.session import AggregationLeft
+from p2pfl.rounds.server.server import Server
 from tests.attacks.victims import example, relu
 
 CLIENTS = 5
@@ -32,7 +32,7 @@ def setup(privacy: str) -> Setup:
     return prepare(from_mapping({"course": course, "topology": {"n": 1 + CLIENTS}, "train": {"steps": 1}}))
 
 
-def played(privacy: str, server: type[SecretServer]) -> list[Event]:
+def played(privacy: str, server: type[Server]) -> list[Event]:
     """The events of all nodes, in a course that fails because of this server."""
     told: list[Event] = []
     with pytest.raises(CourseError, match="brought an update"):

@@ -26,9 +26,12 @@ def open_peers(n, rounds=40, **course):
 async def rounds_pass(run, many):
     wanted = len(run.told(RoundEnded)) + many
     passed = asyncio.Event()
-    run.on_event = lambda seat, event: (
-        isinstance(event, RoundEnded) and len(run.told(RoundEnded)) >= wanted and passed.set()
-    )
+
+    def on_event(seat, event):
+        if isinstance(event, RoundEnded) and len(run.told(RoundEnded)) >= wanted:
+            passed.set()
+
+    run.on_event = on_event
     async with asyncio.timeout(120):
         await passed.wait()
 

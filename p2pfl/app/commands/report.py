@@ -58,7 +58,8 @@ def report_command(arguments: list[str]) -> int:
         _describe(options, results)
         return 0
     goal = Goal(options.metric or common_metric(results), options.best, target=options.target)
-    check_metric(goal.by, results)
+    if options.metric or not all(result.verdict for result in results):  # a peer that never led has only its verdict
+        check_metric(goal.by, results)
     _tell(options, results, [summarise(result, goal, options.tolerance) for result in results], goal)
     return 0
 

@@ -102,6 +102,15 @@ def test_a_run_without_metrics_points_to_its_log(runs: list[str], capsys: pytest
     assert "log.txt" in capsys.readouterr().err
 
 
+def test_a_peer_that_never_led_shows_its_verdict(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = leave(tmp_path / "peer")
+    Path(run, "metrics.jsonl").write_text('{"round": 1, "participants": 3, "metrics": {}}\n')
+    Path(run, "report.json").write_text('{"verdict": {"lines": ["AUC 0.836"]}}')
+    assert main(["report", run]) == 0
+    assert "AUC 0.836" in capsys.readouterr().out
+    assert main(["report", run, "--metric", "loss"]) == 2
+
+
 def test_a_torn_line_is_told(runs: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with (Path(runs[0]) / "metrics.jsonl").open("a") as file:
         file.write('{"round": 4, "met')

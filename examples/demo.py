@@ -1,8 +1,8 @@
-"""Trains in five processes, and compares the result with a simulation in one process: both models are the same.
+"""Five peers train one model in secret. Their leader is killed on the way, and the others end with one model.
 
-One server and four clients train over encrypted WebSockets on this host. Each is `python -m p2pfl.node` with its own
-identity and its own part of the digits. Then this process simulates the same course. Both models must be equal to the
-last bit, and the accuracy must be at least 0.93. -v prints every event. Ctrl-C ends all processes properly.
+Each peer is `python -m p2pfl.node` on this host, with its own identity and its own part of the digits. Updates are
+masked by secret sharing, so peers see only sums. The survivors' models must be equal to the last bit, and the accuracy
+must be at least 0.93. -v prints every event. Ctrl-C ends all processes properly.
 """
 
 from __future__ import annotations
@@ -15,40 +15,34 @@ import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from p2pfl import load_config, prepare, simulate
-from p2pfl.learn.arithmetic import make_reproducible
-from p2pfl.learn.params import model_hash
-
-COURSE = Path(__file__).with_name("digits.toml")
-CLIENTS = 4
+COURSE = Path(__file__).with_name("peers.toml")
+PEERS = 5
+FATAL_ROUND = 10
 ACCURACY = 0.93
-ROUTINE = {"Listening", "PeerJoined", "PeerNamed", "RoundAsked", "RoundAnswered", "RoundCommitted"}  # kinds of events
 VERBOSE = not {"-v", "--verbose"}.isdisjoint(sys.argv)
 
 Row = dict[str, Any]  # one line of --json
 
 
-async def main(home: Path) -> list[Row]:
-    """Run the course in five processes. Returns their final reports, the server's first."""
-    course = ("--course", str(COURSE), "--topology.n", str(CLIENTS + 1))
-    async with node(home, "server", *course, "--listen", ":0") as server:
-        rows = read(server, "server")
-        address = (await anext(rows))["addresses"][0]
-        print(f"the server listens at {address}; {CLIENTS} clients start, each in its own process")
+async def main(home: Path) -> dict[str, Row]:
+    """Run the course in five processes. Returns the final reports of the survivors, by name."""
+    async with node(home, "peer 0", "--course", str(COURSE), "--listen", ":0") as author:
+        assert author.stdout is not None
+        address = json.loads(await author.stdout.readline())["addresses"][0]
+        print(f"peer 0 starts the course at {address}; {PEERS - 1} more peers join, each in its own process")
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(follow(rows, "server"))]
-            tasks += [group.create_task(client(home, f"client {n + 1}", address)) for n in range(CLIENTS)]
-    return [task.result() for task in tasks]
+            tasks = {"peer 0": group.create_task(follow(author, "peer 0"))}
+            tasks |= {f"peer {seat}": group.create_task(join(home, seat, address)) for seat in range(1, PEERS)}
+    return {name: report for name, task in tasks.items() if (report := task.result())}
 
 
-async def client(home: Path, name: str, address: str) -> Row:
-    async with node(home, name, "--peers", address) as process:
-        return await follow(read(process, name), name)
+async def join(home: Path, seat: int, address: str) -> Row:
+    async with node(home, f"peer {seat}", "--peers", address, "--seat", str(seat)) as process:
+        return await follow(process, f"peer {seat}")
 
 
 @asynccontextmanager
@@ -71,42 +65,37 @@ async def node(home: Path, name: str, *options: str) -> AsyncIterator[Process]:
             await process.wait()
 
 
-async def read(process: Process, name: str) -> AsyncIterator[Row]:
+async def follow(process: Process, name: str) -> Row:
+    """Print the rounds that a peer leads, and kill it if it leads the fatal one. Returns its report, if it survives."""
     assert process.stdout is not None
+    report: Row = {}
     async for line in process.stdout:
-        yield json.loads(line)
+        match json.loads(line):
+            case {"kind": "round", "round": number, "metrics": {"accuracy": accuracy}}:  # only the leader measures
+                print(f"round {number:3}  {name} leads  accuracy {accuracy:.4f}  {'█' * round(40 * accuracy)}")
+                if number == FATAL_ROUND:
+                    process.kill()
+                    print(f"{name} is killed, and never returns")
+                    return {}
+            case {"kind": "event", "text": text} if VERBOSE:
+                print(f"{name}: {text}")
+            case {"kind": "report"} as row:
+                report = row
     if await process.wait():
         raise SystemExit(f"{name} failed with exit code {process.returncode}")
-
-
-async def follow(rows: AsyncIterator[Row], name: str) -> Row:
-    """Print the output of a process until it ends. Returns its report."""
-    report: Row = {}
-    async for row in rows:
-        match row["kind"]:
-            case "round":
-                accuracy = row["metrics"]["accuracy"]
-                print(f"round {row['round']:3}  accuracy {accuracy:.4f}  {'█' * round(40 * accuracy)}")
-            case "event" if VERBOSE or not (row["event"] in ROUTINE or "said goodbye" in row["text"]):
-                print(f"{name}: {row['text']}")
-            case "report":
-                report = row
     return report
 
 
-def compare(reports: list[Row]) -> int:
-    """Simulate the same course, and compare all models. Returns the exit code."""
-    print(f"\nthe same course, simulated in this process on virtual time ({COURSE.name}, {CLIENTS + 1} seats) ...")
-    make_reproducible()
-    config = load_config(COURSE)
-    outcome = simulate(prepare(replace(config, topology=replace(config.topology, n=CLIENTS + 1))))
-    deployed, simulated = {report["model_hash"] for report in reports}, model_hash(outcome.params)
-    accuracy = reports[0]["metrics"]["accuracy"]
-    print(f"{len(reports)} processes  {', '.join(sorted(deployed))}")
-    print(f"simulation   {simulated}")
-    print(f"the models are {'EQUAL' if deployed == {simulated} else 'NOT EQUAL'}, test accuracy {accuracy:.4f}")
-    print(f"next: {shlex.quote(sys.executable)} -m p2pfl simulate digits --live")
-    return 0 if deployed == {simulated} and accuracy >= ACCURACY else 1
+def compare(reports: dict[str, Row]) -> int:
+    """Print the model of each survivor. Returns the exit code."""
+    print()
+    for name, report in reports.items():
+        accuracy = report["verdict"]["quality"]["metrics"]["accuracy"]
+        print(f"{name}  {report['model_hash']}  test accuracy {accuracy:.4f}")
+    are_equal = len({report["model_hash"] for report in reports.values()}) == 1
+    print(f"the models of the {len(reports)} survivors are {'EQUAL' if are_equal else 'NOT EQUAL'}")
+    print(f"next: {shlex.quote(sys.executable)} -m p2pfl init --peers --data YOURS.csv")
+    return 0 if are_equal and len(reports) == PEERS - 1 and accuracy >= ACCURACY else 1
 
 
 if __name__ == "__main__":

@@ -18,8 +18,9 @@ EXAMPLES = Path(__file__).parents[1] / "examples"
 
 # One telling line of each, as a pattern over the whole of stdout.
 TELLING = {
-    "demo.py": r"\Athe server .*\n(.*: waiting .*\n)*(round .*\n){30}server: the course ended .*\n\n(.*\n){3}"
-    r"the models are EQUAL, test accuracy 0\.9[3-9]\d+\nnext: .*p2pfl simulate digits --live\n\Z",
+    "demo.py": r"\Apeer 0 starts .*\n(round .* peer 0 leads .*\n){10}peer 0 is killed.*\n"
+    r"(round .* peer [1-4] leads .*\n){10,20}\npeer 1  (\w+)  test accuracy (0\.9[3-9]\d+)\n"
+    r"(peer [2-4]  \3  test accuracy \4\n){3}the models of the 4 survivors are EQUAL\nnext: .*init --peers .*\n\Z",
     "embed_in_aiohttp.py": r'^GET /status: 200 \{"round"[^$]*^afterwards:  200 \{"round": 15, "accuracy": 0\.9',
     "embed_in_fastapi.py": r'^GET /temperatures: 200 \{"attic":21\.5,"cellar":12\.0\}$',
     "fedavg.py": r"^round 12: 4 updates, accuracy 0\.[89]",

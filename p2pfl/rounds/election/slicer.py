@@ -39,6 +39,8 @@ __all__ = ["AddSlice", "Addend", "SliceAdded", "Slicer", "SlicesAdded", "Vector"
 Vector = npt.NDArray[Any]
 _NUMPY: dict[DType, str] = {"f32": "<f4", "u32": "<u4", "u64": "<u8"}
 _LINKING_SECONDS = 2.0
+_TURN_SECONDS = 0.002  # between the answers to peers that ask at the same time
+_HEAD_START_SECONDS = 0.1  # the longest wait for the other peers, which ask one latency later than the leader
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,7 @@ class Slicer:
         self._deadline = deadline_seconds or None
         self._update: tuple[str, int, Vector] | None = None  # its hash, its first entry, and the entries
         self._sums: deque[tuple[str, int, Vector]] = deque(maxlen=2)  # a slow peer may ask for that of the last round
+        self._asked = asyncio.Event()  # by a peer that does not lead
         self._whole: tuple[tuple[Slice, ...], asyncio.Task[Vector | list[int]]] | None = None
 
     def withhold(self, vector: Vector, digest: str) -> Tensors:
@@ -194,10 +197,23 @@ class Slicer:
                 return vector[wanted.start - first : wanted.stop - first]
         raise CourseError("this node does not have that slice")
 
+    async def _await_turn(self, peer: Peer) -> None:
+        """Serve the seats above our own first. So each peer begins with another, and no downlink gets all at once."""
+        if self._council.is_leader(peer):
+            self._asked.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_HEAD_START_SECONDS):
+                    await self._asked.wait()
+        self._asked.set()
+        own = peer.node.seat or 0
+        places = {each: ((each.seat or 0) < own, each.seat or 0) for each in (peer, *self._council.members())}
+        await asyncio.sleep(_TURN_SECONDS * sum(place < places[peer] for place in places.values()))
+
     @FetchSlice.handler
     async def fetch_slice(self, request: FetchSlice, peer: Peer) -> PlainSlice | MaskedSlice:
         await self._council.asker(peer)
         entries = Tensors((self._spec(request.slice),), (self._kept(request.slice).data,))
+        await self._await_turn(peer)
         return PlainSlice(entries) if self._dtype == "f32" else MaskedSlice(entries)
 
     @AddSlice.handler

@@ -430,7 +430,7 @@ def _missing(event: object) -> bool:
         ({"course": {"weights": "examples"}}, "updates must weigh the same; set course.weights to 'equal'"),
         ({"course": {"sampler": "oort", "fraction": 0.5}}, "set course.sampler to 'uniform'"),
         ({"course": {"evaluate": "both"}}, "course.evaluate is 'both', and privacy.mode is"),
-        ({"course": {"coordinator": "elect"}}, r"\[privacy\] is given, and course.coordinator is 'elect'"),
+        ({"course": {"coordinator": "elect"}}, "privacy.mode is 'cdp', and course.coordinator is 'elect'"),
         ({"course": {"name": "scaffold"}}, "scaffold does not support: its clients send more"),
         ({"course": {"name": "fednova"}}, "fednova does not support: its clients send more"),
         ({"course": {"name": "qfedavg"}}, "qfedavg does not support: its clients send more"),

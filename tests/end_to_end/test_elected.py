@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import sys
+from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -18,7 +20,7 @@ from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.node import Node
 from tests.end_to_end.process import Running, node
-from tests.releases.kit import p2pfl
+from tests.releases.kit import in_folder, p2pfl
 
 pytestmark = [pytest.mark.sockets, pytest.mark.timeout(200)]
 
@@ -103,7 +105,9 @@ class Sites:
         async def ends_well(running: Running) -> None:
             assert await running.end() == 0, running.stderr
 
-        await asyncio.gather(*map(ends_well, self.running.values()))  # the others may wait for one that has failed
+        async with asyncio.TaskGroup() as group:  # the others may wait for one that has failed
+            for running in self.running.values():
+                group.create_task(ends_well(running))
         hashes = set()
         for site, running in self.running.items():
             folder = self.home / f"{site}/runs/run"
@@ -152,6 +156,36 @@ async def test_a_killed_site_resumes_in_a_closed_course_whose_author_is_dead(sit
     resumed = await sites.join(4, sites.author, "--seat", "4")
     await sites.end()
     assert 0 < (await resumed.row("resumed"))["round"] < ROUNDS
+
+
+@pytest.mark.full
+async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
+    """By `p2pfl host`, `invite` and `join`, each in the folder of its site."""
+    async with AsyncExitStack() as stack:
+
+        async def start(site: int, *arguments: str) -> Running:
+            own = ("--run", "run", "--data", str(sites.home / f"site-{site}.csv"))
+            (folder := sites.home / str(site)).mkdir(exist_ok=True)
+            sites.running[site] = await stack.enter_async_context(in_folder(folder, *arguments, *own))
+            return sites.running[site]
+
+        async def invitation(site: int) -> str:
+            command = (sys.executable, "-m", "p2pfl", "invite")
+            inviting = await asyncio.create_subprocess_exec(*command, cwd=sites.home / str(site), stdout=PIPE)
+            return (await inviting.communicate())[0].decode()
+
+        (course := sites.home / "course.toml").write_text(COURSE + "open = true\nleast = 4\n")
+        await (await start(0, "host", str(course), "--listen", ":0")).row("event", "to prepare the data")
+        first = await invitation(0)
+        for site in (1, 2, 3):
+            await start(site, "join", first)
+        await sites.running[1].row("round", round=3, participants=4)
+        await sites.kill(0)
+        sites.running[3].interrupt()
+        assert await sites.running[3].end() == 0 and await sites.running[1].row("event", "said goodbye")
+        await start(4, "join", await invitation(2))
+        await (await start(3, "join")).row("resumed")
+        await sites.end()
 
 
 async def test_a_node_of_an_earlier_release_is_told_to_upgrade(sites: Sites) -> None:

@@ -105,7 +105,7 @@ class Enrolment:
         if self.founder.seat_allocator is None:  # the author has done the rest while it founded the run
             self.node.add(SourceServer({} if setup.has_external_model else sources_of(setup.config)))
             if setup.config.shape.all_give_seats:
-                self.node.add(self.founder.register(setup.config, enrolled.courier.course, enrolled.kept))
+                self.node.add(self.founder.allocator(setup.config, enrolled.courier.course, enrolled.kept))
             for command in join_lines(self.node, self.options, script=setup.config.model.name == OWN_MODEL):
                 say(f"others join with: {command}")
 

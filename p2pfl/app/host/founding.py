@@ -37,7 +37,6 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA
 from p2pfl.errors import ConfigError, PolicyError, require
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.topology.file import Member, loads
 
 __all__ = ["Founder"]
@@ -77,7 +76,7 @@ class Founder:
         enrolled = await self.opener.enrolled(seated := await self.opener.seated(setup, run, own, before), setup)
         if hubless:
             await store_course(enrolled.kept.journal, seated.course)
-        await self._receive(config, seated, enrolled.kept)
+        await self._receive(config, seated.course, enrolled.kept)
         return enrolled
 
     def first_seat(self, config: Config[Any]) -> int:
@@ -150,7 +149,7 @@ class Founder:
             return draft.describing(kind).signed(signer) if pools else await finish(kind, "the first client")
 
         await Agreement(DataSchema(), config.data.standardise, config.data.prepare).keep(kept.journal)
-        drafts = DraftServer(told.signed(signer), holders, (await self._receive(config, seated, kept)).seat_of, adopt)
+        drafts = DraftServer(told.signed(signer), holders, (await self._receive(config, draft, kept)).seat_of, adopt)
         self.node.add(drafts, collected := DataOffers(drafts))
         try:
             # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
@@ -181,30 +180,22 @@ class Founder:
             collected.offers[seat] = Offer(self.node.id, draft.kind)
         return await pooling.agree(config, collected, None if raw is None else raw.dataset)
 
-    def register(self, config: Config[Any], course: CourseText, opened: OpenRun) -> SeatRegister:
-        """The role with which any member gives seats in an open course with an elected server."""
-        node, n = self.node, config.topology.n
-        return SeatRegister(
-            course.hash, n, opened.mark.seat, {}, node.members, opened.journal, run_name=course.run, is_open=True,
-            linked=lambda peer_id: node.peer(peer_id).connected, author=course.hub,
-            parts=OpenSeats(range(holders_of(config)[0], n)),
-        )  # fmt: skip
-
-    def _allocator(self, config: Config[Any], seated: Seated, opened: OpenRun) -> SeatAllocator:
-        kept, node, course, (seat, grant) = _kept_seats(config), self.node, seated.course, seated.own
+    def allocator(self, config: Config[Any], course: CourseText, opened: OpenRun) -> SeatAllocator:
+        """The role that gives seats."""
+        kept, node, mark, n = _kept_seats(config), self.node, opened.mark, build_topology(config).n
         named, ids = {member.name: member.seat for member in kept}, {each.seat: each.id for each in kept if each.id}
-        signing = None if grant is None else node.transport.signer  # None: the seats are not signed
-        return SeatAllocator(
-            course.hash, build_topology(config).n, seat, named, node.members, opened.journal, self.options.gone, ids,
-            course.run, signing, linked=lambda peer_id: node.peer(peer_id).connected, is_open=config.topology.open,
-            removed=lambda peer_id: node.peer(peer_id).removed,
+        signing = None if mark.grant is None else node.transport.signer  # None: the seats are not signed
+        kind = partial(SeatAllocator, gone=self.options.gone, removed=lambda peer_id: node.peer(peer_id).removed)
+        if config.shape.all_give_seats:
+            kind = partial(SeatRegister, author=course.hub, parts=holders_of(config))
+        return kind(
+            course.hash, n, mark.seat, named, node.members, opened.journal, ids=ids, run_name=course.run,
+            signer=signing, linked=lambda peer_id: node.peer(peer_id).connected, is_open=config.topology.open,
         )  # fmt: skip
 
-    async def _receive(self, config: Config[Any], seated: Seated, opened: OpenRun) -> SeatAllocator:
+    async def _receive(self, config: Config[Any], course: CourseText, opened: OpenRun) -> SeatAllocator:
         """Give seats to others, if this node began the run, and print the command with which others join."""
-        node, course = self.node, seated.course
-        by_all = config.shape.all_give_seats
-        allocator = self.register(config, course, opened) if by_all else self._allocator(config, seated, opened)
+        node, allocator = self.node, self.allocator(config, course, opened)
         if may_set := config.shape.settings.hosts_may_set:
             allocator.may_set, allocator.record = may_set, partial(store_host_train, opened.folder.path)
         appoint_managers(node, course.hub, course.text, course.run)

@@ -60,7 +60,7 @@ async def test_an_open_course_outlives_the_nodes_that_began_it(tmp_path: Path) -
         await sites.round("ann", sites.boards["dan"].tracker.round + 8)
         for name in sites.tasks:
             shown = status_text(sites.boards[name].status())
-            assert all(other in shown for other in sites.tasks), shown
+            assert all(other in shown for other in sites.tasks if other != name), shown
         assert len({await task for task in sites.tasks.values()}) == 1
     assert len(list((tmp_path / "ann").glob("fedavg*"))) == 1
     assert not [line for lines in sites.lines.values() for line in lines if "WARNING" in line]

@@ -114,10 +114,11 @@ class Joiner:
         if (seated := accepted.seated_alone(node.id, self.options.seat, taken)) is not None:
             return seated
         request = accepted.seat_request(self.options.name, policy.wanted_seat(), policy.own_train)
-        if not course.terms.all_give_seats:
-            return accepted.seated(await ask_hub(node, course.hub, request), node.transport.signer)
-        answer = await (ask_hub(node, course.hub, request) if course.draft else ask_member(node, course, request))
-        node.members.reserve({seat: holder for holder, seat in answer.taken.items()})
+        if course.terms.all_give_seats and not course.draft:
+            answer = await ask_member(node, course.run, lambda peer: peer.ask(request))
+            node.members.reserve({seat: holder for holder, seat in answer.taken.items()})
+        else:
+            answer = await ask_hub(node, course.hub, request)
         return accepted.seated(answer, node.transport.signer)
 
     async def open(self, seated: Seated, tables: Mapping[str, Any], *, sealed: bool = False) -> OpenRun:

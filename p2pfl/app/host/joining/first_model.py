@@ -11,7 +11,7 @@ from typing import TypeVar
 import msgspec
 import numpy as np
 
-from p2pfl.app.host.joining.offers import CourseText, ask_hub, contacts
+from p2pfl.app.host.joining.offers import CourseText, ask_hub, ask_member
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, offer_data
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun
@@ -176,18 +176,16 @@ async def first_of_contact(
 
     `check`: may refuse the layout, before the weights are fetched; `own`: see `fetch_weights`.
     """
-    with node.waiting("a link to a node of the course"):
-        while True:
-            looked = node.changes
-            for peer in contacts(node, course.run):
-                with suppress(LinkError):
-                    await check(told := await fetch_layout(peer, is_hub=False))
-                    first = await fetch_weights(peer, told, own, is_hub=False)
-                    if await asyncio.to_thread(vector_hash, first.params) == course.first:
-                        return first
-                    signed = f"the first weights of {peer.label} are not those that the course's author has signed"
-                    raise CourseError(f"{signed}; name another node with --peers")
-            await node.change(looked)
+
+    async def fetch(peer: Peer) -> FirstModel:
+        await check(told := await fetch_layout(peer, is_hub=False))
+        first = await fetch_weights(peer, told, own, is_hub=False)
+        if await asyncio.to_thread(vector_hash, first.params) == course.first:
+            return first
+        signed = f"the first weights of {peer.label} are not those that the course's author has signed"
+        raise CourseError(f"{signed}; name another node with --peers")
+
+    return await ask_member(node, course.run, fetch)
 
 
 async def fetch_layout(peer: Peer, *, is_hub: bool) -> ModelLayout:

@@ -48,6 +48,7 @@ __all__ = [
 ]  # fmt: skip
 
 AnswerT = TypeVar("AnswerT", bound=Message)
+FoundT = TypeVar("FoundT")
 
 _HEAD_START_SECONDS = 3.0  # for the peers that the user has named, before others may offer the run that was begun
 _JOINED = "joined"  # the journal entry with the course that this node has accepted
@@ -331,14 +332,14 @@ async def ask_hub(node: Node, hub: str, request: Request[AnswerT]) -> AnswerT:
     return await _answer_of(node, hub, lambda peer: peer.ask(request))
 
 
-async def ask_member(node: Node, course: CourseText, request: Request[AnswerT]) -> AnswerT:
+async def ask_member(node: Node, run: str, ask: Callable[[Peer], Awaitable[FoundT]]) -> FoundT:
     """Ask the nodes of a run until one answers, beginning with those that the user has named."""
     with node.waiting("a link to a node of the course"):
         while True:
             looked = node.changes
-            for peer in contacts(node, course.run):
+            for peer in contacts(node, run):
                 with suppress(LinkError, RemoteUnready):
-                    return await peer.ask(request)
+                    return await ask(peer)
             await node.change(looked)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
 
@@ -13,7 +13,6 @@ from p2pfl.node.node import Node
 from p2pfl.node.overlay.seats import default_seat
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.durable import NotDurable, RoundCommitted
-from p2pfl.rounds.open_seats import OpenSeats
 
 __all__ = ["SeatRegister"]
 
@@ -28,7 +27,7 @@ class SeatRegister(SeatAllocator):
     """
 
     author: str = field(kw_only=True)
-    parts: OpenSeats = field(kw_only=True)
+    parts: Sequence[int] = field(kw_only=True)  # see OpenSeats
 
     def __post_init__(self) -> None:
         super().__post_init__()

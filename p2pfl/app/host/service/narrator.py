@@ -16,6 +16,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import measured, round_of, span
 from p2pfl.errors import LinkClosed, NotAdmitted
+from p2pfl.link.ways import through
 from p2pfl.node import events
 from p2pfl.node.introductions import PeerRouted
 from p2pfl.node.naming import called, with_name, without_ids
@@ -42,7 +43,7 @@ class Narrator:
 
     def __init__(self, node: Node, display: Display, facts: Callable[[], CourseFacts], stored: Collection[str]) -> None:
         self._node, self._display, self._facts, self._stored = node, display, facts, stored
-        self._unreached: set[str] = set()  # stored addresses that were reported
+        self._unreached: set[str] = set()  # addresses and ids that were reported
         self._printed = -math.inf  # the time of the last line of a round, on the loop's clock
         self._began: float | None = None  # that of the first round
         self._patience = Patience()
@@ -126,8 +127,9 @@ class Narrator:
         may_be_gone = event.address in self._stored or self._facts().shape.settings.is_elected
         if not (may_be_gone if isinstance(event, events.PeerUnreached) else event.reason == OUTDATED):
             return False
-        told = event.address in self._unreached
-        self._unreached.add(event.address)
+        where = ends[1] if (ends := through(event.address)) else event.address  # once for all relays
+        told = where in self._unreached
+        self._unreached.add(where)
         return told
 
     def _tell(self, event: events.Event, *, only_counts: bool) -> None:

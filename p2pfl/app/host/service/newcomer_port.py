@@ -61,6 +61,6 @@ def join_lines(node: Node, options: ProcessOptions, *, script: bool) -> list[str
     if script:
         return [f"p2pfl.join({address!r}, model)" for address in addresses]
     if options.is_invited:
-        source = "# `p2pfl invite` prints one at the course's author, or at a manager"
+        source = "# `p2pfl invite` prints one"
         return [f"p2pfl join INVITATION --peers {address_for_others(address)}  {source}" for address in addresses]
     return [f"python -m p2pfl.node --peers {address}{options.for_others(node.id)}" for address in addresses]

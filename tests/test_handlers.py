@@ -46,6 +46,9 @@ from p2pfl.node.node import Node
 from p2pfl.node.relay import Relay
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import COORDINATED, GOSSIPING
+from p2pfl.rounds.election.replica import Slice
+from p2pfl.rounds.election.sliced import SLICED_FROM
+from p2pfl.rounds.election.slicer import FetchSlice, MaskedSlice, PlainSlice, Slicer
 from p2pfl.rounds.finish.agreeing import Agreeing, FetchAgreed, FetchLastModel, MeanOfModels
 from p2pfl.rounds.gossip.catch_up import Pull
 from p2pfl.rounds.gossip.node import Gossiping
@@ -88,6 +91,7 @@ ROUNDS = 2
 
 VARIANTS = {  # settings that bring other roles, beside those of the matrix
     "fedavg, elected": ("fedavg", {"coordinator": "elect", "keep": "last"}),
+    "fedavg, by slices": ("fedavg", {"coordinator": "elect", "keep": "last"}),
     "fedavg, asking": ("fedavg", {"ask": ["examples"], "sampler": "oort"}),
     "dpsgd, signed": ("dpsgd", {"signed": True}),
     "dpsgd, agreeing": ("dpsgd", {"finish": "agree"}),
@@ -110,6 +114,8 @@ def tables_under(name, sums, noise, evaluate):
     if noise != "plain":
         tables["privacy"] = {"mode": noise, "epsilon": 8.0}
         tables["course"] |= {"weights": "equal"} if hasattr(usual, "weights") else {}
+    if name.endswith("slices"):
+        tables["model"] = {"name": "mlp", "hidden": [SLICED_FROM // 64]}
     if line.startswith("dpsgd"):  # sums need enough neighbours, and here all have the same weight
         tables["topology"] = {"open": True, "n": 4} if name.endswith("open") else {"family": "full", "n": 4}
     return tables
@@ -269,13 +275,16 @@ async def refuses_to_send_its_bins(setup, seats, seat):
         await server_of(seats, seat).ask(seat, FetchBins())
 
 
+OWN_PROOFS = (MeanOfModels.tag, PlainSlice.tag, MaskedSlice.tag)
+
+
 def is_charged_before_it_leaves(kind):
     """A proof that the n-th answer of this kind to any peer left after the n-th charge."""
 
     async def proof(setup, seats, seat):
         answers = Counter()
         for peer, body, charges in seat.sent:
-            if body.reveals is kind and body.tag != MeanOfModels.tag:  # these have a proof of their own
+            if body.reveals is kind and body.tag not in OWN_PROOFS:
                 answers[peer] += 1
                 assert answers[peer] <= charges
         assert set(answers.values()) == {ROUNDS}
@@ -286,8 +295,17 @@ def is_charged_before_it_leaves(kind):
 async def charges_each_update_and_gives_no_further_one(setup, seats, seat):
     await is_charged_before_it_leaves(Reveals.UPDATE)(setup, seats, seat)
     server = server_of(seats, seat)
-    with pytest.raises(RemoteError, match="PrivacySpent"):
+    refusal = "is not the server" if terms_of(setup.config).settings.is_elected else "PrivacySpent"  # nobody leads now
+    with pytest.raises(RemoteError, match=refusal):
         await server.ask(seat, replace(server.last(Train), round=0))
+
+
+async def gives_only_slices_of_charged_updates_and_of_their_sum(setup, seats, _):
+    seat, other = seats[1], seats[2]
+    charged = [charges for to, body, charges in seat.sent if to == other.node.id and body.tag in OWN_PROOFS]
+    assert charged == [round + 1 for round in range(ROUNDS) for _ in ("update", "sum")]
+    with pytest.raises(RemoteError, match="does not have that slice"):
+        await other.ask(seat, FetchSlice(Slice(1, "00", 0, 64)))
 
 
 async def gives_only_a_mean_of_models_that_have_left(setup, seats, seat):
@@ -329,6 +347,7 @@ REFUSALS = {
 CHARGES = {
     Trainer.train: charges_each_update_and_gives_no_further_one,
     SecretTrainer.mask: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
+    Slicer.fetch_slice: gives_only_slices_of_charged_updates_and_of_their_sum,
     SummingMixer.give: is_charged_before_it_leaves(Reveals.MASKED_UPDATE),
     Gossiping.pull: gives_only_a_mean_of_models_that_have_left,
     **dict.fromkeys((Agreeing.gather, Agreeing.agreed, Agreeing.last_model), agrees_only_on_models_that_have_left),
@@ -341,6 +360,8 @@ def proofs_needed(setup):
     needed, terms = {}, terms_of(setup.config)
     for handler, kind in handlers(roles_of(setup)).items():
         replies = {reveals_of(reply) for reply in answer_of(kind).kinds} if issubclass(kind, Request) else set()
+        if handler is Slicer.fetch_slice:  # it gives what its client would have sent; the run shows which reply it uses
+            replies = {Reveals.MASKED_UPDATE if terms.sums else Reveals.UPDATE}
         if not replies <= listed(setup):
             assert handler in REFUSALS, f"{handler.__qualname__} reveals what is not listed; show that it refuses"
             needed[handler] = REFUSALS[handler]

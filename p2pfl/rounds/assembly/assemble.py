@@ -14,9 +14,10 @@ from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_seat, checks_itself
+from p2pfl.rounds.election.parts import Parts
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
-from p2pfl.rounds.server.aggregation import Parts, PlainAggregation
+from p2pfl.rounds.server.aggregation import PlainAggregation
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.profiles import ProfileCollector, ProfileServer
 from p2pfl.rounds.server.roll_call import Opening

@@ -26,12 +26,12 @@ from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.council import Council, Deposed
 from p2pfl.rounds.election.elected import Elected
-from p2pfl.rounds.election.replica import Replica, Snapshot, Step
+from p2pfl.rounds.election.parts import Parts
+from p2pfl.rounds.election.replica import Replica, RoundStep, Snapshot
 from p2pfl.rounds.election.slicer import Slicer, Vector
 from p2pfl.rounds.messages import Finish, hash_in
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
-from p2pfl.rounds.server.aggregation import Parts
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
@@ -162,7 +162,7 @@ class Candidate:
         if not fits:
             raise RemoteProtocolError("received a state that the server of this course cannot have")
 
-    async def _replay(self, base: RoleState, step: Step, peer: Peer) -> tuple[RoleState, Tensor]:
+    async def _replay(self, base: RoleState, step: RoundStep, peer: Peer) -> tuple[RoleState, Tensor]:
         """See replica.Replay. A mean that cannot be made from its slices is fetched from the peer."""
         leader, mean = self._leader(base, step.round), None
         request = await leader.request(step.round)
@@ -216,6 +216,12 @@ class Candidate:
             await self._durable.commit(node, rounds, state, metrics or loss, certificate, final=bool(last.reason))
         self._last, self.rounds = last, rounds
         node.notify_change()
+
+    @property
+    def fewest_in_a_sum(self) -> int:
+        settings = self._settings
+        trainers = sum(bool(seat or settings.server_trains) for seat in self.council.voters)
+        return (settings.enough(trainers) // (settings.robust.groups or 1) + 1) // 2
 
     async def obey(self, peer: Peer) -> None:
         await self.council.obey(peer)

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState
-from p2pfl.rounds.election.replica import Entry, Recipe, Step
+from p2pfl.rounds.election.replica import Recipe, RoundStep, TensorHash
 from p2pfl.rounds.election.sliced import SlicedMasks, SlicedMean
 from p2pfl.rounds.election.slicer import Vector
 from p2pfl.rounds.messages import Train, by_hash, number
@@ -72,11 +72,11 @@ class Elected(Leader):
             hidden = set(self._best.state())
         return {name: value for name, value in state.items() if name not in hidden}
 
-    def step(self, collected: Collected, mean: Entry) -> Step:
+    def step(self, collected: Collected, mean: TensorHash) -> RoundStep:
         """The step of the round that has just ended."""
         recipe = self._aggregation.recipe if isinstance(self._aggregation, SlicedMean | SlicedMasks) else None
         counts = collected.count, collected.num_examples, self._clients.total
-        return Step(self._base, self._round - 1, mean, *counts, number(collected.loss), recipe)
+        return RoundStep(self._base, self._round - 1, mean, *counts, number(collected.loss), recipe)
 
     # -- at a peer that follows ------------------------------------------------------------------------------------
 
@@ -85,12 +85,12 @@ class Elected(Leader):
         await self._round_model()
         return await self._ask(round)
 
-    async def mean(self, step: Step, recipe: Recipe, total: Vector, request: Train) -> Tensor:
+    async def mean(self, step: RoundStep, recipe: Recipe, total: Vector, request: Train) -> Tensor:
         """The mean of a step, from the sum of its slices."""
         assert isinstance(self._aggregation, SlicedMean | SlicedMasks), "only slices have such a sum"
         return await self._aggregation.mean(recipe, total, request, step.count)
 
-    async def repeat(self, step: Step, mean: Tensor) -> RoleState:
+    async def repeat(self, step: RoundStep, mean: Tensor) -> RoleState:
         """Apply the mean of the round of `request`. Returns the part of the state that follows from it."""
         self._clients.total = step.clients
         await self._absorb(Collected(mean, step.count, step.num_examples, step.loss), step.round)

@@ -34,7 +34,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
-__all__ = ["Entry", "Recipe", "Replica", "Slice", "Snapshot", "StateDiffers", "Step", "expect", "hash_of"]
+__all__ = ["Recipe", "Replica", "RoundStep", "Slice", "Snapshot", "StateDiffers", "TensorHash", "expect", "hash_of"]
 
 _HELD = "held-"
 _TYPES: dict[DType, torch.dtype] = {
@@ -61,7 +61,7 @@ class StateDiffers(Trouble):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class TensorHash:
     """A tensor of a state."""
 
     hash: str
@@ -69,12 +69,15 @@ class Entry:
     shape: tuple[int, ...]
 
 
+_Tensors = Mapping[TensorHash, Tensor]
+
+
 @dataclass(frozen=True, slots=True)
 class Manifest:
     """A state without the numbers of its tensors."""
 
     values: dict[str, int | float | str]
-    tensors: dict[str, Entry]
+    tensors: dict[str, TensorHash]
 
     @property
     def hash(self) -> str:
@@ -103,12 +106,12 @@ class Recipe:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RoundStep:
     """The way to a state from the one with the hash `base`: the mean of `count` updates of `clients` clients."""
 
     base: str
     round: int
-    mean: Entry
+    mean: TensorHash
     count: int
     num_examples: int
     clients: int
@@ -124,7 +127,7 @@ class StateDescribed(Message, reveals=Reveals.DIGESTS):
     """The answer to DescribeState. `step` is None if the round had no mean, or the sender has not seen it."""
 
     manifest: Manifest
-    step: Step | None
+    step: RoundStep | None
 
 
 class DescribeState(Request[StateDescribed], reveals=Reveals.NOTHING):
@@ -142,7 +145,7 @@ class Fetched(Message, reveals=Reveals.COMMON_MODEL):
 class Fetch(Request[Fetched], reveals=Reveals.NOTHING):
     """Asks for a tensor of a state, or for a round's mean."""
 
-    entry: Entry
+    entry: TensorHash
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,12 +153,12 @@ class Snapshot:
     """A state with its manifest. `tensors` has those of the state and the mean that has led to it."""
 
     manifest: Manifest
-    tensors: Mapping[Entry, Tensor] = field(repr=False)
-    mean: Entry | None = None
-    step: Step | None = None
+    tensors: _Tensors = field(repr=False)
+    mean: TensorHash | None = None
+    step: RoundStep | None = None
 
     @classmethod
-    def of(cls, state: RoleState, mean: Tensor | None = None, known: Mapping[Entry, Tensor] | None = None) -> Snapshot:
+    def of(cls, state: RoleState, mean: Tensor | None = None, known: _Tensors | None = None) -> Snapshot:
         """Hash each tensor once, and none that is `known`."""
         entries = {id(tensor): entry for entry, tensor in (known or {}).items()}
         values = {name: value for name, value in state.items() if isinstance(value, int | float | str)}
@@ -164,7 +167,7 @@ class Snapshot:
         for tensor in tensors:
             if id(tensor) not in entries:
                 (dtype,) = (name for name, kind in _TYPES.items() if kind == tensor.dtype)
-                entries[id(tensor)] = Entry(vector_hash(_bytes_of(tensor)), dtype, tuple(tensor.shape))
+                entries[id(tensor)] = TensorHash(vector_hash(_bytes_of(tensor)), dtype, tuple(tensor.shape))
         manifest = Manifest(values, {name: entries[id(tensor)] for name, tensor in named.items()})
         return cls(manifest, {entries[id(tensor)]: tensor for tensor in tensors}, entries.get(id(mean)))
 
@@ -173,7 +176,7 @@ class Snapshot:
         return {**self.manifest.values, **{name: self.tensors[each] for name, each in self.manifest.tensors.items()}}
 
 
-Replay = Callable[[RoleState, Step, Peer], Awaitable[tuple[RoleState, Tensor]]]
+Replay = Callable[[RoleState, RoundStep, Peer], Awaitable[tuple[RoleState, Tensor]]]
 """Repeats a peer's step from a state. Returns the part of the next state that follows from the mean, and the mean."""
 
 
@@ -229,7 +232,7 @@ class Replica:
 
     def hash_in(self, certificate: Certificate) -> str:
         """The hash of a certificate's state. In the runs of releases up to 0.3.0, a state is only the model."""
-        model = Entry(certificate.aggregate_hash, "f32", (self._numel,))
+        model = TensorHash(certificate.aggregate_hash, "f32", (self._numel,))
         return certificate.state or Manifest({}, {"params": model}).hash
 
     def __getitem__(self, digest: str) -> Snapshot:
@@ -237,7 +240,7 @@ class Replica:
             raise CourseError("this node does not have the state of that round")
         return self._held[digest]
 
-    def _tensors(self) -> dict[Entry, Tensor]:
+    def _tensors(self) -> dict[TensorHash, Tensor]:
         return {entry: tensor for snapshot in self._held.values() for entry, tensor in snapshot.tensors.items()}
 
     async def snapshot(self, state: RoleState, mean: Tensor | None = None) -> Snapshot:
@@ -301,7 +304,7 @@ class Replica:
             peer.node.emit(StateDiffers(step.round + 1, peer.name, ", ".join(wrong)))
         self.add(snapshot)
 
-    async def fetch(self, entry: Entry, peer: Peer) -> Tensor:
+    async def fetch(self, entry: TensorHash, peer: Peer) -> Tensor:
         """A peer's tensor. Raises a P2pflError."""
         spec = TensorSpec("params", entry.dtype, entry.shape)
         if spec.nbytes <= 4 * self._numel * _MODELS_IN_A_TENSOR:

@@ -182,7 +182,7 @@ class SlicedMasks(MaskedAggregation):
     Nothing is revealed before the leader has the whole sum. So a lost slice costs no second set of survivors.
     """
 
-    recipe = Recipe(())
+    recipe: Recipe
     """The way to the last mean."""
 
     def __init__(self, secrecy: SecAggContext, slicer: Slicer, council: Council, clients: Clients) -> None:

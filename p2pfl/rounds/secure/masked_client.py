@@ -103,7 +103,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         self._cuts = CutWatch()
         self._runs = False  # as a role of its node, and not as a part of a server
         self._pledge: PledgedUpdate[ClientT] | None = None
-        self._given: deque[str] = deque(maxlen=_MAX_REMEMBERED)  # digests of updates that were sent
+        self._given: deque[str] = deque(maxlen=_MAX_REMEMBERED)  # rounds and digests of updates that were sent
         self._revealed = ""  # a hash of the last revealed session and its survivors
         # digests of all models whose sum, including our update, we have helped to reveal
         self._used: dict[str, None] = {}
@@ -179,9 +179,20 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
                 difference = strategy.up.vector(update.params) - self._secrecy.reference(received)
-                self._begin(peer, session, update, difference, await self._learner.digest(difference))
+                found = await self._learner.digest(difference)
+                if self._repeats_earlier(session, found):
+                    return Keys(b"", "")
+                self._begin(peer, session, update, difference, f"{request.round}/{found}")
             client = self._pledged(request.session).client
         return Keys(client.advert.keys, client.advert.signature)
+
+    def _repeats_earlier(self, session: AggregationSession, digest: str) -> bool:
+        """Whether an earlier round has given this very update, as training without randomness does after a lost sum.
+
+        It needs a shifted model then. With noise it does not, since each round pays for its own.
+        """
+        earlier = (each.rpartition("/")[2] for each in self._given if each != f"{session.round}/{digest}")
+        return isinstance(session.terms.encoding, Encoding) and digest in earlier
 
     def _begin(self, server: Peer, session: AggregationSession, update: Update, difference: Tensor, found: str) -> None:
         """Join a session, and leave any earlier one."""
@@ -190,8 +201,6 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             raise AggregationAborted("the session belongs to another run")
         if self._is_used(session.model):  # the session was revealed while we were training
             raise AggregationAborted(_USED)
-        if not isinstance(session.terms.encoding, Encoding):  # each round pays for its noise, even of an equal update
-            found = f"{session.round}/{found}"
         if found in self._given:
             raise AggregationAborted("this update was already given to another session")
         self._record.begin(self._floors.sessions_per_hour)
@@ -210,7 +219,9 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         trains, trusts = self._secrecy.server_trains, server.node.transport.admits
         if (elected := self.elected) is not None:  # every member sees the sum
             met = partial(elected.has_met, server.node)
-            return replace(self._floors, admits=lambda peer: peer == me or (met(peer) and trusts(peer)), all_read=True)
+            floors = replace(self._floors, admits=lambda peer: peer == me or (met(peer) and trusts(peer)))
+            fewest = elected.fewest_in_a_sum - (not floors.counts_server)
+            return replace(floors, min_cohort=max(floors.min_cohort, fewest), all_read=True)
         return replace(
             self._floors,
             admits=lambda peer: peer == me or (trains if peer == server.id else trusts(peer)),

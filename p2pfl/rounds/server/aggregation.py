@@ -8,8 +8,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from dataclasses import replace
 
 from p2pfl.errors import ComputeError, PrivacySpent, RemoteProtocolError
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
@@ -17,18 +16,12 @@ from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import Train, Update
-from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import AT_ONCE, Clients, Cohort, seat_of
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
 from p2pfl.rounds.server.deadline import DeadlineDoubled
-from p2pfl.rounds.server.roll_call import Opening
-from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.rounds.update_similarity import Diagnosis
 
-if TYPE_CHECKING:
-    from p2pfl.rounds.secure.session import SecAggContext
-
-__all__ = ["Aggregation", "MakeAggregation", "Parts", "PlainAggregation"]
+__all__ = ["Aggregation", "MakeAggregation", "PlainAggregation"]
 
 
 class Aggregation(ABC):
@@ -50,18 +43,6 @@ class Aggregation(ABC):
 
 
 MakeAggregation = Callable[[Clients], Aggregation]
-
-
-@dataclass(frozen=True, slots=True)
-class Parts:
-    """The values from which a seat's leader and client are composed."""
-
-    strategy: Strategy
-    aggregation: MakeAggregation
-    client: Callable[[], Trainer]
-    opening: Opening | None = None
-    """The numbers of clients, if the course is open."""
-    secrecy: SecAggContext | None = None
 
 
 class PlainAggregation(Aggregation):

@@ -95,6 +95,10 @@ class ElectedServer(Protocol):
     withholds: bool
     """Whether an update stays at its client, and other peers fetch slices of it."""
 
+    @property
+    def fewest_in_a_sum(self) -> int:
+        """Half of the updates that a round should have, so that a leader cannot pick a few of its own choice."""
+
     async def obey(self, peer: Peer) -> None:
         """Wait until this peer leads. Raises a P2pflError if it does not."""
 

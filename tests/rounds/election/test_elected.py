@@ -1,15 +1,21 @@
 """Peers that elect their leader get what a fixed server gets, with every algorithm and every protection."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
 from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
-from p2pfl.errors import ConfigError
+from p2pfl.errors import AggregationAborted, ConfigError, NoUpdates
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.rounds.election.candidate import Candidate
 from p2pfl.rounds.election.replica import Replica, StateDiffers
+from p2pfl.rounds.secure.masked_server import MaskedAggregation
+from p2pfl.rounds.secure.session import AggregationLeft
 from p2pfl.rounds.secure_settings import PRIVACY
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.deadline import DeadlineDoubled
+from p2pfl.rounds.server.strategy import Trained, Training
 from tests.matrix.table import ALGORITHMS, BOTH
 from tests.rounds.election.peers import peers
 
@@ -109,6 +115,35 @@ def test_three_peers_are_enough_for_a_secure_sum_and_two_wait():
 
     run.run(story())
     assert sum(event.participants == 3 for event in run.told(RoundEnded)) >= 4
+
+
+def test_a_sum_that_is_lost_after_the_masks_costs_one_round_even_if_training_has_no_randomness(monkeypatch):
+    async def same_again(self, learner, received, round):
+        return Trained(received * (1.01 + 0.01 * learner.seat), 10, 1.0)
+
+    async def lose(self, state):
+        monkeypatch.setattr(MaskedAggregation, "_reveal", reveal)
+        raise AggregationAborted("too many are lost")
+
+    reveal = MaskedAggregation._reveal
+    monkeypatch.setattr(Training, "train", same_again)
+    monkeypatch.setattr(MaskedAggregation, "_reveal", lose)
+    assert [event.participants for event in peers(privacy="secagg").run().told(RoundEnded)] == [0, 4, 4]
+
+
+@pytest.mark.parametrize(("chosen", "summed"), [(4, False), (5, True)])
+def test_a_leader_cannot_pick_fewer_than_half_of_the_peers_for_a_sum(monkeypatch, chosen, summed):
+    cohort = Clients.cohort
+    monkeypatch.setattr(Clients, "cohort", lambda self, node, round: cohort(self, node, round, many=chosen))
+    run = peers(n=9, privacy="secagg", rounds=1)
+    with nullcontext() if summed else pytest.raises(NoUpdates):
+        run.run()
+    assert bool(run.told(AggregationLeft)) is not summed
+
+
+def test_an_adaptive_deadline_passes_to_the_next_leader():
+    run = dies_in_round(peers(n=5, deadline="adaptive", deadline_seconds=0.05, min_clients=4), 2).run()
+    assert run.told(DeadlineDoubled, 0) and len(run.told(DeadlineDoubled, 1)) < len(run.told(DeadlineDoubled, 0))
 
 
 def test_the_state_tells_nothing_that_a_leader_has_measured_on_its_own_examples():

@@ -85,7 +85,7 @@ async def test_hosts_commit_it_with_the_round(tmp_path) -> None:
     "settings",
     [
         {"deadline": "quick"}, {"deadline_seconds": 0}, {"min_clients": 0}, {"name": "fedbuff"},
-        {"name": "hierarchical"}, {"coordinator": "elect"}, {"privacy": "secagg"},
+        {"name": "hierarchical"}, {"privacy": "secagg"},
         {"tables": {"privacy": {"mode": "ldp", "epsilon": 8.0}}},
     ],
 )  # fmt: skip

@@ -206,7 +206,6 @@ def test_a_sum_asks_no_more_clients_than_it_can_have():
     ("tables", "field"),
     [
         *(({"course": {"name": name}}, "topology.open") for name in CLOSED),
-        ({"course": {"name": "fedavg", "coordinator": "elect"}}, "course.coordinator"),
         ({"course": {"name": "fedavg", "privacy": "secagg"}}, "topology.least"),
         ({"course": {"name": "fedavg"}, "privacy": {"mode": "cdp", "epsilon": 5.0}}, "privacy.mode"),
     ],

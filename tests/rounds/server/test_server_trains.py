@@ -90,7 +90,6 @@ def test_the_status_shows_a_server_and_three_nodes_that_train() -> None:
     "course",
     [
         *({"name": name} for name in ("fedbuff", "ditto", "apfl", "local")),
-        {"coordinator": "elect"},
         {"finetune_epochs": 1},
     ],
 )

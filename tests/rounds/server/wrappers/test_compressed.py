@@ -315,9 +315,6 @@ def test_courses_that_do_not_compress_say_so():
         tables = {"course": {"name": name}, "compress": {"up": {"values": "sign"}}}
         with pytest.raises(ConfigError, match=rf"\[compress\] is given, which {name} does not support"):
             prepare(from_mapping(tables))
-    elected = {"name": "fedavg", "coordinator": "elect"}
-    with pytest.raises(ConfigError, match=r"\[compress\] is given, and course.coordinator is 'elect'"):
-        simulated({"up": {"values": "sign"}}, course=elected)
 
 
 def test_a_misspelt_field_is_named():

@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from p2pfl.compute.inline import ListCompute
 from p2pfl.compute.job import Job
 from p2pfl.compute.remote import (
     Answer,
@@ -34,7 +33,7 @@ __all__ = ["Ray"]
 ResultT = TypeVar("ResultT")
 
 
-class Ray(ListCompute):
+class Ray(WorkerPool["_Remote"]):
     """Trains and evaluates on a Ray cluster, whose hosts have p2pfl installed. Other jobs run on the local event loop.
 
     Each worker is an actor with one CPU. If an actor dies, another one repeats its jobs. A job during which two actors
@@ -67,11 +66,10 @@ class Ray(ListCompute):
         cpus, gpus = max(1, int(resources.get("CPU", 1))), 0 if device == "cpu" else int(resources.get("GPU", 0))
         count = workers or min(cpus, gpus or cpus)
         self._share = DeviceShare(device, math.ceil(count / gpus), least) if gpus else DeviceShare()
-        self._workers = [_Remote(ray, self._store, self._share) for _ in range(count)]
+        super().__init__([_Remote(ray, self._store, self._share) for _ in range(count)], self._end, batched=gpus > 0)
         if not gpus and device not in ("cpu", "auto"):
             self._end()
             raise ConfigError(f"--compute.device is {device}, but the Ray cluster has no GPU; set it to cpu")
-        self._crew = WorkerPool(self._workers, self._end, batched=gpus > 0)
 
     def _connect(self, address: str, workers: int) -> None:
         # These options are only for a new cluster, which needs no dashboard.
@@ -83,25 +81,18 @@ class Ray(ListCompute):
             raise ConfigError(f"--compute.address is {address!r}, where no Ray cluster answers ({reason})") from error
 
     @property
-    def parallel(self) -> int:
-        return len(self._workers)
-
-    @property
     def usages(self) -> list[DeviceUsage]:
         """The use that the workers have made of their GPUs."""
         return [worker.usage for worker in self._workers if worker.usage is not None]
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         vectors = shared_vectors(jobs)
-        with self._crew.open():
+        with self.open():
             self._store.add(vectors)
             try:
-                return await self._crew.run_all(jobs)
+                return await super().run_all(jobs)
             finally:
                 self._store.remove(vectors)
-
-    async def close(self) -> None:
-        self._crew.close()
 
     def _end(self) -> None:
         for worker in self._workers:

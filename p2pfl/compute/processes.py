@@ -68,10 +68,8 @@ class Processes(ListCompute):
 
     async def close(self) -> None:
         self._closed = True
-        if self._forks is not None:
-            self._forks.close()
-        if self._fresh is not None:
-            await self._fresh.close()
+        for pool in filter(None, (self._forks, self._fresh)):
+            await pool.close()
 
     def _spawned(self) -> DeviceProcesses:
         if self._closed:
@@ -83,15 +81,14 @@ class Processes(ListCompute):
         return f"<Processes {self.parallel}>"
 
 
-class _Forks:
+class _Forks(WorkerPool[Forked]):
     """The forked workers of `Processes`, and the memory that they share with their parent."""
 
     def __init__(self, workers: int) -> None:
         arena = self._arena = SharedMemoryPool()
         known = self._known = Known()
         queue: deque[JobBatch] = deque()
-        self._workers = [Forked(known, arena, queue) for _ in range(workers)]
-        self._crew = WorkerPool(self._workers, self._end)
+        super().__init__([Forked(known, arena, queue) for _ in range(workers)], self._end)
         self._copies: dict[int, _Copy] = {}  # by identity: the shared vectors of the last call
 
     def start(self, things: Iterable[Model | Dataset]) -> None:
@@ -101,14 +98,11 @@ class _Forks:
             worker.start()
 
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
-        with self._crew.open():
+        with self.open():
             self._known.meet(jobs)
             for worker in self._workers:
                 worker.listen()
-            return await self._crew.run_all(self._shared(jobs))
-
-    def close(self) -> None:
-        self._crew.close()
+            return await super().run_all(self._shared(jobs))
 
     def _end(self) -> None:
         self._copies.clear()

@@ -14,11 +14,9 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.compute.daemons import Daemons, allow_children, spawning
-from p2pfl.compute.inline import ListCompute
-from p2pfl.compute.job import Job
 from p2pfl.compute.remote import (
     DeviceShare,
     RemoteWorker,
@@ -38,14 +36,12 @@ from p2pfl.learn.training.accelerator import DeviceUsage
 
 __all__ = ["DeviceProcesses", "Unsendable"]
 
-ResultT = TypeVar("ResultT")
-
 
 class Unsendable(WorkersBroken):
     """A new interpreter cannot get the model or the data of a job."""
 
 
-class DeviceProcesses(ListCompute):
+class DeviceProcesses(WorkerPool["_Spawned"]):
     """Trains and evaluates in processes, which take the devices in turn. Other jobs run on the local event loop.
 
     The workers of a device get equal shares of its memory. If a process dies, another one repeats its jobs.
@@ -55,24 +51,13 @@ class DeviceProcesses(ListCompute):
         """`workers`: 0 means one per device. `least`: see `accelerated.assigned`."""
         taken = self._devices = [devices[at % len(devices)] for at in range(workers or len(devices))]
         self._models = _Models()
-        self._workers = [_Spawned(DeviceShare(device, taken.count(device), least), self._models) for device in taken]
-        self._pool = WorkerPool(self._workers, self._end, batched=True)
-
-    @property
-    def parallel(self) -> int:
-        return len(self._workers)
+        spawned = [_Spawned(DeviceShare(device, taken.count(device), least), self._models) for device in taken]
+        super().__init__(spawned, self._end, batched=True)
 
     @property
     def usages(self) -> list[DeviceUsage]:
         """The use that the workers have made of their devices."""
         return [worker.usage for worker in self._workers if worker.usage is not None]
-
-    async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
-        with self._pool.open():
-            return await self._pool.run_all(jobs)
-
-    async def close(self) -> None:
-        self._pool.close()
 
     def _end(self) -> None:
         for worker in self._workers:

@@ -10,13 +10,13 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
-from typing import Any, ParamSpec, Protocol, TypeGuard, cast
+from typing import Any, Generic, ParamSpec, Protocol, TypeGuard, TypeVar, cast
 
 import msgspec
 from safetensors.torch import load, save
 from torch import Tensor
 
-from p2pfl.compute.inline import outcome
+from p2pfl.compute.inline import ListCompute, outcome
 from p2pfl.compute.job import CipherJob, EvaluateJob, FeaturesJob, FitJob, Job
 from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.evaluation.evaluate import Evaluation
@@ -122,6 +122,9 @@ class Worker(Protocol):
         ...
 
 
+WorkerT = TypeVar("WorkerT", bound=Worker)
+
+
 def shared_vectors(jobs: Sequence[Job[Any]]) -> list[Tensor]:
     """The parameter vectors that several jobs share, and that of a single job. These are worth sending separately.
 
@@ -132,17 +135,18 @@ def shared_vectors(jobs: Sequence[Job[Any]]) -> list[Tensor]:
     return list({id(vector): vector for vector in vectors if uses[id(vector)] > 1 or len(jobs) == 1}.values())
 
 
-class WorkerPool:
+class WorkerPool(ListCompute, Generic[WorkerT]):
     """A group of workers. Jobs that cannot be sent to them run on the local event loop."""
 
-    def __init__(self, workers: Sequence[Worker], end: Callable[[], None], *, batched: bool = False) -> None:
+    def __init__(self, workers: Sequence[WorkerT], end: Callable[[], None], *, batched: bool = False) -> None:
         """`end` is called when the pool is closed and no jobs are running.
 
         `batched`: each worker gets its whole share of the jobs at once, as accelerators need it.
         """
+        self.parallel = len(workers)
         self._batched = batched
         self._workers = workers
-        self._end = end
+        self._release = end
         self._under_way = 0  # running calls of `run_all`
         self._closed = False
         self._recovering = False  # whether no training has succeeded since a worker died
@@ -159,22 +163,22 @@ class WorkerPool:
             self._under_way -= 1
             self._end_if_done()
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Accept no more jobs."""
         self._closed = True
         self._end_if_done()
 
     def _end_if_done(self) -> None:
         if self._closed and not self._under_way:
-            self._end()
+            self._release()
 
     async def run_all(self, jobs: Sequence[Job[Any]]) -> list[Any]:
-        """Run jobs within a block of `open`. See `Compute.run_all`."""
-        work = _Work(jobs, len(self._workers), batched=self._batched)
-        async with asyncio.TaskGroup() as group:
-            for _ in self._workers:
-                group.create_task(self._work_off(work))
-        return [work.found[at] if at in work.found else await _here(job) for at, job in enumerate(jobs)]
+        with self.open():
+            work = _Work(jobs, len(self._workers), batched=self._batched)
+            async with asyncio.TaskGroup() as group:
+                for _ in self._workers:
+                    group.create_task(self._work_off(work))
+            return [work.found[at] if at in work.found else await _here(job) for at, job in enumerate(jobs)]
 
     async def _work_off(self, work: _Work) -> None:
         while parcel := work.take():

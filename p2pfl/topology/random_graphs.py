@@ -9,23 +9,22 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Any
 
 from p2pfl.errors import ConfigError
 from p2pfl.topology.graph import Topology
-
-if TYPE_CHECKING:
-    import networkx as nx
 
 __all__ = ["barabasi_albert", "erdos_renyi", "regular", "watts_strogatz"]
 
 _TRIES = 100
 
 
-def _connected(family: str, draw: Callable[[Random], nx.Graph], seed: int, mend: str) -> Topology:
+def _connected(family: str, draw: Callable[[Any, Random], Any], seed: int, mend: str) -> Topology:
+    import networkx  # noqa: PLC0415 - slow to import, and only these families need it
+
     rng = Random(f"{family}/{seed}")
     for _ in range(_TRIES):
-        graph = draw(rng)
+        graph = draw(networkx, rng)
         topology = Topology.from_edges(len(graph), graph.edges, family=family)
         if topology.is_connected:
             return topology
@@ -36,9 +35,7 @@ def regular(n: int, degree: int = 4, seed: int = 0) -> Topology:
     """A uniformly random graph with `degree` neighbors for every seat. Most of these are good expanders."""
     if not 1 <= degree < n or n * degree % 2:
         raise ConfigError(f"degree is {degree} and n is {n}; choose 1 <= degree < n, so that n * degree is even")
-    import networkx as nx  # noqa: PLC0415 - slow to import, and only this family needs it
-
-    return _connected("regular", lambda rng: nx.random_regular_graph(degree, n, rng), seed, "choose degree >= 3")
+    return _connected("regular", lambda nx, rng: nx.random_regular_graph(degree, n, rng), seed, "choose degree >= 3")
 
 
 def erdos_renyi(n: int, probability: float | None = None, seed: int = 0) -> Topology:
@@ -50,10 +47,8 @@ def erdos_renyi(n: int, probability: float | None = None, seed: int = 0) -> Topo
     probability = min(1.0, 2 * threshold) if probability is None else probability
     if not 0 < probability <= 1:
         raise ConfigError(f"probability is {probability}; it must be above 0 and at most 1")
-    import networkx as nx  # noqa: PLC0415 - slow to import, and only this family needs it
-
     mend = f"raise probability = {probability:g} above ln(n) / n = {threshold:.3f}"
-    return _connected("erdos-renyi", lambda rng: nx.gnp_random_graph(n, probability, rng), seed, mend)
+    return _connected("erdos-renyi", lambda nx, rng: nx.gnp_random_graph(n, probability, rng), seed, mend)
 
 
 def watts_strogatz(n: int, degree: int = 4, rewire: float = 0.3, seed: int = 0) -> Topology:
@@ -65,10 +60,8 @@ def watts_strogatz(n: int, degree: int = 4, rewire: float = 0.3, seed: int = 0) 
         raise ConfigError(f"degree is {degree}; for n = {n}, it must be even, and between 2 and n - 1")
     if not 0 <= rewire <= 1:
         raise ConfigError(f"rewire is {rewire}; it must be between 0 and 1")
-    import networkx as nx  # noqa: PLC0415 - slow to import, and only this family needs it
-
     mend = "raise degree or lower rewire"
-    return _connected("watts-strogatz", lambda rng: nx.watts_strogatz_graph(n, degree, rewire, rng), seed, mend)
+    return _connected("watts-strogatz", lambda nx, rng: nx.watts_strogatz_graph(n, degree, rewire, rng), seed, mend)
 
 
 def barabasi_albert(n: int, attach: int = 2, seed: int = 0) -> Topology:
@@ -78,6 +71,4 @@ def barabasi_albert(n: int, attach: int = 2, seed: int = 0) -> Topology:
     """
     if not 1 <= attach < n:
         raise ConfigError(f"attach is {attach}; for n = {n}, it must be between 1 and n - 1")
-    import networkx as nx  # noqa: PLC0415 - slow to import, and only this family needs it
-
-    return _connected("barabasi-albert", lambda rng: nx.barabasi_albert_graph(n, attach, rng), seed, "raise attach")
+    return _connected("barabasi-albert", lambda nx, rng: nx.barabasi_albert_graph(n, attach, rng), seed, "raise attach")

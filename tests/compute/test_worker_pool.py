@@ -195,11 +195,11 @@ def test_errors_are_sent_in_words(error, kind, text):
     assert "test_errors_are_sent_in_words" in found.__notes__[0]
 
 
-def test_a_crew_that_is_closed_ends_when_the_last_call_has_left():
+async def test_a_crew_that_is_closed_ends_when_the_last_call_has_left():
     ended = []
     crew = WorkerPool([], lambda: ended.append(True))
     with crew.open(), crew.open():
-        crew.close()
+        await crew.close()
         assert not ended
         with pytest.raises(RuntimeError, match="has been closed"), crew.open():
             pass

@@ -3,10 +3,10 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from p2pfl.algorithms.personal.fedem import WEIGHTS, mixture
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
-from p2pfl.learn.mixture import WEIGHTS, mixture
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.specs import ModelSpec
 

@@ -17,6 +17,11 @@ With `signed`, a node that sends different models to different neighbours is soo
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from torch import Tensor
+
+from p2pfl.learn.training.train import FitResult
 from p2pfl.privacy.spec import GOSSIPING
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.compatibility import check_seat
@@ -25,15 +30,42 @@ from p2pfl.rounds.gossip.equivocation_monitor import EquivocationMonitor
 from p2pfl.rounds.gossip.node import neighborhood
 from p2pfl.rounds.gossip.noisy import Pairing, noisy
 from p2pfl.rounds.gossip.partial import keeping
-from p2pfl.rounds.gossip.personal import GossipDitto
 from p2pfl.rounds.gossip.robust import check_robust_gossip
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.gossip.strategy import Adapt, CombineThenAdapt
 from p2pfl.rounds.gossip.synchronous import Mixer
+from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure.neighbourhood import SummingMixer, check_sums
 from p2pfl.rounds.secure_settings import HOOD
 
 __all__ = ["DPSGD"]
+
+
+class GossipDitto(Adapt):
+    """The mixing strategy of D-PSGD with a personal model. A node that catches up with others keeps this model.
+
+    The model is pulled towards the one with which the node begins a round, and never leaves it. Ditto has a global
+    model for that; see algorithms/personal/ditto.py. What the node sends is the same as without Ditto.
+    """
+
+    _remembered = ("personal",)
+    personal: Tensor | None = None
+    """None before the first training."""
+
+    def __init__(self, learner: Learner, settings: DpsgdSettings) -> None:
+        super().__init__(learner.parts, "self" if settings.missing == "self" else "renormalise")
+        self._train = replace(learner.train, proximal=settings.pull)
+        if settings.personal_epochs:
+            self._train = replace(self._train, epochs=settings.personal_epochs, steps=0)
+
+    async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
+        own = params if self.personal is None else self.personal
+        # The proximal term pulls towards the start of the training, and the drift moves that point to `params`.
+        drift = (own - params).mul_(self._train.proximal)
+        mine = await learner.fit(own, round, drift=drift, train=self._train, use="personal")
+        fitted = await super().fit(learner, params, round)
+        self.personal = mine.params
+        return fitted
 
 
 def _strategy(context: SeatContext) -> tuple[Adapt, Pairing | None]:

@@ -46,7 +46,7 @@ from p2pfl.rounds.gossip.asynchronous import AsyncGossip, Letter, Mailbox, async
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.synchronous import Model
-from p2pfl.rounds.gossip.token_account import Generalized, Proactive, Randomized, Simple, TokenAccount, TokenStrategy
+from p2pfl.rounds.gossip.token_account import Generalized, Proactive, Randomized, Simple, TokenAccount
 from p2pfl.rounds.offload import offload
 from p2pfl.wire.reveals import Reveals
 
@@ -79,7 +79,7 @@ class GossipLearningSettings(DefendedSettings):
         require(fits, f"course.reactivity is {self.reactivity}; it must lie in 1 to course.capacity, {self.capacity}")
 
     @property
-    def strategy(self) -> TokenStrategy:
+    def strategy(self) -> Proactive:
         match self.account:
             case "simple":
                 return Simple(self.capacity)

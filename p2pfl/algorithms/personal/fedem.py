@@ -26,17 +26,24 @@ The server's own model is the first component. A client ends with the component 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn import functional
 
 from p2pfl.algorithms.personal.fedrep import fit_frozen
 from p2pfl.algorithms.personal.ifca import beginnings
 from p2pfl.bounds import bounded
 from p2pfl.data.dataset import Shard
+from p2pfl.errors import ConfigError
+from p2pfl.learn.arrays import Laid
 from p2pfl.learn.evaluation.evaluate import Evaluation
-from p2pfl.learn.mixture import WEIGHTS, Mixture, mixture
+from p2pfl.learn.model import Model
+from p2pfl.learn.models.saved_names import SavedNames
+from p2pfl.learn.params import Layout
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import frozen
 from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
@@ -47,10 +54,12 @@ from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
-__all__ = ["FEDEM", "FedEmSettings"]
+__all__ = ["FEDEM", "WEIGHTS", "FedEmSettings", "mixture"]
 
 _LEAST = 1e-30
 """The smallest weight of a component. Float32 can represent smaller numbers, but not their reciprocals."""
+WEIGHTS = "weights"
+"""The name of the entry that holds the mixture's weights. They train as all others do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +70,63 @@ class FedEmSettings(FedAvgSettings):
     evaluate: str = "clients"
     components: int = bounded(3, least=1)
     """The number of models in the mixture. The first starts as the initial model, the others are drawn by seed."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Mixture:
+    """A model of `count` components. Its outputs are logarithms of probabilities."""
+
+    model: Model
+    count: int
+    _trainable: int  # elements of one component that train; the buffers follow after all of these
+
+    def pack(self, components: Tensor, weights: Tensor) -> Tensor:
+        """The mixture's vector, from components (count, layout.numel) and weights (count,), which sum to 1."""
+        trained, rest = components[:, : self._trainable], components[:, self._trainable :]
+        return torch.cat((trained.flatten(), weights, rest.flatten()))
+
+    def unpack(self, vector: Tensor) -> tuple[Tensor, Tensor]:
+        """The components and weights of a vector."""
+        trained, weights, rest = vector.tensor_split((self.count * self._trainable, self.count * (self._trainable + 1)))
+        parts = [part.view(self.count, -1) for part in (trained, rest) if len(part)]
+        return torch.cat(parts, 1), weights
+
+
+class _Mixed(SavedNames):
+    def __init__(self, components: Iterable[nn.Module], count: int) -> None:
+        super().__init__()
+        self.components = nn.ModuleList(components)
+        self.weights = nn.Parameter(torch.full((count,), 1 / count))
+
+    def forward(self, x: Tensor) -> Tensor:
+        logs = [functional.log_softmax(component(x), 1) for component in self.components]
+        weighted = [log + weight.log() for log, weight in zip(logs, self.weights, strict=True)]
+        return torch.logsumexp(torch.stack(weighted), 0)
+
+
+@lru_cache(maxsize=8)
+def mixture(model: Model, count: int) -> Mixture:
+    """The mixture of `count` copies of `model`. Equal arguments return the same object, so that clients share it.
+
+    Raises ConfigError if the model's loss is not the cross-entropy of classes.
+    """
+    if model.loss is not functional.cross_entropy:
+        raise ConfigError("model.loss is not cross_entropy; only models with this loss can be mixed")
+    if not model.plain:
+        raise ConfigError("only models that take one tensor and predict one class can be mixed; choose another course")
+    module = _Mixed((model.copy().module for _ in range(count)), count)
+    layout, trainable = model.layout, model.layout.trainable_numel
+    trained, rest = _copies(layout.schema[: layout.trainable], count), _copies(layout.schema[layout.trainable :], count)
+    whole = Layout.packed((*trained, (WEIGHTS, (count,), (1,)), *rest), len(trained) + 1)
+    initial = torch.cat((
+        model.initial[:trainable].repeat(count), module.weights.detach(), model.initial[trainable:].repeat(count)
+    ))  # fmt: skip
+    return Mixture(model.around(module, whole, initial), count, trainable)
+
+
+def _copies(schema: Laid, count: int) -> Laid:
+    """These entries of each component, one component after the other."""
+    return tuple((f"components.{at}.{name}", shape, stride) for at in range(count) for name, shape, stride in schema)
 
 
 class Components(Averaging):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
 from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar
@@ -17,11 +18,10 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.new_rows import numbers_of
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
-from p2pfl.app.course.run_files import is_of_hosts
+from p2pfl.app.course.run_files import SEATS, is_of_hosts
 from p2pfl.app.inference.by_place import pixel_predictions, token_predictions
 from p2pfl.app.inference.export_files import network_files, table_files
-from p2pfl.app.inference.joined_trees import open_joined
-from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_parts, own_tests
+from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_joined, open_parts, own_tests
 from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_molecules, stored_examples
 from p2pfl.app.inference.offsite import put_into
 from p2pfl.app.inference.predictions import PredictedRows, named_outputs, outputs_of, predictions, tell_notes
@@ -29,12 +29,13 @@ from p2pfl.app.inference.table_run import TableRun, has_table_result, open_table
 from p2pfl.app.inference.trained_model import (
     TrainedModel,
     course_of,
+    inputs_in,
     open_run,
     prepared_again,
     read_weights,
+    trains_in_part,
     weights_of,
 )
-from p2pfl.app.inference.user_models import has_user_models, outputs_by_user
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Dataset, Shard
@@ -320,3 +321,32 @@ def _of_store(source: str, trained: TrainedModel) -> PredictedRows:
     sentence = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
     require(isinstance(outputs, Tensor) and len(outputs) == len(shard), f"{sentence}; use p2pfl.load_run in Python")
     return PredictedRows(cells, named_outputs(trained.in_label_units(outputs), trained), whole, notes)
+
+
+def has_user_models(folder: Path, code: Collection[str]) -> bool:
+    """Whether each client has a model for its own users only, and the folder has them all."""
+    if is_of_hosts(folder) or not (folder / SEATS).exists():
+        return False
+    config = course_of(folder, code)
+    return trains_in_part(config) and any(part.kind.sizes for part in inputs_in(folder, config).values())
+
+
+def outputs_by_user(trained: TrainedModel, x: Tensor) -> Tensor:
+    """The rating of each pair of a user and an item in `x`, by the model of the client that has the user's ratings.
+
+    If only the vectors of items stay at the clients, it is the client that has the item's ratings.
+    """
+    setup, patterns = prepared_again(trained.folder, trained.config), trained.config.shape.settings.private
+    names = (name for name, _, _ in trained.model.layout.schema)
+    private = {name.partition(".")[0] for name in names if any(fnmatchcase(name, each) for each in patterns)}
+    column, things = (1, "items") if "item" in private and "user" not in private else (0, "users")
+    known, asked = setup.dataset.x[:, column], x[:, column].tolist()
+    homes = {each: seat for seat, shard in setup.shards.items() for each in set(known[shard.indices].tolist())}
+    absent = sum(each not in homes for each in asked)
+    require(not absent, f"{absent} rows have {things} for which no client has trained; remove these rows")
+    seats = torch.tensor([homes[each] for each in asked])
+    found = torch.empty(len(x))
+    for seat in sorted(set(seats.tolist())):
+        params = read_weights(trained.model, trained.folder / SEATS, f"{seat}.")
+        found[seats == seat] = outputs_of(replace(trained, params=params), x[seats == seat])
+    return found

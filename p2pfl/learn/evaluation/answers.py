@@ -1,12 +1,15 @@
 """Measures the answers of a language model: the texts that it writes, and its choices among lettered options.
 
 Each run of targets in a row is an answer; its prompt is what the example has before it (see data/text/instructions.py).
+Texts are compared by exact match, and by the F1 of ROUGE without stemming. On ASCII its values are those of the package
+`rouge-score`. That package drops all other letters; here they count.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import groupby, takewhile
 from statistics import fmean
@@ -21,12 +24,11 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.data.tokens import PADDING, has_tokenizer, open_tokenizer
 from p2pfl.errors import require
 from p2pfl.learn.evaluation.metrics import warn_left_out
-from p2pfl.learn.evaluation.overlap import OVERLAPS
 from p2pfl.learn.model import LOSSES, Model
 from p2pfl.learn.models.pretrained import LanguageModel
 from p2pfl.learn.specs import OF_ANSWERS
 
-__all__ = ["check_language_metrics", "measure_answers"]
+__all__ = ["OVERLAPS", "check_language_metrics", "measure_answers"]
 
 _MAX_TOKENS = 4096  # in a batch of generated texts
 
@@ -116,3 +118,38 @@ def _chooses_well(module: LanguageModel, tokenizer: Any, question: _Question) ->
     options = [tokenizer.token_to_id(spelt.replace(right, letter)) for letter in letters]
     seen = torch.tensor([question.prompt + question.answer[: places[-1]]]).to(module.model.device)
     return letters[int(module(seen)[0, :, -1].cpu()[options].argmax())] == right
+
+
+def _words(text: str) -> list[str]:
+    return re.findall(r"[^\W_]+", text.casefold())
+
+
+def _exact_match(said: str, right: str) -> float:
+    return float(said.split() == right.split())
+
+
+def _rouge_n(n: int, said: str, right: str) -> float:
+    """By the runs of n words that both texts have."""
+    one, other = (
+        Counter(tuple(words[at : at + n]) for at in range(len(words) - n + 1)) for words in map(_words, (said, right))
+    )
+    return 2 * (one & other).total() / max(1, one.total() + other.total())
+
+
+def _rouge_l(said: str, right: str) -> float:
+    """By the longest common subsequence of words."""
+    one, other = _words(said), _words(right)
+    lengths = [0] * (len(other) + 1)
+    for word in one:
+        before, lengths = lengths, [0]
+        for at, each in enumerate(other):
+            lengths.append(before[at] + 1 if word == each else max(before[at + 1], lengths[at]))
+    return 2 * lengths[-1] / max(1, len(one) + len(other))
+
+
+OVERLAPS: Mapping[str, Callable[[str, str], float]] = {
+    "exact_match": _exact_match,
+    "rouge_1": lambda said, right: _rouge_n(1, said, right),
+    "rouge_2": lambda said, right: _rouge_n(2, said, right),
+    "rouge_l": _rouge_l,
+}

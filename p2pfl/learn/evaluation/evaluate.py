@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
 from p2pfl.data.dataset import Batch, Dataset, Shard
 from p2pfl.data.tokens import PADDING
 from p2pfl.learn.evaluation.answers import measure_answers
-from p2pfl.learn.evaluation.divisor import LossDivisor
 from p2pfl.learn.evaluation.metrics import measure
 from p2pfl.learn.evaluation.outputs import evaluated_batches, joined, on_host
 from p2pfl.learn.evaluation.probe import probes
@@ -120,6 +121,34 @@ class _Sums:
             if ratios := [each / count for each, count in zip(sums, counts, strict=True) if count]:
                 found[name] = sum(ratios) / len(ratios)
         return total / sum(weights) if any(weights) else math.nan, found
+
+
+class LossDivisor(TorchFunctionMode):
+    """Notes the first mean of `cross_entropy` or `nll_loss` that is computed while it is active.
+
+    Torch divides it by the class weights of the targets, without those that are `ignore_index`.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.value: Tensor | None = None
+        self.ignored = PADDING
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        named = kwargs or {}  # both functions pass on all but their first two arguments by name
+        found = func(*args, **named)
+        of_classes = func in (functional.cross_entropy, functional.nll_loss) and not args[1].is_floating_point()
+        if of_classes and self.value is None and named["reduction"] == "mean":
+            self.ignored, weights = named["ignore_index"], named["weight"]
+            counts = args[1] != self.ignored
+            self.value = (counts if weights is None else weights[args[1] * counts] * counts).sum()
+        return found
 
 
 def _unscaled(dataset: Dataset, outputs: Any, y: Tensor) -> tuple[Any, Tensor]:

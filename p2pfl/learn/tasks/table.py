@@ -6,11 +6,10 @@ from collections.abc import Mapping
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.learn.tasks.contrastive import ContrastiveTask
-from p2pfl.learn.tasks.links import LinksTask
 from p2pfl.learn.tasks.many import MasksTask, MultiLabelTask, SegmentationTask, TaggingTask
 from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.tasks.texts import SequencesTask, SpansTask
-from p2pfl.learn.tasks.usual import ClassificationTask, LanguageTask, RatingsTask, RegressionTask
+from p2pfl.learn.tasks.usual import ClassificationTask, LanguageTask, LinksTask, RatingsTask, RegressionTask
 
 __all__ = ["TASKS", "task_name"]
 

@@ -1,21 +1,24 @@
-"""The tasks with one label for each row: a class, numbers, a rating, or the next tokens."""
+"""The tasks with one label for each row: a class, a relation of two nodes, numbers, a rating, or the next tokens."""
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from p2pfl.data.dataset import Batch, Dataset, Shard
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec
+from p2pfl.data.stores.linked import NO_LINK
 from p2pfl.errors import require
+from p2pfl.learn.metrics.definitions import METRICS
 from p2pfl.learn.tasks.task import LOSSES, Loss, Task, ratio
 
-__all__ = ["ClassificationTask", "LanguageTask", "RatingsTask", "RegressionTask"]
+__all__ = ["ClassificationTask", "LanguageTask", "LinksTask", "RatingsTask", "RegressionTask"]
 
 _MAX_LOGITS = 2**25  # in a batch: a language model has one for each token of the vocabulary, at each place
 
@@ -60,6 +63,37 @@ class ClassificationTask(Task):
         if outputs.numel() == targets.numel():
             return (self.logits(outputs).reshape(targets.shape) > 0).long() if self.classes <= 2 else None
         return outputs.argmax(dim=1) if outputs.dim() > 1 and outputs[:, 0].shape == targets.shape else None
+
+
+class LinksTask(ClassificationTask):
+    """Classifies pairs of nodes. If there are drawn non-links, they are the first class."""
+
+    negatives = False
+
+    @classmethod
+    def of(cls, kind: DataSchema, criterion: Loss | None, data: DataSpec) -> Task:
+        task = super().of(kind, criterion, data)
+        assert isinstance(task, LinksTask)
+        task.negatives = kind.classes[0] == NO_LINK
+        return task
+
+    def own_metrics(self, names: Sequence[str], outputs: Any, targets: Tensor) -> Mapping[str, float]:
+        """`hit_rate_K` ranks the relations of true links. With non-links, `auc` tells links from them."""
+        if not isinstance(outputs, Tensor):
+            return {}
+        logits = outputs.reshape(len(targets), -1)
+        if logits.shape[1] == 1:
+            logits = torch.cat([torch.zeros_like(logits), logits], 1)
+        first, found = int(self.negatives), {}
+        relations, true = logits[targets >= first, first:], targets[targets >= first, None] - first
+        ranks = (~(relations < relations.gather(1, true))).sum(1)  # a tie counts against the true relation
+        for name in names:
+            if name.startswith("hit_rate_") and ":" not in name:
+                found[name] = (ranks <= int(name.rpartition("_")[2])).double().mean().item() if len(true) else math.nan
+            elif name == "auc" and self.negatives:
+                either = torch.stack([logits[:, 0], logits[:, 1:].logsumexp(1)], 1)
+                found[name] = METRICS[name].of(either.double().numpy(), (targets > 0).long().numpy())
+        return found
 
 
 class LanguageTask(ClassificationTask):

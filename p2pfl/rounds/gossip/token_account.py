@@ -21,34 +21,25 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from random import Random
-from typing import Protocol
 
-__all__ = ["Generalized", "Proactive", "Randomized", "Simple", "TokenAccount", "TokenStrategy"]
-
-
-class TokenStrategy(Protocol):
-    """Decides when a node spends its tokens."""
-
-    def proactive(self, tokens: int) -> float:
-        """The probability that a new token is spent at once."""
-
-    def reactive(self, tokens: int, *, useful: bool) -> float:
-        """The number of messages to send after receiving one. A fraction is the probability of one more."""
+__all__ = ["Generalized", "Proactive", "Randomized", "Simple", "TokenAccount"]
 
 
 @dataclass(frozen=True, slots=True)
 class Proactive:
-    """Sends one message per period, whatever arrives: plain gossip."""
+    """Sends one message per period, whatever arrives: plain gossip. Subclasses spend their tokens in other ways."""
 
     def proactive(self, tokens: int) -> float:
+        """The probability that a new token is spent at once."""
         return 1.0
 
     def reactive(self, tokens: int, *, useful: bool) -> float:
+        """The number of messages to send after receiving one. A fraction is the probability of one more."""
         return 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class Simple:
+class Simple(Proactive):
     """Sends one message for each received one, as long as there are tokens.
 
     >>> [Simple(3).proactive(a) for a in (2, 3)], [Simple(3).reactive(a, useful=False) for a in (0, 1, 3)]
@@ -100,7 +91,7 @@ class Randomized(Generalized):
 class TokenAccount:
     """The token account of one node."""
 
-    strategy: TokenStrategy
+    strategy: Proactive
     tokens: int = 0
 
     def grant(self, draw: Random) -> bool:

@@ -1,7 +1,8 @@
 """Spreads changes over any graph, in the background: nodes announce what they have, and fetch what they lack.
 
 So each change reaches each node once, whether it comes directly, over several links, or after an absence. A change
-counts only with its author's signature, and a whole model only if other nodes vouch for it.
+counts only with its author's signature, and a whole model only if other nodes vouch for it. Its sender collects
+their signatures, because after a partition the receiver may have no other neighbour that knows this model.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import combinations
@@ -31,8 +32,16 @@ from p2pfl.rounds.offload import offload
 from p2pfl.rounds.streaming.change_log import ChangeId, ChangeLog, FragmentChange, LogSummary
 from p2pfl.rounds.streaming.combination import needed_changes
 from p2pfl.rounds.streaming.common_model import CommonModel
-from p2pfl.rounds.streaming.messages import ChangeSent, ChangesKept, SendChange, SendTotal, TotalSent, Vouch, Vouched
-from p2pfl.rounds.streaming.witnesses import collect_vouchers, witnesses_of
+from p2pfl.rounds.streaming.messages import (
+    ChangeSent,
+    ChangesKept,
+    SendChange,
+    SendTotal,
+    TotalSent,
+    Vouch,
+    Vouched,
+    WitnessSignature,
+)
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
@@ -40,6 +49,7 @@ __all__ = ["Announcement", "ChangeExchange", "ModelUnconfirmed"]
 
 _AT_ONCE = 8  # changes that are fetched from one neighbour
 _MISSING_SECONDS = 30.0  # to wait for the other neighbours, before the word of one is taken
+_VOUCH_SECONDS = 60.0
 
 
 @dataclass(slots=True)
@@ -348,3 +358,30 @@ def _same_history(one: LogSummary, other: LogSummary) -> bool:
 def _claim(sent: TotalSent) -> Claim:
     """The statement that the witnesses of a whole model sign."""
     return "total", sent.first, sent.forgotten, hashlib.sha256(sent.total.buffers[0]).digest()
+
+
+async def collect_vouchers(
+    node: Node, seats: Iterable[int], request: Vouch, claim: Claim, needed: int
+) -> tuple[WitnessSignature, ...]:
+    """Ask the linked nodes in these seats at once, until `needed` have signed the claim or all have answered."""
+    found: list[WitnessSignature] = []
+
+    async def ask(seat: int) -> None:
+        with suppress(LinkError, RemoteError, RemoteProtocolError):
+            if (peer := node.at(seat)) is not None:
+                signature = (await peer.ask(request)).signature
+                if signature is not None and len(found) < needed and is_signed(node, seat, claim, signature):
+                    found.append(WitnessSignature(seat, signature))
+                    if len(found) == needed and not limit.expired():
+                        limit.reschedule(asyncio.get_running_loop().time())
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_VOUCH_SECONDS) as limit, asyncio.TaskGroup() as group:
+            for seat in seats if needed else ():
+                group.create_task(ask(seat))
+    return tuple(found)
+
+
+def witnesses_of(node: Node, claim: Claim, vouchers: Iterable[WitnessSignature]) -> set[int]:
+    """The seats that have signed the claim."""
+    return {each.seat for each in vouchers if is_signed(node, each.seat, claim, each.signature)}

@@ -5,14 +5,13 @@ import pytest
 import torch
 from torch.nn import functional
 
-from p2pfl.algorithms.personal.fedem import FEDEM, FedEmSettings, Weighing
+from p2pfl.algorithms.personal.fedem import FEDEM, FedEmSettings, Weighing, mixture
 from p2pfl.algorithms.personal.ifca import beginnings
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.evaluate import evaluate
-from p2pfl.learn.mixture import mixture
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.loop import run_virtual

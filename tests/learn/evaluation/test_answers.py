@@ -19,9 +19,8 @@ from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tokens import open_tokenizer
 from p2pfl.errors import ConfigError
-from p2pfl.learn.evaluation.answers import check_language_metrics
+from p2pfl.learn.evaluation.answers import OVERLAPS, check_language_metrics
 from p2pfl.learn.evaluation.evaluate import evaluate
-from p2pfl.learn.evaluation.overlap import OVERLAPS
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.stopping import Goal

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.errors import ConfigError
-from p2pfl.learn.evaluation.builtin import builtin
+from p2pfl.learn.evaluation.metrics import builtin
 
 sklearn = pytest.importorskip("sklearn.metrics")
 CASES = range(40)

@@ -30,9 +30,9 @@ OF_ANSWERS = ("exact_match", "multiple_choice", "rouge_1", "rouge_2", "rouge_l")
 OF_TOKENS = ("perplexity", *OF_ANSWERS)
 """Those of language models."""
 RANKING = re.compile(r"(hit_rate|ndcg)_[1-9]\d*", re.ASCII)
-"""The metrics of learn/evaluation/ranking.py."""
+"""The metrics of `ranked` in learn/evaluation/metrics.py."""
 PROBE = re.compile(r"probe(_[1-9]\d{0,8})?", re.ASCII)
-"""Those of the contrastive task; see learn/evaluation/probe.py."""
+"""Those of the contrastive task; see `probes` in learn/evaluation/evaluate.py."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,5 @@
 from p2pfl.topology import Topology, build, load
-from p2pfl.topology.scene import COLOURS, PAPER, Dot, Line, Scene, Shape, Text, scene
+from p2pfl.topology.draw import COLOURS, PAPER, Dot, Line, Scene, Shape, Text, scene
 
 
 def words(found: Scene) -> list[str]:

@@ -12,6 +12,9 @@ A node uses its own values for coefficients that a neighbour has not sent. Then 
 transforms the result back. Nodes remember nothing of others between rounds, so graphs may change, and messages may be
 lost.
 
+The Haar transform gives coarse means, and the details of each level: A. Haar: "Zur Theorie der orthogonalen
+Funktionensysteme", Mathematische Annalen 69, 1910. The transform is orthonormal: it keeps norms and distances.
+
 Deviations: places are sent in the code of Elias and Fano, and values as float32; the paper uses Elias' gamma code and
 fpzip. The vector is padded with zeros to a multiple of 2^levels. Running statistics of normalisation layers are sent
 unchanged.
@@ -28,7 +31,6 @@ from torch import Tensor
 from p2pfl.bounds import bounded
 from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.compression.sparsify import Places
-from p2pfl.learn.compression.wavelet import haar, padded, unhaar
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import as_buffer, from_buffer, is_finite
 from p2pfl.rounds.algorithm import SeatContext, Traits
@@ -39,9 +41,10 @@ from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
-__all__ = ["JWINS", "JwinsSettings", "JwinsStrategy"]
+__all__ = ["JWINS", "JwinsSettings", "JwinsStrategy", "haar", "padded", "unhaar"]
 
 _MAX_LEVELS = 16
+_HALF = 0.5**0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +64,41 @@ class JwinsSettings(MixingSettings):
             bool(self.fractions) and fit,
             f"course.fractions is {list(self.fractions)}; give one share or more, each in (0, 1]",
         )
+
+
+def padded(numel: int, levels: int) -> int:
+    """The number of coefficients for a vector of `numel` numbers, which is padded with zeros.
+
+    >>> padded(17, 4)
+    32
+    """
+    return -(-numel >> levels) << levels
+
+
+def haar(vector: Tensor, levels: int) -> Tensor:
+    """The coefficients (padded(n, levels),) of a vector (n,): the means, then the differences from coarse to fine.
+
+    >>> [round(value, 4) for value in haar(torch.tensor([3.0, 1.0, 2.0, 2.0]), 2).tolist()]
+    [4.0, 0.0, 1.4142, 0.0]
+    """
+    means = torch.nn.functional.pad(vector, (0, padded(len(vector), levels) - len(vector)))
+    found: list[Tensor] = []
+    for _ in range(levels):
+        pairs = means.view(-1, 2)
+        found.append((pairs[:, 0] - pairs[:, 1]) * _HALF)
+        means = pairs.sum(dim=1) * _HALF
+    return torch.cat([means, *reversed(found)])
+
+
+def unhaar(coefficients: Tensor, levels: int, numel: int) -> Tensor:
+    """The vector (numel,) with these coefficients."""
+    at = len(coefficients) >> levels
+    means = coefficients[:at]
+    for _ in range(levels):
+        differences = coefficients[at : 2 * at]
+        means = torch.stack((means + differences, means - differences), dim=1).view(-1) * _HALF
+        at *= 2
+    return means[:numel]
 
 
 class _Chosen(Payload):

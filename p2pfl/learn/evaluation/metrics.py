@@ -10,6 +10,12 @@ all examples of one evaluation, and their targets:
 
 Every metric appears under its name, here `f1`, and as `client_f1` where clients evaluate. A value that is not finite is
 left out. A metric that fails is left out too, with one warning: many fail when there is only one class.
+
+`hit_rate_K` and `ndcg_K` rank recommendations, for any K, as in X. He, L. Liao, H. Zhang, L. Nie, X. Hu, T.-S. Chua:
+"Neural Collaborative Filtering", WWW 2017, https://arxiv.org/abs/1708.05031. `data.negatives` builds the test of that
+paper: one item that the user chose, among 99 others. NDCG is that of K. Järvelin, J. Kekäläinen: "Cumulated Gain-Based
+Evaluation of IR Techniques", ACM Transactions on Information Systems, 2002, https://doi.org/10.1145/582415.582418. If
+targets are ratings, they are the gains.
 """
 
 from __future__ import annotations
@@ -22,18 +28,19 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ComputeError, ConfigError, require
-from p2pfl.learn.evaluation.ranking import ranked
 from p2pfl.learn.import_path import load_callable
 from p2pfl.learn.metrics.definitions import METRICS, metrics_for
 from p2pfl.learn.specs import OF_TOKENS, PROBE, RANKING, metric_name
 from p2pfl.learn.tasks.table import task_name
 
-__all__ = ["builtin", "check_metrics", "measure", "own_metric", "warn_left_out"]
+__all__ = ["builtin", "check_metrics", "measure", "own_metric", "ranked", "warn_left_out"]
 
 log = logging.getLogger("p2pfl.learn")
 
@@ -47,6 +54,7 @@ _FITTING: Mapping[str, tuple[str, str, tuple[str, ...]]] = {  # words, the kind 
     "contrastive": ("whose task is contrastive", "", ("probe", "probe_50")),
     "masks": ("whose targets are masks", "labels", ()),
 }
+Floats = npt.NDArray[np.float64]
 
 
 @lru_cache(maxsize=32)  # run a file once, not for every evaluation
@@ -162,3 +170,28 @@ def _logits(metric: str, outputs: Any, targets: Tensor) -> Tensor:
 
 def _shape(outputs: Any) -> str:
     return f"this model's outputs are a {type(outputs).__name__} {tuple(getattr(outputs, 'shape', ()))}".rstrip(" ()")
+
+
+def ranked(metric: str, outputs: Tensor, targets: Tensor, users: Tensor | None) -> float:
+    """The mean over all users with a relevant item; NaN if there is none. All tensors have shape (examples,).
+
+    Among items with equal outputs, the better ones are ranked lower. Raises ConfigError without users.
+    """
+    if users is None:
+        raise ConfigError(f"metrics.own {metric!r} ranks items for users, but the data are no ratings; leave it out")
+    kind, _, k = metric.rpartition("_")
+    _, user = np.unique(users.numpy(), return_inverse=True)
+    gains, scores = targets.numpy().astype(np.float64), outputs.numpy().reshape(-1)
+    best = _discounted(user, gains, np.lexsort((-gains, user)), int(k))
+    found = _discounted(user, gains, np.lexsort((gains, -scores, user)), int(k))
+    there = best > 0
+    if not there.any():
+        return math.nan
+    return float(np.mean(found[there] > 0 if kind == "hit_rate" else found[there] / best[there]))
+
+
+def _discounted(user: npt.NDArray[np.int64], gains: Floats, order: npt.NDArray[np.int64], k: int) -> Floats:
+    """For each user, the sum of the discounted gains of the first k items. `order` sorts by user, then by rank."""
+    counts = np.bincount(user)
+    rank = np.arange(len(user)) - np.repeat(np.cumsum(counts) - counts, counts)
+    return np.bincount(user[order], np.where(rank < k, gains[order] / np.log2(rank + 2), 0.0)).astype(np.float64)

@@ -21,6 +21,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.learn.memory import empty
 from p2pfl.learn.params import Layout
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.training.accelerator import upload
 from p2pfl.learn.training.batched_activations import Activation
 from p2pfl.learn.training.batched_images import Back, Convolution, Scratch
 from p2pfl.learn.training.batched_loss import Objective, Targets, objective_of
@@ -30,7 +31,6 @@ from p2pfl.learn.training.placement import fit_cohort_there
 from p2pfl.learn.training.progress import TrainingProgress
 from p2pfl.learn.training.sgd_step import Part, Split, StepCoefficients, parts_of
 from p2pfl.learn.training.train import Fetch, Fit, FitResult
-from p2pfl.learn.training.transfers import upload
 
 __all__ = ["cohort_parts", "cohort_results", "stacked", "suits", "together", "width_of"]
 

@@ -12,7 +12,7 @@ from p2pfl.rounds.algorithm import Remembering
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.streaming.change_log import FragmentChange
-from p2pfl.rounds.streaming.fragments import Fragments, require_sound
+from p2pfl.rounds.streaming.common_model import Fragments, require_sound
 from p2pfl.rounds.streaming.messages import MAX_WORK
 
 __all__ = ["LocalWork"]

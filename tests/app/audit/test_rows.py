@@ -15,7 +15,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.attacks.tables.guesses import checked
-from p2pfl.attacks.tables.noisy import noisy_guesses
+from p2pfl.attacks.tables.totals import noisy_guesses
 from p2pfl.privacy import integer_noise
 from tests.algorithms.tables.noisy.kit import listing, setup_of
 from tests.sweeps import full

@@ -6,7 +6,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.learn.compression.wavelet import haar, padded, unhaar
+from p2pfl.algorithms.gossip.jwins import haar, padded, unhaar
 
 numbers = st.floats(-1e6, 1e6, width=32)
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from p2pfl.errors import ConfigError
-from p2pfl.learn.evaluation.ranking import ranked
+from p2pfl.learn.evaluation.metrics import ranked
 
 # The first user's item is in third place, the second user's in first. The third user has no relevant item.
 USERS = torch.tensor([4, 7, 4, 4, 7, 4, 9])

@@ -20,8 +20,8 @@ from p2pfl.topology.schedule import Schedule
 from p2pfl.topology.weights import metropolis_weights, push_sum_share, topology_weights, uniform_weights
 
 __all__ = [
-    "Matrix", "best_constant", "consensus_distance", "expected_contraction", "keeps_mean", "laplacian", "mixing_matrix",
-    "rounds_to", "schedule_rounds", "schedule_sigma", "sigma_2", "spectral_gap",
+    "Matrix", "best_constant", "consensus_distance", "expected_contraction", "keeps_mean", "laplacian",
+    "mean_contraction", "mixing_matrix", "rounds_to", "schedule_rounds", "schedule_sigma", "sigma_2", "spectral_gap",
 ]  # fmt: skip
 
 Matrix = npt.NDArray[np.float64]
@@ -212,13 +212,22 @@ def expected_contraction(schedule: Schedule, *, samples: int = 200) -> float:
     With one-way links, receivers compute the plain average, so the mean changes. Then the spread around the new mean
     counts: the largest eigenvalue of E[Wᵀ(I - J)W].
     """
+    return float(np.linalg.eigvalsh(_expected_square(schedule, samples))[-1])
+
+
+def mean_contraction(schedule: Schedule, *, samples: int = 200) -> float:
+    """The same factor for independent initial values, instead of the worst case."""
+    return float(np.trace(_expected_square(schedule, samples))) / max(1, schedule.n - 1)
+
+
+def _expected_square(schedule: Schedule, samples: int) -> Matrix:
     total = np.zeros((schedule.n, schedule.n))
     for t in range(samples):
         matrix = _received(schedule.at(t))
         centred = matrix - matrix.mean(0)
         centred -= centred.mean(1, keepdims=True)  # the part that all seats share does not count, before or after
         total += centred.T @ centred
-    return float(np.linalg.eigvalsh(total / samples)[-1])
+    return total / samples
 
 
 def consensus_distance(values: npt.ArrayLike) -> float:

@@ -15,7 +15,7 @@ from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build
 from p2pfl.topology.graph import Topology
-from p2pfl.topology.mixing import consensus_distance, mixing_matrix
+from p2pfl.topology.mixing import mean_contraction
 from tests.rounds.kit import Played, first_models, last_models, local_training
 
 STILL = TrainSpec(lr=0.0)
@@ -97,8 +97,7 @@ FIGURES = [(2, 0.325, 0.423), (4, 0.196, 0.239), (7, 0.115, 0.131)]  # measured 
 def test_one_round_brings_nodes_nearer_by_as_much_as_theory_says(s, oracle, local):
     assert in_theory(96, lambda k: float(k == s)) == pytest.approx(oracle, rel=0.03)
     assert in_theory(96, binomial(96, s)) == pytest.approx(local, rel=0.03)
-    mixed = mixing_matrix(build("epidemic-oracle", 96, degree=s).at(0))
-    assert consensus_distance(mixed) / consensus_distance(torch.eye(96)) == pytest.approx(oracle, rel=0.03)
+    assert mean_contraction(build("epidemic-oracle", 96, degree=s), samples=5) == pytest.approx(oracle, rel=0.03)
 
 
 @pytest.mark.parametrize(("s", "share"), [(1, 0.366), (3, 0.047), (7, 0.0007)])

@@ -236,6 +236,8 @@ class World:
             async with asyncio.timeout(_PARTING_SECONDS):  # this includes nodes that are restarted meanwhile
                 while late := [end for number in residents if not (end := self._end(number)).done()]:
                     await asyncio.wait(late)
+        while self.elects and self._backlog.busy:  # noqa: ASYNC110 - slow peers still make their personal models
+            await asyncio.sleep(_PARTING_SECONDS)
 
     def _leading(self, residents: Sequence[int]) -> Sequence[int]:
         """The seats whose end the run always waits for: the servers or, without any, all nodes that were never killed.

@@ -340,9 +340,10 @@ class Trial:
 def _note_results(world: World, history: History) -> None:
     """Record what the roles of all seats have at the end."""
     for number, seat in world.seats.items():
-        if seat.tap.over or number not in getattr(world, "present", world.seats):
+        is_present = number in getattr(world, "present", world.seats)
+        if seat.tap.over or not is_present:
             history.gone.add(number)
-        has_ended = seat.through and number in getattr(world, "present", world.seats)
+        has_ended = seat.through and is_present
         for role in seat.roles:
             if isinstance(role, PushSumNode):
                 history.purses[number] = role.purse

@@ -35,9 +35,9 @@ class Fault(ABC):
     at: float
     until: float
 
-    @abstractmethod
     async def begin(self, world: World) -> None:
-        """Start the fault."""
+        """Start the fault. Faults that only have consequences do nothing here."""
+        return
 
     async def end(self, world: World) -> None:
         """End the fault. Faults that end by themselves do nothing here."""

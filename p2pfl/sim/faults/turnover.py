@@ -103,9 +103,6 @@ class Ambush(Fault):
     def what(self) -> str:
         return f"the {'sender' if self.of_sender else 'receiver'} of the next {self.tag} will be killed"
 
-    async def begin(self, world: World) -> None:
-        """Nothing happens before the message is sent."""
-
     async def consequences(self, world: World) -> Sequence[Fault]:
         loop, watch = asyncio.get_running_loop(), world.memory.watch
         victim: asyncio.Future[int] = loop.create_future()

@@ -79,8 +79,8 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
         role = server(*given)
     else:
         role = server(*given, aggregation=parts.aggregation, own=parts.client() if settings.server_trains else None)
-    if settings.ask:
-        role.ask_clients(ProfileCollector())
+    if parts.profiles is not None:
+        role.ask_clients(parts.profiles)
     return (role,)
 
 
@@ -93,7 +93,8 @@ def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> Pa
     strategy = compressed(strategy, context.learner, context.compress, context.tally)
     client = partial(Trainer, context.learner, 0, context.journal, strategy, duties_of(context))
     aggregation = SingleAggregation if server is SeatwiseServer else PlainAggregation
-    return Parts(strategy, aggregation, client, _opening(context) if context.least else None)
+    profiles = ProfileCollector() if context.settings.ask else None
+    return Parts(strategy, aggregation, client, _opening(context) if context.least else None, profiles=profiles)
 
 
 def _client_roles(context: SeatContext, client: Trainer | None) -> tuple[object, ...]:

@@ -25,9 +25,9 @@ from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.council import Council, Deposed
-from p2pfl.rounds.election.elected import Elected
+from p2pfl.rounds.election.elected import Elected, digest_of
 from p2pfl.rounds.election.parts import Parts
-from p2pfl.rounds.election.replica import Replica, RoundStep, Snapshot
+from p2pfl.rounds.election.replica import Fetched, Replica, RoundStep, Snapshot, StateDiffers, is_close
 from p2pfl.rounds.election.slicer import Slicer, Vector
 from p2pfl.rounds.messages import Finish, hash_in
 from p2pfl.rounds.payload import Payload
@@ -35,7 +35,6 @@ from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
-from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -48,6 +47,10 @@ _FEWEST_IN_A_SUM = 3
 _LINGER_SECONDS = 5.0
 _SLOWEST = 1 << 20  # assumed lowest total rate, in bytes per second, at which peers fetch the last state
 _RETRY_SECONDS = 1.0  # wait before asking a node again that could not save the end; its disk may have been full
+
+
+class FetchModel(Request[Fetched], reveals=Reveals.NOTHING):
+    """Asks the leader for the model of its round, because the sender has derived another one from the state."""
 
 
 class Concluded(Message, reveals=Reveals.NOTHING):
@@ -74,6 +77,7 @@ class Candidate:
         self.common = self._learner.model.initial
         """The model of the last committed round. At the end it is the course's result, which may be an earlier one."""
         self._reason = ""  # why the course is over, once it is
+        self._leading: Elected | None = None
         self._last: Elected | None = None  # in the state of the last committed round
         self._linger_seconds = max(_LINGER_SECONDS, self._settings.rejoin_seconds)  # to wait for nodes that are away
         self._began = 0.0  # on the event loop's clock
@@ -147,7 +151,7 @@ class Candidate:
         fixed = [other for other in range(first, self._context.topology.n) if other != seat]
         seats = fixed if parts.opening is None else replace(parts.opening, first_seat=first)
         clients = Clients(seats, rules, self._learner, self._client, strategy=parts.strategy, certify=True)
-        clients.profiles = ProfileCollector() if settings.ask else None
+        clients.profiles = parts.profiles
         leader = Elected(settings, clients, aggregation)
         if state is not None:  # up to 0.3.0, a state was only the model
             counts = {} if "round" in state else {**leader.state(), "round": rounds, "updates": rounds}
@@ -229,10 +233,25 @@ class Candidate:
     async def model(self, round: int, sent: Tensors, peer: Peer | None) -> Tensors:
         if self.council.committed is not None and round <= self.council.committed.round:
             raise CourseError(f"round {round + 1} is already committed")
-        if not (digest := hash_in(sent)):
+        if not (hashes := hash_in(sent)):
             return sent
-        snapshot = await self.replica.obtain(digest, peer)
-        return (await self._leader(snapshot.state, round).request(round)).params
+        if self._leading is not None and (own := self._leading.sent) is not None:
+            return own
+        state, model = hashes[: len(hashes) // 2], hashes[len(hashes) // 2 :]
+        derived = (await self._leader((await self.replica.obtain(state, peer)).state, round).request(round)).params
+        if peer is None or await digest_of(derived) == model:
+            return derived
+        fetched, down = (await peer.ask(FetchModel())).params, self._parts.strategy.down
+        if not is_close(down.vector(derived), down.vector(fetched)):
+            peer.node.emit(StateDiffers(round + 1, peer.name, "the model to train from"))
+        return fetched
+
+    @FetchModel.handler
+    async def fetch_model(self, request: FetchModel, peer: Peer) -> Fetched:
+        await self.council.asker(peer)
+        if self._leading is None or (sent := self._leading.sent) is None:
+            raise CourseError("this node leads no round")
+        return Fetched(sent)
 
     def withhold(self, vector: Vector, digest: str) -> Tensors:
         assert self._slicer is not None, "only sums by slices leave an update at its client"
@@ -256,6 +275,7 @@ class Candidate:
             for task in (leading, deposed):
                 task.cancel()
             await asyncio.wait((leading, deposed))
+            self._leading = None
         if not leading.cancelled():
             leading.result()
 
@@ -276,7 +296,7 @@ class Candidate:
                 start = self.replica[self.replica.hash_in(committed)]
             else:
                 raise JournalError("no linked node has the state of the last round")
-            leader = self._leader(start.state, self.rounds)
+            self._leading = leader = self._leader(start.state, self.rounds)
             await leader.lead_term(node, start.manifest.hash, partial(self._propose, leader, term))
         except Deposed:
             return

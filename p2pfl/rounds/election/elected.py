@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
+import numpy as np
 from torch import Tensor
 
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState
-from p2pfl.rounds.election.replica import Recipe, RoundStep, TensorHash
+from p2pfl.rounds.election.replica import Recipe, RoundStep, TensorHash, hash_of
 from p2pfl.rounds.election.sliced import SlicedMasks, SlicedMean
 from p2pfl.rounds.election.slicer import Vector
 from p2pfl.rounds.messages import Train, by_hash, number
@@ -17,10 +18,16 @@ from p2pfl.rounds.server.roll_call import RollCall
 from p2pfl.rounds.server.server import CENTRAL, Leader
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Elected", "Propose"]
+__all__ = ["Elected", "Propose", "digest_of"]
 
 Propose = Callable[[Node, Collected, Mapping[str, float]], Awaitable[str]]
 """Lets a quorum commit the leader's state after a round, and returns its hash. Raises Deposed."""
+
+
+async def digest_of(tensors: Tensors) -> str:
+    """A hash of tensors as they are sent, as long as that of a state."""
+    hashes = [await hash_of(np.frombuffer(buffer, np.uint8)) for buffer in tensors.buffers]
+    return await hash_of(np.frombuffer("".join(hashes).encode(), np.uint8))
 
 
 class Elected(Leader):
@@ -41,6 +48,11 @@ class Elected(Leader):
         """The reason why the course is over; empty while it goes on."""
         return self._reason
 
+    @property
+    def sent(self) -> Tensors | None:
+        """The model of the current round, as it would be sent."""
+        return self._clients.known_model and self._clients.known_model[0]
+
     async def lead_term(self, node: Node, base: str, propose: Propose) -> None:
         """Run rounds until the course is over. `base`: the hash of this state. Raises Deposed."""
         self._base, self._propose = base, propose
@@ -52,7 +64,7 @@ class Elected(Leader):
 
     async def _ask(self, round: int) -> Train:
         request = await super()._ask(round)
-        self._clients.known_model = request.params, by_hash(self._base)
+        self._clients.known_model = request.params, by_hash(self._base + await digest_of(request.params))
         return request
 
     async def _measure(self, params: Tensor, round: int) -> dict[str, float]:
@@ -83,7 +95,7 @@ class Elected(Leader):
     async def request(self, round: int) -> Train:
         """The request that the leader makes from this state."""
         await self._round_model()
-        return await self._ask(round)
+        return await super()._ask(round)
 
     async def mean(self, step: RoundStep, recipe: Recipe, total: Vector, request: Train) -> Tensor:
         """The mean of a step, from the sum of its slices."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.rounds.server.aggregation import MakeAggregation
 from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.strategy import Strategy
 
@@ -27,3 +28,5 @@ class Parts:
     opening: Opening | None = None
     """The numbers of clients, if the course is open."""
     secrecy: SecAggContext | None = None
+    profiles: ProfileCollector | None = None
+    """Asks the clients what `course.ask` lists."""

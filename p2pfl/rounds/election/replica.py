@@ -34,7 +34,10 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
-__all__ = ["Recipe", "Replica", "RoundStep", "Slice", "Snapshot", "StateDiffers", "TensorHash", "expect", "hash_of"]
+__all__ = [
+    "Fetched", "Recipe", "Replica", "RoundStep", "Slice", "Snapshot", "StateDiffers", "TensorHash", "expect", "hash_of",
+    "is_close",
+]  # fmt: skip
 
 _HELD = "held-"
 _TYPES: dict[DType, torch.dtype] = {
@@ -56,7 +59,8 @@ class StateDiffers(Trouble):
     def __str__(self) -> str:
         return (
             f"WARNING: the state that {self.peer} gives for round {self.round} differs from this node's result in "
-            f"{self.names}; that peer cheats or runs other code, or the server's half of the algorithm is random"
+            f"{self.names}; either that peer cheats, or the server's half of the algorithm uses something that its "
+            "state() does not return"
         )
 
 
@@ -196,7 +200,7 @@ def _bytes_of(tensor: Tensor) -> npt.NDArray[Any]:
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy()
 
 
-def _is_close(one: object, other: object) -> bool:
+def is_close(one: object, other: object) -> bool:
     """Whether two values of a state are equal, apart from the rounding of different CPUs."""
     if isinstance(one, Tensor) and isinstance(other, Tensor) and one.shape == other.shape:
         return one is other or not (one.double() - other.double()).norm() > 1e-4 * one.double().norm()
@@ -299,7 +303,7 @@ class Replica:
         kept = filter(None, (*manifest.tensors.values(), own.mean if is_same_mean else None))
         snapshot = Snapshot(manifest, {entry: known[entry] for entry in kept}, step=step if is_same_mean else None)
         self._check(theirs := snapshot.state)
-        wrong = [name for name, value in own.state.items() if not _is_close(value, theirs.get(name))]
+        wrong = [name for name, value in own.state.items() if not is_close(value, theirs.get(name))]
         if step is not None and wrong:
             peer.node.emit(StateDiffers(step.round + 1, peer.name, ", ".join(wrong)))
         self.add(snapshot)

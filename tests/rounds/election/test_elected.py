@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 
@@ -154,6 +155,18 @@ def test_the_state_tells_nothing_that_a_leader_has_measured_on_its_own_examples(
     assert not {"best", "best_value", "since_best"} & values().keys()
     assert "best_value" not in values(keep="best") and "best" in values(keep="best")
     assert values(target_accuracy=0.2)["ended"] == "the target is reached"
+
+
+@pytest.mark.parametrize("forgets", [False, True])
+def test_an_algorithm_of_ones_own_gives_the_bits_of_a_server_and_is_told_if_its_state_is_not_whole(tmp_path, forgets):
+    source = (Path(__file__).parents[3] / "examples/own_algorithm.py").read_text()
+    if forgets:
+        source = source.replace("def state(", "def no_state(").replace("def resume(", "def no_resume(")
+    (file := tmp_path / f"mine_{forgets}.py").write_text(source)
+    course = {"more": {"course": {"name": f"{file}:FEDACG"}}, "privacy": "secagg"}
+    run = peers(**course).run()
+    assert {run.model(seat) for seat in range(4)} == {peers(coordinator="fixed", **course).run().model(0)}
+    assert {event.names for event in run.told(StateDiffers)} == ({"the model to train from"} if forgets else set())
 
 
 def test_a_follower_fetches_only_the_mean(monkeypatch):

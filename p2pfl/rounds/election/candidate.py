@@ -26,6 +26,7 @@ from p2pfl.rounds.durable import NotDurable, RoundStore
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.council import Council, Deposed
 from p2pfl.rounds.election.elected import Elected, digest_of
+from p2pfl.rounds.election.ending import Conclude, Concluded, peer_at, tell_end, was_linked
 from p2pfl.rounds.election.parts import Parts
 from p2pfl.rounds.election.replica import Fetched, Replica, RoundStep, Snapshot, StateDiffers, is_close
 from p2pfl.rounds.election.slicer import Slicer, Vector
@@ -36,31 +37,19 @@ from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.wire.message import Message, Request
+from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import DType, Tensors
 
-__all__ = ["ROLES", "Candidate", "Conclude", "Concluded"]
+__all__ = ["ROLES", "Candidate"]
 
 _VOTE = "vote"
 _FEWEST_IN_A_SUM = 3
 _LINGER_SECONDS = 5.0
-_SLOWEST = 1 << 20  # assumed lowest total rate, in bytes per second, at which peers fetch the last state
-_RETRY_SECONDS = 1.0  # wait before asking a node again that could not save the end; its disk may have been full
 
 
 class FetchModel(Request[Fetched], reveals=Reveals.NOTHING):
     """Asks the leader for the model of its round, because the sender has derived another one from the state."""
-
-
-class Concluded(Message, reveals=Reveals.NOTHING):
-    """The sender has saved the end of the course."""
-
-
-class Conclude(Request[Concluded], reveals=Reveals.DIGESTS):
-    """The course is over. `certificate` belongs to its last round."""
-
-    certificate: Certificate
 
 
 class Candidate:
@@ -192,7 +181,8 @@ class Candidate:
             await (self._run_term(node) if self.council.leads else node.change(looked))
         served = await last.result()
         self.common = last.params
-        await self._conclude(node, lingers=self.council.leads or self.council.committed is resumed)
+        lingers = self.council.leads or self.council.committed is resumed
+        await tell_end(node, self.council, self._linger_seconds, self.common.nbytes, self._began if lingers else None)
         self.council.adjourn()
         last.require_updates()
         if self._client is not None:
@@ -220,6 +210,17 @@ class Candidate:
             await self._durable.commit(node, rounds, state, metrics or loss, certificate, final=bool(last.reason))
         self._last, self.rounds = last, rounds
         node.notify_change()
+
+    @Conclude.handler
+    async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
+        """Adopt the last round. Only its state says that the course is over."""
+        await self.council.asker(peer)
+        await self.council.learn(request.certificate, peer)
+        while self.rounds <= request.certificate.round:
+            await peer.node.change()
+        return Concluded()
+
+    # -- for the client; see ElectedServer -------------------------------------------------------------------------
 
     @property
     def fewest_in_a_sum(self) -> int:
@@ -261,7 +262,7 @@ class Candidate:
         seat, end = node.members.seat_of(peer_id), math.inf if self._parts.opening else self._context.topology.n
         if seat is None or not int(not self._settings.server_trains) <= seat < end:
             return False
-        return peer_id == node.id or _was_linked(node.peer(peer_id))
+        return peer_id == node.id or was_linked(node.peer(peer_id))
 
     # -- leading ---------------------------------------------------------------------------------------------------
 
@@ -318,7 +319,7 @@ class Candidate:
             since = asyncio.get_running_loop().time()
         with suppress(TimeoutError):
             async with asyncio.timeout_at(since + self._linger_seconds):
-                await node.meet(seat for seat in wanted if not _was_linked(_peer_at(node, seat)))
+                await node.meet(seat for seat in wanted if not was_linked(peer_at(node, seat)))
 
     async def _propose(
         self, leader: Elected, term: int, node: Node, collected: Collected, metrics: Mapping[str, float]
@@ -331,56 +332,6 @@ class Candidate:
         await self.council.certify(node, Certificate(*about, state=manifest.hash, voters=voters))
         await self._catch_up(node, metrics)
         return manifest.hash
-
-    # -- the end ---------------------------------------------------------------------------------------------------
-
-    async def _conclude(self, node: Node, *, lingers: bool) -> None:
-        """Tell the linked members that the course is over, since the leader may die before it has told all.
-
-        `lingers`: also wait for voters that were cut off a short time ago, or have not been met since our start.
-        """
-        certificate, clock, told = self.council.committed, asyncio.get_running_loop().time, set[Peer]()
-        assert certificate is not None, "a finished course has a committed round"
-        ended = clock()
-
-        def since(peer: Peer | None) -> float:
-            if peer is None or not _was_linked(peer):
-                return self._began
-            return -math.inf if peer in told else ended if peer.connected else peer.lost_at or -math.inf
-
-        while True:
-            looked, untold = node.changes, [peer for peer in self.council.members() if peer not in told]
-            with suppress(TimeoutError):
-                async with (
-                    asyncio.timeout(self._linger_seconds + self.common.nbytes * len(untold) / _SLOWEST),
-                    node.ask_all(untold, Conclude(certificate)) as replies,
-                ):
-                    async for peer, _ in replies:
-                        told.add(peer)
-            others = [_peer_at(node, seat) for seat in self.council.voters if seat != node.seat]
-            if not lingers or max(map(since, others), default=-math.inf) + self._linger_seconds <= clock():
-                return
-            with suppress(TimeoutError), node.waiting("peers that have missed the end of the course"):
-                async with asyncio.timeout(_RETRY_SECONDS):
-                    await node.change(looked)
-
-    @Conclude.handler
-    async def conclude(self, request: Conclude, peer: Peer) -> Concluded:
-        """Adopt the last round. Only its state says that the course is over."""
-        await self.council.asker(peer)
-        await self.council.learn(request.certificate, peer)
-        while self.rounds <= request.certificate.round:
-            await peer.node.change()
-        return Concluded()
-
-
-def _peer_at(node: Node, seat: int) -> Peer | None:
-    """The peer in this seat, linked or not."""
-    return None if (member := node.members.last_at(seat)) is None else node.peer(member.id)
-
-
-def _was_linked(peer: Peer | None) -> bool:
-    return peer is not None and (peer.connected or peer.statistics().bytes_received > 0)
 
 
 ROLES = (Candidate, Council, Replica, Slicer, sliced.Slicing)

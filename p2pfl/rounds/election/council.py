@@ -202,8 +202,9 @@ class Council:
             if not self._election.leads_in(certificate.term):
                 raise Deposed(f"seat {voting.seat} does not coordinate in term {certificate.term}")
             voter, refusal = voting.voter.endorse(certificate, voting.seat)
-            if refusal is not None:
-                raise CourseError(f"round {certificate.round} cannot be proposed: {refusal.reason}")
+            if refusal is not None:  # a voter may have reported meanwhile that the round is committed
+                kind = Deposed if certificate.round < voter.rounds else CourseError
+                raise kind(f"round {certificate.round} cannot be proposed: {refusal.reason}")
             try:
                 await voting.hold(certificate, source)
             except (LinkError, RemoteError) as error:

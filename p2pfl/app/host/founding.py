@@ -185,10 +185,9 @@ class Founder:
         kept, node, mark, n = _kept_seats(config), self.node, opened.mark, build_topology(config).n
         named, ids = {member.name: member.seat for member in kept}, {each.seat: each.id for each in kept if each.id}
         signing = None if mark.grant is None else node.transport.signer  # None: the seats are not signed
-        kind = partial(SeatAllocator, gone=self.options.gone, removed=lambda peer_id: node.peer(peer_id).removed)
-        if config.shape.all_give_seats:
-            kind = partial(SeatRegister, author=course.hub, parts=holders_of(config))
-        return kind(
+        by_all = partial(SeatRegister, author=course.hub, parts=holders_of(config))
+        by_hub = partial(SeatAllocator, gone=self.options.gone, removed=lambda peer_id: node.peer(peer_id).removed)
+        return (by_all if config.shape.all_give_seats else by_hub)(
             course.hash, n, mark.seat, named, node.members, opened.journal, ids=ids, run_name=course.run,
             signer=signing, linked=lambda peer_id: node.peer(peer_id).connected, is_open=config.topology.open,
         )  # fmt: skip

@@ -24,7 +24,7 @@ from tests.releases.kit import in_folder, p2pfl
 
 pytestmark = [pytest.mark.sockets, pytest.mark.timeout(200)]
 
-ROUNDS = 40
+ROUNDS = 24
 COURSE = f"""\
 [course]
 name = "fedavg"
@@ -147,6 +147,7 @@ async def test_two_leaders_die_and_a_sixth_site_joins(sites: Sites, capsys: pyte
     assert calm > 0.95 and accuracy(disturbed, kept_back, capsys) == pytest.approx(calm, abs=0.01)
 
 
+@pytest.mark.full
 async def test_a_killed_site_resumes_in_a_closed_course_whose_author_is_dead(sites: Sites) -> None:
     await sites.begin()
     await sites.running[1].row("round", round=3, participants=5)

@@ -71,8 +71,8 @@ class FedAvgSettings:
     the default in a course file with [privacy].
     """
     coordinator: str = one_of("fixed", "elect")
-    """`fixed`: seat 0 is the server, and all wait while it is away. `elect`: when the server is lost, the clients
-    elect a new one. A round is then committed once a majority of all seats has its model and has signed it.
+    """`fixed`: seat 0 is the server, and all wait while it is away. `elect`: all nodes hold the server's
+    state, and elect another server when theirs is lost. A round counts once a majority has saved and signed it.
     """
     server_trains: bool = field(default=False, kw_only=True)
     """The server in seat 0 has examples too, and trains on them like a client. It then counts as a client in all other

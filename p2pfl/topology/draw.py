@@ -1,7 +1,7 @@
 """Draws topologies: `svg` needs only numpy, `png` needs matplotlib (an optional package).
 
 Both draw the same `Scene` of lines, dots and labels, so they look alike. A changing schedule is drawn round by round,
-side by side.
+side by side. The positions of the seats are always the same for a graph.
 """
 
 from __future__ import annotations
@@ -15,20 +15,22 @@ from typing import TYPE_CHECKING
 from xml.sax.saxutils import escape
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pfl.errors import ConfigError, needs_package
+from p2pfl.topology.fixed import grid, torus
 from p2pfl.topology.graph import Topology
-from p2pfl.topology.layout import Points, layout
 from p2pfl.topology.schedule import Schedule
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist
 
-__all__ = ["Dot", "Line", "Scene", "Shape", "Text", "png", "save", "scene", "svg"]
+__all__ = ["Dot", "Line", "Scene", "Shape", "Text", "layout", "png", "save", "scene", "svg"]
 
 INK, QUIET, LINK, PAPER = "#1f2933", "#616e7c", "#9aa5b1", "#ffffff"
 COLOURS = {"server": "#c8553d", "edge": "#e9a23b", "client": "#2f7f9f", "peer": "#3f6fb5"}
 SPARE = ("#588157", "#8e5aa8", "#d16d9e", "#7a6c5d", "#2a9d8f", "#b5838d")  # for other roles, in order of appearance
+Points = npt.NDArray[np.float64]  # n × 2, x to the right and y down, within the unit circle
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,3 +283,104 @@ def save(schedule: Schedule, path: str | Path, *, title: str = "", dial_only: Co
         path.write_bytes(png(schedule, title=title, dial_only=dial_only))
     else:
         raise ConfigError(f"a picture cannot be written as {path.name!r}; choose a name that ends in .svg or .png")
+
+
+def layout(topology: Topology) -> Points:
+    """Positions for all seats, depending on the graph.
+
+    Trees spread from their root. Graphs that look alike from every seat are drawn as a circle, and grids as grids. For
+    all others, distances in the picture approximate the number of hops.
+    """
+    if topology.is_tree:
+        is_line = max(map(len, topology.adjacency)) <= 2
+        return _fit(np.array([(seat, 0.0) for seat in range(topology.n)]) if is_line else _radial(topology))
+    if topology.n <= 8 or _turns(topology):
+        return _circle(topology.n)
+    for columns in (c for c in range(2, topology.n // 2 + 1) if topology.n % c == 0):
+        for family, bow in ((grid, 0.0), (torus, 0.3)):
+            if topology.adjacency == family(topology.n, topology.n // columns).adjacency:
+                return _fit(_rectangle(topology.n, columns, bow))
+    return _fit(_stress(_hops(topology), _circle(topology.n)))
+
+
+def _fit(points: Points) -> Points:
+    centred: Points = points - (points.max(0) + points.min(0)) / 2
+    radius = float(np.sqrt((centred**2).sum(1)).max())
+    return centred / (radius or 1.0)
+
+
+def _circle(n: int) -> Points:
+    angles = np.arange(n) * math.tau / n - math.pi / 2  # seat 0 at the top, then clockwise
+    return np.stack([np.cos(angles), np.sin(angles)], 1) if n > 1 else np.zeros((1, 2))
+
+
+def _rectangle(n: int, columns: int, bow: float) -> Points:
+    """Positions in rows and columns. They are curved, so that the links between a torus row's ends stay visible."""
+    down, right = np.divmod(np.arange(n, dtype=np.float64), columns)
+    lift = np.sin(math.pi * right / (columns - 1))
+    push = np.sin(math.pi * down / (n // columns - 1))
+    return np.stack([right + bow * push, down - bow * lift], 1)
+
+
+def _turns(topology: Topology) -> bool:
+    """Whether the graph stays the same if every seat's number is increased by one."""
+    n = topology.n
+    return all(
+        topology.adjacency[(seat + 1) % n] == tuple(sorted((other + 1) % n for other in others))
+        for seat, others in enumerate(topology.adjacency)
+    )
+
+
+def _radial(topology: Topology) -> Points:
+    """Seat 0 in the middle, its descendants on rings around it.
+
+    The width of a sector depends on its number of leaves.
+    """
+    order = list(topology.distances(0).items())
+    leaves = dict.fromkeys(range(topology.n), 0)
+    for seat, _ in reversed(order):
+        leaves[seat] = leaves[seat] or 1
+        above = topology.parent(seat)
+        if above is not None:
+            leaves[above] += leaves[seat]
+    points = np.zeros((topology.n, 2))
+    sector = {0: (0.0, math.tau)}
+    for seat, depth in order:
+        start, width = sector[seat]
+        angle = start + width / 2 - math.pi / 2
+        points[seat] = depth * math.cos(angle), depth * math.sin(angle)
+        for child in topology.children(seat):
+            share = width * leaves[child] / leaves[seat]
+            sector[child] = (start, share)
+            start += share
+    return points
+
+
+def _hops(topology: Topology) -> Points:
+    two_way = Topology.from_edges(topology.n, topology.edges)
+    hops = np.full((topology.n, topology.n), 0.0)
+    for seat in range(topology.n):
+        for other, distance in two_way.distances(seat).items():
+            hops[seat, other] = distance
+    hops[(hops == 0) & ~np.eye(topology.n, dtype=bool)] = hops.max() + 1  # distance between unconnected parts
+    return hops
+
+
+def _stress(hops: Points, start: Points, steps: int = 200) -> Points:
+    """Stress majorization (E. Gansner, Y. Koren, S. North: "Graph Drawing by Stress Majorization", 2004).
+
+    Each step reduces the sum over all pairs of (distance in the picture - hops)² / hops².
+    """
+    away = ~np.eye(len(hops), dtype=bool)
+    weights = np.zeros_like(hops)
+    weights[away] = hops[away] ** -2
+    inverse = np.linalg.pinv(np.diag(weights.sum(1)) - weights)
+    points = start * hops.max() / 2
+    for _ in range(steps):
+        apart = np.sqrt(((points[:, None] - points[None]) ** 2).sum(2)).clip(1e-6)
+        pull = -weights * hops / apart
+        np.fill_diagonal(pull, 0)
+        np.fill_diagonal(pull, -pull.sum(1))
+        points = inverse @ (pull @ points)
+    found: Points = points
+    return found

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from random import Random
-from typing import Protocol
+from typing import ClassVar, Protocol
 
 from p2pfl.topology.graph import Edge, Topology
 
@@ -94,6 +94,7 @@ class Drawn:
     seed: int = 0
     weight: float = 0.0
     _recent: dict[int, Topology] = field(default_factory=dict, init=False)
+    period: ClassVar[None] = None  # the rounds never repeat
 
     @property
     def n(self) -> int:
@@ -104,11 +105,6 @@ class Drawn:
     def family(self) -> str:
         """The name of the schedule."""
         return self.union.family
-
-    @property
-    def period(self) -> None:
-        """None, because the rounds never repeat."""
-        return
 
     def at(self, round: int) -> Topology:
         """The graph of a round, counted from 0."""

@@ -33,7 +33,7 @@ from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.compression.sparsify import Places
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import as_buffer, from_buffer, is_finite
-from p2pfl.rounds.algorithm import SeatContext, Traits
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.gossip.assemble import OWN_FORMAT, gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -192,11 +192,6 @@ class JwinsStrategy(Adapt):
         return parts["params"] + (1 - parts["chosen"]) * self._own
 
 
-def _steps(context: SeatContext) -> JwinsStrategy:
-    return JwinsStrategy(context.learner, context.settings)
-
-
-JWINS = gossip_algorithm(
-    "jwins", JwinsSettings, _steps, traits=Traits(only_fits=True, splits=False, requires=(OWN_FORMAT,))
-)
+_TRAITS = Traits(only_fits=True, splits=False, requires=(OWN_FORMAT,))
+JWINS = gossip_algorithm("jwins", JwinsSettings, lambda at: JwinsStrategy(at.learner, at.settings), traits=_TRAITS)
 """Sends only what has changed most. https://arxiv.org/abs/2306.04377"""

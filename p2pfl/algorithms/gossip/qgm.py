@@ -20,7 +20,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.learn.training.train import FitResult
-from p2pfl.rounds.algorithm import SeatContext, Traits
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.gossip.assemble import gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -68,13 +68,9 @@ class Heavy(Adapt):
         self._buffer = None
 
 
-def _steps(context: SeatContext) -> Heavy:
-    return Heavy(context.learner.parts, context.settings.momentum)
-
-
 _PLAIN = Requirement(
     {}, {"train.optimizer": only("sgd"), "train.momentum": only(0)}, "it has a momentum of its own, course.momentum"
 )
 _TRAITS = Traits(only_fits=True, requires=(_PLAIN,), invariants=("I10", "I12", "I12 in sum"))
-QGM = gossip_algorithm("qgm", QgmSettings, _steps, traits=_TRAITS)
+QGM = gossip_algorithm("qgm", QgmSettings, lambda at: Heavy(at.learner.parts, at.settings.momentum), traits=_TRAITS)
 """Momentum that follows all nodes, without more traffic. https://arxiv.org/abs/2102.04761"""

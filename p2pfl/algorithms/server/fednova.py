@@ -86,10 +86,14 @@ class Novel(Averaging):
         self._trainable = trainable
 
     def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
-        update, tau_eff = self._up.split(mean).values()
+        update, last = self._up.split(mean).values()
         after = duplicate(update)
-        after[: self._trainable].mul_(tau_eff.item())
+        after[: self._trainable].mul_(self._step_size(last.item()))
         return after.add_(params)
+
+    def _step_size(self, last: float) -> float:
+        """The factor of the mean update, from the mean of the number that follows each update: here tau_eff."""
+        return last
 
 
 def _fednova(learner: Learner, settings: FedNovaSettings) -> Strategy:

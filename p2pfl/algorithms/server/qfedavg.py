@@ -23,6 +23,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pfl.algorithms.server.fednova import Novel
 from p2pfl.bounds import bounded
 from p2pfl.errors import ComputeError, require
 from p2pfl.learn.memory import duplicate
@@ -31,7 +32,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
+from p2pfl.rounds.server.strategy import Strategy, Trained, Training
 
 __all__ = ["QFEDAVG", "QFedAvgSettings"]
 
@@ -68,18 +69,11 @@ class Reweighing(Training):
         return Trained(self._up.join(params=update, h=torch.tensor([h])), found.num_examples, found.loss)
 
 
-class FairDescent(Averaging):
+class FairDescent(Novel):
     """The server's half: computes the step size from the clients' losses."""
 
-    def __init__(self, up: Payload, trainable: int) -> None:
-        self._up = up
-        self._trainable = trainable
-
-    def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
-        update, h = self._up.split(mean).values()
-        after = duplicate(update)
-        after[: self._trainable].mul_(1 / h.item() if h > 0 else 0.0)  # if h underflows, all losses are practically 0
-        return after.add_(params)
+    def _step_size(self, last: float) -> float:
+        return 1 / last if last > 0 else 0.0  # if h underflows, all losses are practically 0
 
 
 def _qfedavg(learner: Learner, settings: QFedAvgSettings) -> Strategy:

@@ -22,8 +22,15 @@ from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.measuring import pooled_quality, quality_totals, quality_units
 from p2pfl.learn.columns.portable import combined, gram, portable_exp, portable_log
-from p2pfl.learn.columns.regression.estimates import GlmResult, Term, coefficients_of, event_of
-from p2pfl.learn.columns.regression.families import MAX_LOG, Family, row_fit
+from p2pfl.learn.columns.regression.estimates import (
+    MAX_LOG,
+    Family,
+    GlmResult,
+    Term,
+    coefficients_of,
+    event_of,
+    row_fit,
+)
 from p2pfl.learn.columns.regression.newton import Curvature, symmetric, upper_half
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total

@@ -20,7 +20,7 @@ from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
 from p2pfl.rounds.endless import ENDLESS
 from p2pfl.topology.file import loads
 
-__all__ = ["OWN_MODEL", "CourseShape", "Flow", "Membership", "ModelSource"]
+__all__ = ["OWN_MODEL", "CourseShape", "Flow", "Membership"]
 
 SpecT = TypeVar("SpecT")
 
@@ -28,8 +28,6 @@ Flow = Literal["server", "peers", "columns", "tables"]
 """Updates go to a server or to neighbours; parties have different columns; or sites add up sums over their tables."""
 Membership = Literal["fixed", "open", "hubless"]
 """`open`: nodes come and go, and the hub gives them seats. `hubless`: each member admits newcomers."""
-ModelSource = Literal["course", "sites", "none"]
-"""p2pfl builds the model that the course names; the sites' own code brings it; or the method has no weights."""
 
 OWN_MODEL = "own"
 """The value of `model.name` with which the sites' code brings the model and the data."""
@@ -51,8 +49,8 @@ class CourseShape:
     The properties that return a whole table raise ConfigError and msgspec.ValidationError for an invalid one.
 
     >>> shape = CourseShape({"course": {"name": "dpsgd", "rounds": 5}, "topology": {"open": True}})
-    >>> shape.flow, shape.membership, shape.model_source, shape.result, shape.settings.rounds
-    ('peers', 'hubless', 'course', 'model', 5)
+    >>> shape.flow, shape.membership, shape.result, shape.settings.rounds
+    ('peers', 'hubless', 'model', 5)
     """
 
     tables: Any
@@ -144,13 +142,6 @@ class CourseShape:
     def is_endless(self) -> bool:
         """Whether the course goes on until its nodes are stopped."""
         return self.settings.rounds == ENDLESS
-
-    @property
-    def model_source(self) -> ModelSource:
-        """The origin of the model."""
-        if self.flow == "tables" or self.result == "relevance":
-            return "none"
-        return "sites" if self.model_name == OWN_MODEL or self.is_flower_app else "course"
 
     @property
     def result(self) -> Result:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -64,7 +63,7 @@ def announced(space: Space, trials: int, config: Config[Any], min_rows: int) -> 
         table, _, field = name.partition(".")
         usual = value_at(config, table, field)
         values = some.values if isinstance(some, Choices) else (some.low, some.high)
-        is_number = _are_numbers((usual, *values))
+        is_number = all(type(value) in (int, float) for value in (usual, *values))
         listed = tuple(map(float, values)) if is_number else ()
         settings.append(
             SearchedSetting(name, listed, not isinstance(some, Choices), float(usual or 0) if listed else 0)
@@ -72,10 +71,6 @@ def announced(space: Space, trials: int, config: Config[Any], min_rows: int) -> 
     for fault in space_faults(tuple(settings), tables, min_rows):
         raise ConfigError(fault)
     return AnnouncedTrial(1, trials, tuple(settings))
-
-
-def _are_numbers(values: Sequence[object]) -> bool:
-    return all(type(value) in (int, float) for value in values)
 
 
 class HubSearch:

@@ -11,6 +11,7 @@ from typing import Any
 from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_topology
 from p2pfl.app.tuning.space import Choices, Point, Range, Space
 from p2pfl.errors import require
+from p2pfl.rounds.common_settings import value_at
 
 __all__ = ["Variants", "read_over"]
 
@@ -82,7 +83,7 @@ class Variants:
 
         Two integers would mean a range of integers.
         """
-        values = (_value(base, name.split(".")) for base in self._bases.values())
+        values = (value_at(base, *name.split(".")) for base in self._bases.values())
         if isinstance(some, Range) and any(isinstance(value, float) for value in values):
             return Range(float(some.low), float(some.high))
         return some
@@ -107,11 +108,3 @@ class Variants:
         if config.topology.file != base["topology"]["file"]:
             config = replace(config, topology=replace(config.topology, text=""))
         return with_topology(config)
-
-
-def _value(tables: Mapping[str, Any], path: Sequence[str]) -> Any:
-    """The value at `path` in nested tables; None if there is none."""
-    found: Any = tables
-    for part in path:
-        found = found.get(part) if isinstance(found, Mapping) else None
-    return found

@@ -187,12 +187,9 @@ class TrainingProgress:
         if "generators" in state:
             _draw_on(state)
         self.steps, self.sizes = int(state["steps"]), state["sizes"].tolist()
-        self.losses = [*state["losses"].to(self._device).unbind()] if "losses" in state else []
+        device = next(iter(self._tensors.values())).device
+        self.losses = [*state["losses"].to(device).unbind()] if "losses" in state else []
         log.info("training of round %d continues after %d steps", self._work.round + 1, self.steps)
-
-    @property
-    def _device(self) -> torch.device:
-        return next(iter(self._tensors.values())).device
 
 
 def _steps(work: TrainingArguments) -> int:

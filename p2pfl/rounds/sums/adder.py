@@ -65,7 +65,7 @@ class SumAdder:
         self._known = dict.fromkeys(self.sites, 0)  # the entries of the history that each site has
 
     async def total(self, question: bytes, history: Sequence[bytes] = ()) -> Total:
-        """The sum of all sites' answers to a question. `history`: the entries that it builds on; see history.py."""
+        """The sum of all sites' answers to a question. `history`: the entries that it builds on; see contributor.py."""
         self._number += 1
 
         def posed(site: str) -> Tensors:

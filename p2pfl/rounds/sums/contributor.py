@@ -15,13 +15,17 @@ Every answer passes the site's `SiteMinimums` here, whatever its topic.
 Two totals that differ by one site, or by a few rows, would show the difference. So a contributor answers for one set of
 sites only, which its first answer fixes, and gives one answer to each question. With `remember_in`, the set of sites
 and the table also stay the same after a restart. An adder that restarts must therefore ask the same sites again.
+
+A history has entries that all later questions build on, such as the trees so far. Each travels once. A question names
+its history by a digest, to which the masks are bound. So a total means something only if all sites have answered from
+the same entries. A site keeps them in memory, and gets them again after a restart.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -34,7 +38,6 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.protocols.exact import PairMasks, Summand, SumWords
-from p2pfl.rounds.sums.history import QuestionHistory
 from p2pfl.rounds.sums.messages import (
     AddMasked,
     AddPlain,
@@ -55,6 +58,36 @@ from p2pfl.wire.message import Message
 __all__ = ["Contributor", "SumRouter", "SumRules", "scope_of"]
 
 _RECENT, _RECENT_BYTES = 16, 1 << 26  # the answers that are kept for peers that are some questions behind
+_MAX_BYTES = 1 << 30
+_ENTRY_BYTES = 128  # the memory of an entry beyond its content
+
+
+class QuestionHistory:
+    """A list of entries that only grows, with a digest of each of its beginnings."""
+
+    def __init__(self) -> None:
+        self.entries: list[bytes] = []
+        self._digests = [b""]
+        self._bytes = 0
+
+    def digest(self, count: int) -> bytes:
+        """The digest of the first entries; empty for none."""
+        return self._digests[count]
+
+    def take(self, first: int, entries: Sequence[bytes]) -> None:
+        """Take entries from place `first` on, without a gap. Raises AggregationAborted if known ones differ."""
+        known = self.entries[first : first + len(entries)]
+        if known != list(entries[: len(known)]):
+            raise AggregationAborted(
+                "this question has another history than the earlier ones of this run; install the same p2pfl on all "
+                "hosts, and start a new run with --fresh"
+            )
+        for entry in entries[len(known) :]:
+            if self._bytes + len(entry) > _MAX_BYTES:
+                raise AggregationAborted(f"the model has outgrown {_MAX_BYTES:,} bytes; lower course.rounds")
+            self._bytes += len(entry) + _ENTRY_BYTES
+            self._digests.append(hashlib.sha256(self._digests[-1] + hashlib.sha256(entry).digest()).digest())
+            self.entries.append(entry)
 
 
 def scope_of(run: str, topic: str) -> str:

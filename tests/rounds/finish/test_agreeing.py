@@ -11,9 +11,8 @@ import torch
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.errors import ConfigError, ImpossibleValue
 from p2pfl.node.events import CourseEnded
-from p2pfl.rounds.finish.agreeing import Agreeing, GatherMean, MeanOfModels, _Mean
+from p2pfl.rounds.finish.agreeing import Agreeing, GatherMean, MeanOfModels, Plausibility, _Mean
 from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
-from p2pfl.rounds.finish.plausibility import Plausibility
 from p2pfl.rounds.finish.wave import Rank, Wave
 from tests.matrix.table import prepared
 from tests.rounds.finish.kit import Finishing, setup_of
@@ -229,7 +228,7 @@ async def test_a_near_model_is_refused_if_it_is_bad_on_the_own_examples():
 
 
 def test_robust_nodes_refuse_a_result_that_is_only_bad(monkeypatch):
-    monkeypatch.setattr("p2pfl.rounds.finish.plausibility._LEAST_REACH", math.inf)
+    monkeypatch.setattr("p2pfl.rounds.finish.agreeing._LEAST_REACH", math.inf)
     run = Finishing(
         agreeing({"family": "full", "n": 5}, robust=ROBUST), recast=announcing(lambda own: -10 * own)
     ).play()

@@ -21,8 +21,15 @@ from p2pfl.algorithms.tables.noisy.survey import CLEAR, CountColumns, CountRows,
 from p2pfl.data.names import listed
 from p2pfl.errors import require
 from p2pfl.learn.columns.portable import combined, portable_log, product, root_of, swept
-from p2pfl.learn.columns.regression.estimates import Coefficient, GlmResult, Term, coefficients_of, term_matrix
-from p2pfl.learn.columns.regression.families import Family, row_fit
+from p2pfl.learn.columns.regression.estimates import (
+    Coefficient,
+    Family,
+    GlmResult,
+    Term,
+    coefficients_of,
+    row_fit,
+    term_matrix,
+)
 from p2pfl.learn.columns.site_table import Numbers
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, ProductTerms, RowTerms, SumNoise
 from p2pfl.rounds.algorithm import SeatContext

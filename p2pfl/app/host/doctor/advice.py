@@ -51,16 +51,8 @@ def advise(finding: Finding, here: Here) -> list[Advice]:
     said = [] if finding.trouble is None else [_about_trouble(finding, finding.trouble, here)]
     if finding.trouble is None and not finding.probed:
         said.append(_about_silence(finding))
-    return said + list(_about_peer(finding, here))
-
-
-def _about_peer(finding: Finding, here: Here) -> Iterator[Advice]:
-    yield from _about_families(finding)
-    yield from _about_software(finding, here)
-    yield from _about_course(finding, here)
-    yield from _about_clock(finding)
-    yield from _about_line(finding)
-    yield from _about_doors(finding)
+    said += [*_about_families(finding), *_about_software(finding, here), *_about_course(finding, here)]
+    return [*said, *_about_clock(finding), *_about_line(finding), *_about_doors(finding)]
 
 
 def _about_trouble(finding: Finding, trouble: Problem, here: Here) -> Advice:

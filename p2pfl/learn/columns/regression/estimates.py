@@ -1,4 +1,4 @@
-"""The terms of a regression, its table of estimates, and the results of `glm` and `cox`."""
+"""The families and terms of a regression, its table of estimates, and the results of `glm` and `cox`."""
 
 from __future__ import annotations
 
@@ -11,16 +11,15 @@ import numpy as np
 from msgspec import Struct
 
 from p2pfl.learn.columns.design import Design
-from p2pfl.learn.columns.portable import combined, portable_exp
-from p2pfl.learn.columns.regression.families import Family
+from p2pfl.learn.columns.portable import combined, portable_exp, portable_log
 from p2pfl.learn.columns.regression.tails import critical_value, two_sided
 from p2pfl.learn.columns.results import TableModel, csv_file
 from p2pfl.learn.columns.shown import Estimate, ForestPlot, ShownResult, TextTable, worded
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 
 __all__ = [
-    "Coefficient", "CoxResult", "GlmResult", "Term", "check_terms", "coefficients_of", "event_of", "term_matrix",
-    "worded_p",
+    "MAX_LOG", "Coefficient", "CoxResult", "Family", "GlmResult", "Term", "check_terms", "coefficients_of", "event_of",
+    "row_fit", "term_matrix", "worded_p",
 ]  # fmt: skip
 
 _SMALLEST_P, _MAX_LOG = 1e-4, 709
@@ -30,6 +29,25 @@ _MODELS = {
     "poisson": ("Poisson regression", "rate ratio"),
     "gaussian": ("linear regression", ""),
 }
+Family = Literal["binomial", "gaussian", "poisson"]  # each with its canonical link
+MAX_LOG = 50.0
+"""The logarithm of the largest rate. A step that overshoots it has a huge deviance, which still fits into a sum."""
+
+
+def row_fit(family: Family, linear: Numbers, labels: Numbers) -> tuple[Numbers, Numbers, Numbers]:
+    """The deviance, the residual and the variance of each row, for its linear predictor."""
+    if family == "gaussian":
+        residuals = labels - linear
+        return residuals * residuals, residuals, np.ones(len(labels))
+    if family == "poisson":
+        linear = np.minimum(linear, MAX_LOG)
+        means = portable_exp(linear)
+        own = portable_log(np.where(labels > 0, labels, 1.0))
+        return 2 * (labels * (own - linear) - (labels - means)), labels - means, means
+    sign = 2 * labels - 1
+    margins, odds = sign * linear, portable_exp(-np.abs(linear))
+    missed = np.where(margins > 0, odds, 1.0) / (1 + odds)  # the probability of the other class
+    return 2 * (portable_log(1 + odds) + np.maximum(-margins, 0)), sign * missed, odds / ((1 + odds) * (1 + odds))
 
 
 class Term(Struct, kw_only=True, omit_defaults=True):

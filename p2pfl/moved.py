@@ -175,6 +175,7 @@ MOVED = {
     "rounds.streaming.{combination,fragments}": "rounds.streaming.common_model",
     "rounds.streaming.witnesses": "rounds.streaming.exchange",
     "sim.{checkers,history,invariants,nemesis,tracer}": "sim.faults.*",
+    "topology.checks": "topology.families",
     "topology.{layout,scene}": "topology.draw",
     "tuning.{halving,space,tpe}": "app.tuning.*",
     # Names

@@ -68,8 +68,9 @@ class Processes(ListCompute):
 
     async def close(self) -> None:
         self._closed = True
-        for pool in filter(None, (self._forks, self._fresh)):
-            await pool.close()
+        for pool in (self._forks, self._fresh):
+            if pool is not None:
+                await pool.close()
 
     def _spawned(self) -> DeviceProcesses:
         if self._closed:

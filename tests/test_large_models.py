@@ -13,7 +13,7 @@ import torch
 from p2pfl.aggregators.mean import WeightedMean
 from p2pfl.journal import disk
 from p2pfl.journal.journal import Journal
-from p2pfl.learn.compression import blocks
+from p2pfl.learn.compression import quantize
 from p2pfl.learn.compression.settings import DownSpec
 from tests.matrix.places import simulated
 from tests.matrix.table import prepared
@@ -23,7 +23,7 @@ from tests.matrix.table import prepared
 def test_blocks_give_the_same_bytes(values: str, monkeypatch: pytest.MonkeyPatch) -> None:
     spec, vector = DownSpec(values=values, bits=2, bucket=7), torch.arange(1003.0).sin()
     whole = spec.transform(len(vector), None)
-    monkeypatch.setattr(blocks, "_BLOCK", 200)
+    monkeypatch.setattr(quantize, "_BLOCK", 200)
     cut = spec.transform(len(vector), None)
     assert cut != whole and cut.schema == whole.schema
     sent, same = (each.encode(vector, {}, torch.Generator().manual_seed(0)).payload for each in (whole, cut))

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.compute import shipment as module
+from p2pfl.compute import spawned as module
 from p2pfl.compute.spawned import DeviceProcesses, Shipment
 from p2pfl.compute.worker_pool import WorkersBroken
 from p2pfl.learn.model import Model

@@ -34,7 +34,7 @@ from p2pfl.privacy.account import Account
 from p2pfl.privacy.encoding import MAX_BITS
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import Algorithm, HoldsModel, SeatContext
-from p2pfl.rounds.common_settings import CommonSettings, value_at
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_options
 from p2pfl.rounds.election.candidate import Candidate
 from p2pfl.rounds.election.messages import Promised, Stand
@@ -223,8 +223,7 @@ class Trial:
         equal &= "I12" in (*self.invariants, *checked(self.course, self.settings, self.privacy, self.compress))
         # A client's own model exists nowhere else. After a damaged file, it may lack a round or have one twice.
         lost = self._is_personal and any(isinstance(fault, Rot) for fault in faults)
-        secagg = value_at(self.settings, "secagg")
-        resilience = secagg.resilience(self.settings.privacy) if isinstance(secagg, SecAggSpec) else None
+        resilience = self.settings.secagg.resilience(self.settings.privacy) if self._elects else None
         evidence = Evidence(
             history, self._model.initial, self.leading, equal, None if lost else self._plain,
             central=self.privacy.mode == "cdp", strategy=self._strategy, clients=self._clients,

@@ -327,7 +327,7 @@ def progress(evidence: Evidence) -> Iterator[Violation]:
     history = evidence.history
     commits = (event for entry, event in history.of(RoundCommitted) if entry.seat not in history.gone)
     last = max(commits, key=lambda event: event.round, default=None)
-    voters = set(map(seat_of, _voters(evidence, last and last.certificate))) if evidence.voters else set()
+    voters = set(map(seat_of, _voters(evidence, last.certificate if last else None)))
     if history.failure is not None:
         yield Violation("I11", f"the run failed with {type(history.failure).__name__}: {history.failure}")
     elif voters and len(voters - history.gone) < majority(len(voters)):
@@ -431,7 +431,8 @@ def unsolved(evidence: Evidence) -> Iterator[Violation]:
     """
     sums: list[set[tuple[str, str]]] = []
     for session, members in evidence.history.sessions.items():
-        assert evidence.resilience is not None, "a course with secure sums has one"
+        if evidence.resilience is None:
+            raise ConfigError("invariants: I15 needs an elected server; leave it out, or set course.coordinator")
         needed = plan(len(members), evidence.resilience).threshold - 1
         opened = [each for each in evidence.history.seeds if each.session == session]
         own = {peer for peer in members if len({each.seat for each in opened if peer in each.own}) >= needed}

@@ -272,7 +272,7 @@ class Trial:
             roles = self._roles(self.leading[0], Inline(), Journal(SimulatedDisk(Random(0)), _RUN), None)
         except ConfigError as error:
             raise _refused(error) from error
-        return next((role.strategy for role in roles if isinstance(role, Server)), None)
+        return next((role.strategy for role in roles if isinstance(role, Server | Candidate)), None)
 
     @property
     def _clients(self) -> int:

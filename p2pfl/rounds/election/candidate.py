@@ -59,6 +59,7 @@ class Candidate:
         """`client`: None for a seat 0 without examples."""
         self.rounds = 0  # the number of committed rounds in our journal
         self._context, self._parts, self._client = context, parts, client
+        self.strategy = parts.strategy
         self._learner = context.learner
         self._settings: FedAvgSettings = context.settings
         self._durable = RoundStore(context.journal)

@@ -44,6 +44,8 @@ CASES: dict[str, dict[str, Any]] = {
     "by shares": {"privacy": "threshold"},
     "confirmed, with an optimizer": {"privacy": "secagg+consistency", "name": "fedopt", "keep": "best"},
     "with a state at each client": {"name": "scaffold"},
+    "replayed, with an optimizer": {"name": "fedopt", "server_trains": False},
+    "personal": {"name": "ditto"},
     "seat 0 without examples": {**SECRET, "server_trains": False},
 }
 
@@ -81,6 +83,7 @@ def kills(history: History) -> list[Fault]:
     ("case", "seeds"),
     [
         *((case, 2) for case in ("plain, sliced", "masked", "masked, open", "masked, sliced")),
+        ("with a state at each client", 1),
         *(full(case, 500 if case == "masked, open" else 40) for case in CASES),
     ],
 )

@@ -18,7 +18,7 @@ from p2pfl.node.node import Node
 from p2pfl.privacy.protocols.secagg_client import Client
 from p2pfl.privacy.secagg import Revealed
 from p2pfl.privacy.sum_record import SumRecord
-from p2pfl.rounds.election import sliced, voting
+from p2pfl.rounds.election import candidate, sliced, voting
 from p2pfl.rounds.election.candidate import Candidate
 from p2pfl.rounds.election.events import LeaderElected
 from p2pfl.rounds.election.replica import Fetched
@@ -185,8 +185,8 @@ def test_i4_sees_a_slice_without_masks(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_i4_sees_an_update_that_is_passed_on_like_a_mean(monkeypatch: pytest.MonkeyPatch) -> None:
     update = Outbox.update
 
-    async def leaking(self: Outbox, node: Node, *request: Any) -> Any:
-        made = await update(self, node, *request)
+    async def leaking(self: Outbox, node: Node, *request: Any, **more: Any) -> Any:
+        made = await update(self, node, *request, **more)
         if node.seat == 0:
             await node.peers[0].tell(Fetched(made.params))
         return made
@@ -196,10 +196,10 @@ def test_i4_sees_an_update_that_is_passed_on_like_a_mean(monkeypatch: pytest.Mon
 
 
 def test_i11_sees_a_voter_that_is_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    away, conclude = Crash(0.5, 5.0, 4), Candidate._conclude
+    away, tell_end = Crash(0.5, 5.0, 4), candidate.tell_end
     trial = trial_of("I11", rounds=1, rejoin_seconds=20.0, quorum=0.8)
     assert not sentences(trial, away)
-    monkeypatch.setattr(Candidate, "_conclude", lambda self, node, lingers: conclude(self, node, lingers=False))
+    monkeypatch.setattr(candidate, "tell_end", lambda *arguments: tell_end(*arguments[:-1], None))  # it never lingers
     assert "seat 4 has not learned the last round" in sentences(trial, away)
 
 

@@ -14,7 +14,7 @@ from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_seat, checks_itself
-from p2pfl.rounds.election.parts import Parts
+from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.server.aggregation import PlainAggregation
@@ -84,7 +84,7 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
     return (role,)
 
 
-def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> Parts:
+def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> SeatParts:
     """Raises ConfigError if the strategy does not allow the course's secure sums or compression."""
     if context.settings.privacy != "plain":
         from p2pfl.rounds.assembly.summing import secure_parts  # noqa: PLC0415 - loads what few courses need
@@ -94,7 +94,7 @@ def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> Pa
     client = partial(Trainer, context.learner, 0, context.journal, strategy, duties_of(context))
     aggregation = SingleAggregation if server is SeatwiseServer else PlainAggregation
     profiles = ProfileCollector() if context.settings.ask else None
-    return Parts(strategy, aggregation, client, _opening(context) if context.least else None, profiles=profiles)
+    return SeatParts(strategy, aggregation, client, _opening(context) if context.least else None, profiles=profiles)
 
 
 def _client_roles(context: SeatContext, client: Trainer | None) -> tuple[object, ...]:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.election.parts import Parts
+from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.secure.masked_client import PledgedTrainer, SecretTrainer
 from p2pfl.rounds.secure.masked_server import MaskedAggregation, SecureAggregation
 from p2pfl.rounds.secure.session import SecAggContext
@@ -27,9 +27,9 @@ SECURE_SUMS: Mapping[str, tuple[type[SecureAggregation[Any]], type[PledgedTraine
 }
 
 
-def secure_parts(context: SeatContext, strategy: Strategy) -> Parts:
+def secure_parts(context: SeatContext, strategy: Strategy) -> SeatParts:
     """The parts of a course with secure sums. Raises ConfigError if the strategy does not allow them."""
     secrecy = SecAggContext.of(context, strategy)
     aggregation, client = SECURE_SUMS[context.settings.privacy]
     member = partial(client, context.learner, 0, context.journal, secrecy, context.floors, duties_of(context))
-    return Parts(strategy, partial(aggregation, secrecy), member, secrecy.opening, secrecy)
+    return SeatParts(strategy, partial(aggregation, secrecy), member, secrecy.opening, secrecy)

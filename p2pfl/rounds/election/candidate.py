@@ -27,8 +27,8 @@ from p2pfl.rounds.election import sliced
 from p2pfl.rounds.election.council import Council, Deposed
 from p2pfl.rounds.election.elected import Elected, digest_of
 from p2pfl.rounds.election.ending import Conclude, Concluded, peer_at, tell_end, was_linked
-from p2pfl.rounds.election.parts import Parts
 from p2pfl.rounds.election.replica import Fetched, Replica, RoundStep, Snapshot, StateDiffers, is_close
+from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.election.slicer import Slicer, Vector
 from p2pfl.rounds.messages import Finish, hash_in
 from p2pfl.rounds.payload import Payload
@@ -55,7 +55,7 @@ class FetchModel(Request[Fetched], reveals=Reveals.NOTHING):
 class Candidate:
     """Keeps up with the committed rounds, and leads while it is elected. Its client trains for whoever leads."""
 
-    def __init__(self, context: SeatContext, parts: Parts, client: Trainer | None) -> None:
+    def __init__(self, context: SeatContext, parts: SeatParts, client: Trainer | None) -> None:
         """`client`: None for a seat 0 without examples."""
         self.rounds = 0  # the number of committed rounds in our journal
         self._context, self._parts, self._client = context, parts, client

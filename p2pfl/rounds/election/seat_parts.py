@@ -15,11 +15,11 @@ from p2pfl.rounds.server.strategy import Strategy
 if TYPE_CHECKING:
     from p2pfl.rounds.secure.session import SecAggContext
 
-__all__ = ["Parts"]
+__all__ = ["SeatParts"]
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class SeatParts:
     """A strategy with its wrappers, the way to add up updates, and the client that belongs to it."""
 
     strategy: Strategy

@@ -37,7 +37,7 @@ from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.messages import Mask, Masked, Reveal, Seeds
 from p2pfl.rounds.secure.session import digest, tensors_of
 from p2pfl.rounds.secure_settings import CONSISTENT, SecAggSpec
-from p2pfl.rounds.server import clients
+from p2pfl.rounds.server import collector
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.server import Server
 from p2pfl.sim.faults.checkers import Evidence, Violation, check
@@ -94,7 +94,7 @@ class CountsTheFirstTwice(WeightedMean):
 
 
 def test_i1_and_i2_see_an_update_that_counts_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clients, "WeightedMean", CountsTheFirstTwice)
+    monkeypatch.setattr(collector, "WeightedMean", CountsTheFirstTwice)
     violations = found(trial(FEDAVG))
     assert {violation.invariant for violation in violations} == {"I1", "I2"}
     assert "the weights 0.000, 0." in sentences(violations) and "all must be equal" in sentences(violations)
@@ -115,7 +115,7 @@ def test_i2_sees_it_whatever_is_made_of_the_updates(
     committed = next(entry.seconds for entry, _ in subject.run(0, ()).of(RoundCommitted))
     crash = Crash(committed + 0.01, committed + 0.1, 0)
     assert not found(subject, crash)
-    monkeypatch.setattr(clients, "WeightedMean", CountsTheFirstTwice)
+    monkeypatch.setattr(collector, "WeightedMean", CountsTheFirstTwice)
     assert "the model of round 2 does not match the updates" in sentences(found(subject, crash))
 
 

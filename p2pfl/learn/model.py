@@ -39,9 +39,10 @@ from p2pfl.learn.specs import ModelSpec
 from p2pfl.learn.start import load_start
 from p2pfl.learn.state_entries import StateEntry, entries_of
 from p2pfl.learn.tasks.calling import WatchedFields, refuse_unused
+from p2pfl.learn.tasks.heads import head_of
 from p2pfl.learn.tasks.own import OwnTask
 from p2pfl.learn.tasks.table import TASKS, task_name
-from p2pfl.learn.tasks.task import LOSSES, Loss, Task, head_of
+from p2pfl.learn.tasks.task import LOSSES, Loss, Task
 from p2pfl.learn.tasks.usual import ClassificationTask, RegressionTask
 from p2pfl.learn.tensor_kinds import Constants, ModelTensor, carry_kinds, tensors_of, watched
 

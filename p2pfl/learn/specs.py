@@ -32,7 +32,7 @@ OF_TOKENS = ("perplexity", *OF_ANSWERS)
 RANKING = re.compile(r"(hit_rate|ndcg)_[1-9]\d*", re.ASCII)
 """The metrics of `ranked` in learn/evaluation/metrics.py."""
 PROBE = re.compile(r"probe(_[1-9]\d{0,8})?", re.ASCII)
-"""Those of the contrastive task; see `probes` in learn/evaluation/evaluate.py."""
+"""Those of the contrastive task; see learn/evaluation/probe.py."""
 
 
 @dataclass(frozen=True, slots=True)

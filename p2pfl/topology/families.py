@@ -1,19 +1,18 @@
-"""All topology families by name: `build("torus", 16)`. Files and courses use this table, and its checks of values."""
+"""All topology families by name: `build("torus", 16)`. Topology files and courses use this table."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, get_args, get_origin, get_type_hints
-
-import msgspec
+from collections.abc import Callable, Mapping
+from typing import Any, get_type_hints
 
 from p2pfl.errors import ConfigError, unknown
 from p2pfl.topology import fixed, random_graphs, varying
+from p2pfl.topology.checks import refuse_unknown, typed
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Cycle, Drawn
 
-__all__ = ["FAMILIES", "build", "parameters", "refuse_unknown", "typed"]
+__all__ = ["FAMILIES", "build", "parameters"]
 
 AnySchedule = Topology | Cycle | Drawn
 
@@ -98,34 +97,3 @@ def build(family: str, n: int, **given: object) -> AnySchedule:
     if typed(where, "n", n, int) < 1:
         raise ConfigError(f"{where}: n is {n}; it must be at least 1")
     return FAMILIES[family](n, **values)
-
-
-def refuse_unknown(what: str, given: Iterable[str], known: Iterable[str]) -> None:
-    """Raise ConfigError for the first name in `given` that is not in `known`."""
-    allowed = list(known)
-    for name in given:
-        if name not in allowed:
-            raise unknown(what, name, allowed)
-
-
-def typed(where: str, field: str, value: object, kind: Any) -> Any:
-    """Convert `value` to the type `kind`, or raise ConfigError with the field. Lists become tuples, integers floats."""
-    try:
-        return msgspec.convert(value, kind, strict=True)
-    except msgspec.ValidationError as error:
-        shown = repr(value) if len(repr(value)) <= 40 else f"{repr(value)[:37]}..."
-        raise ConfigError(f"{where}: {field} = {shown} has the wrong type; it must be {_words(kind)}") from error
-
-
-_WORDS = {int: "an integer", float: "a number", bool: "true or false", str: "a string", dict: "a table"}
-
-
-def _words(kind: Any) -> str:
-    if kind in _WORDS:
-        return _WORDS[kind]
-    if get_origin(kind) in (list, tuple):
-        inner = get_args(kind)[0]
-        return "a list of pairs of seats" if get_origin(inner) is tuple else f"a list, each entry {_words(inner)}"
-    if get_origin(kind) is dict:
-        return "a table"
-    return " or ".join(_words(part) for part in get_args(kind) if part is not type(None))

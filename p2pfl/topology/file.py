@@ -22,7 +22,8 @@ from typing import Any, get_type_hints
 
 from p2pfl.errors import ConfigError, unknown
 from p2pfl.text import decode_text
-from p2pfl.topology.families import AnySchedule, build, parameters, refuse_unknown, typed
+from p2pfl.topology.checks import refuse_unknown, typed
+from p2pfl.topology.families import AnySchedule, build, parameters
 from p2pfl.topology.graph import Topology
 
 __all__ = ["Member", "TopologyFile", "dumps", "load", "loads", "shelf", "toml_value"]

@@ -19,9 +19,9 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.terms import Terms
 from p2pfl.data.expected_schema import kind_of
+from p2pfl.data.graphs.molecules import parse_smiles
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.tables.smiles import parse_smiles
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.evaluation.outputs import outputs_for

@@ -14,7 +14,8 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.course.references import references
-from p2pfl.attacks.poison import poisoned, stamped, triggered
+from p2pfl.attacks.poison import poisoned, triggered
+from p2pfl.attacks.triggers import stamped
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import TrainSpec

@@ -13,8 +13,9 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.compute import spawned as module
-from p2pfl.compute.spawned import DeviceProcesses, Shipment
+from p2pfl.compute import shipment as module
+from p2pfl.compute.shipment import Shipment
+from p2pfl.compute.spawned import DeviceProcesses
 from p2pfl.compute.worker_pool import WorkersBroken
 from p2pfl.learn.model import Model
 from tests.compute.kit import fit_job

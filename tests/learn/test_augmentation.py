@@ -14,10 +14,11 @@ from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.course.references import references
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.threads import Threads
+from p2pfl.data.arrays.augmentations import AUGMENTATIONS
 from p2pfl.data.schema import DataSchema, FieldKind
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
-from p2pfl.learn.augmentation import AUGMENTATIONS, Augmentation
+from p2pfl.learn.augmentation import Augmentation
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.training.train import fit
 

@@ -1,7 +1,7 @@
 import pytest
 
 from p2pfl.errors import ConfigError, unknown
-from p2pfl.topology.families import refuse_unknown, typed
+from p2pfl.topology.checks import refuse_unknown, typed
 
 
 def test_unknown_names_get_the_nearest_or_the_choice() -> None:

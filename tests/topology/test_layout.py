@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from p2pfl.topology import Topology, build
-from p2pfl.topology.draw import layout
+from p2pfl.topology.layout import layout
 
 
 @pytest.mark.parametrize(

@@ -42,9 +42,12 @@ from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, only
-from p2pfl.rounds.streaming.common_model import STREAMING_RULES, CommonModel, Fragments, needed_changes
+from p2pfl.rounds.streaming.combination import STREAMING_RULES, needed_changes
+from p2pfl.rounds.streaming.common_model import CommonModel
 from p2pfl.rounds.streaming.exchange import ChangeExchange
-from p2pfl.rounds.streaming.streamer import LocalWork, Streamer
+from p2pfl.rounds.streaming.fragments import Fragments
+from p2pfl.rounds.streaming.local_work import LocalWork
+from p2pfl.rounds.streaming.streamer import Streamer
 
 __all__ = ["GOSSIP_DILOCO", "GossipDilocoSettings", "Outer"]
 

@@ -12,11 +12,12 @@ from p2pfl.app.commands.simulate import WorldOptions
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.options import CourseOptions
 from p2pfl.app.terminal.options import Repeated
-from p2pfl.app.tuning.guides import ForestGuide, GaussianProcessGuide, Tpe
+from p2pfl.app.tuning.forest import ForestGuide
 from p2pfl.app.tuning.halving import Rung, first_rung, hyperband, ladder
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.search import SearchPlan
 from p2pfl.app.tuning.space import Guide, Point, Space, draws, grid
+from p2pfl.app.tuning.tpe import GaussianProcessGuide, Tpe
 from p2pfl.bounds import bounded, check_bounds, one_of
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import require

@@ -54,7 +54,8 @@ def network_files(trained: TrainedModel, formats: Collection[str], predict: Pred
             files[_PROGRAM] = saved.getvalue()
             found[_PROGRAM] = torch.export.load(io.BytesIO(files[_PROGRAM])).module()(x).numpy()
     if "onnx" in formats:
-        from p2pfl.app.inference.onnx_model import onnx_of, run_onnx  # noqa: PLC0415 - needs the extra
+        from p2pfl.app.inference.onnx_graph import run_onnx  # noqa: PLC0415 - needs the extra
+        from p2pfl.app.inference.onnx_model import onnx_of  # noqa: PLC0415 - the same
 
         with exporting(subject, "ONNX"):
             files[_ONNX] = onnx_of(model, program_of(model, model.examples(3)), description)
@@ -96,7 +97,8 @@ def table_files(run: TableRun, formats: Collection[str], predict: Predict) -> di
     cells = table.probes(numbers, [each.name for each in table.inputs])
     expected = _predicted(predict, cells, run.spec.own.names)
     if "onnx" in formats:
-        from p2pfl.app.inference.onnx_model import run_onnx, table_onnx  # noqa: PLC0415 - needs the extra
+        from p2pfl.app.inference.onnx_graph import run_onnx  # noqa: PLC0415 - needs the extra
+        from p2pfl.app.inference.onnx_model import table_onnx  # noqa: PLC0415 - the same
 
         with exporting(f"the model of {name}", "ONNX"):
             files[_ONNX] = table_onnx(run)

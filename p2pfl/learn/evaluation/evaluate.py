@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
@@ -18,15 +18,13 @@ from p2pfl.data.tokens import PADDING
 from p2pfl.learn.evaluation.answers import measure_answers
 from p2pfl.learn.evaluation.metrics import measure
 from p2pfl.learn.evaluation.outputs import evaluated_batches, joined, on_host
+from p2pfl.learn.evaluation.probe import probes
 from p2pfl.learn.model import Model
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import OF_ANSWERS, OF_TOKENS, PROBE
-from p2pfl.learn.tasks.contrastive import inputs_of
 from p2pfl.learn.tasks.task import LOSSES, Task
 
 __all__ = ["Evaluation", "evaluate"]
-
-_RIDGE = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,40 +155,3 @@ def _unscaled(dataset: Dataset, outputs: Any, y: Tensor) -> tuple[Any, Tensor]:
     """The targets in the label's own units, and the outputs too if they are one number for each target."""
     predicts = isinstance(outputs, Tensor) and outputs.numel() == y.numel()
     return dataset.in_label_units(outputs) if predicts else outputs, dataset.in_label_units(y)
-
-
-def probes(names: Iterable[str], encoder: nn.Module, dataset: Dataset, tested: Shard, most: int) -> dict[str, float]:
-    """The metrics `probe` and `probe_N`: the accuracy of a linear classifier on the frozen features of an encoder.
-
-    Fits ridge regression to one-hot labels of the training part, and classifies `tested`, in batches of `most`.
-    `probe` uses all training examples. `probe_50` uses 50 of them, equally many of each class as far as possible, and
-    the same ones in every round.
-    """
-    found, classes = {}, len(dataset.classes)
-    features, labels = map(torch.cat, zip(*_features(encoder, tested, most), strict=True))
-    for name in names:
-        count = name.partition("_")[2]
-        known = Shard(dataset, _balanced(dataset)[: int(count)]) if count else dataset.train
-        products = _RIDGE * torch.eye(features.shape[1], dtype=torch.float64)
-        sums = products.new_zeros(len(products), classes)
-        for x, y in _features(encoder, known, most):
-            products += x.T @ x
-            sums.index_add_(1, y, x.T)
-        if products.isfinite().all():  # else the training has diverged
-            found[name] = float(((features @ torch.linalg.solve(products, sums)).argmax(1) == labels).double().mean())
-    return found
-
-
-def _features(encoder: nn.Module, shard: Shard, most: int) -> Iterator[tuple[Tensor, Tensor]]:
-    """The features of length 1, and the labels, batch by batch."""
-    for rows in torch.split(shard.indices, most):
-        batch = shard.batch(rows)
-        yield functional.normalize(encoder(inputs_of(batch)).cpu().double()), batch.targets.cpu()
-
-
-def _balanced(dataset: Dataset) -> Tensor:
-    """The training rows in a fixed random order in which the classes take turns."""
-    rows = dataset.train_indices[torch.randperm(len(dataset.train_indices), generator=torch.Generator().manual_seed(0))]
-    labels, order = dataset.y.cpu()[rows].sort(stable=True)
-    turns = torch.arange(len(rows)) - torch.searchsorted(labels, labels)
-    return rows[order[turns.argsort(stable=True)]]

@@ -14,10 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError
+from p2pfl.learn.models.encoder_decoder import EncoderDecoder
 from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS
 from p2pfl.learn.models.pretrained import ImageClassifier, LanguageModel, TextClassifier
 from p2pfl.learn.models.resnet import resnet8, resnet18
-from p2pfl.learn.models.transformer import EncoderDecoder, Transformer
+from p2pfl.learn.models.transformer import Transformer
 
 __all__ = ["MODELS", "CharLSTM", "MatrixFactorization", "cnn", "logistic", "mlp"]
 

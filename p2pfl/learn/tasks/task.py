@@ -7,12 +7,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.overrides import TorchFunctionMode
 
 from p2pfl.data.dataset import Batch, Dataset, Shard
 from p2pfl.data.schema import DataSchema, level_of
@@ -22,8 +21,9 @@ from p2pfl.data.tokens import PADDING
 from p2pfl.errors import require
 from p2pfl.learn.tasks.calling import call
 from p2pfl.learn.tasks.flat_losses import flat_losses
+from p2pfl.learn.tasks.heads import Head, as_logits
 
-__all__ = ["LOSSES", "Augment", "Loss", "Task", "WrappedTask", "head_of", "ratio"]
+__all__ = ["LOSSES", "Augment", "Loss", "Task", "WrappedTask", "ratio"]
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 """Computes the mean loss, a scalar, from the outputs and targets of a batch."""
@@ -31,8 +31,6 @@ Augment = Callable[[Any, int], Any]
 """Changes the inputs of a batch at random, by a seed."""
 
 _OF_A_GRAPH = 1 << 16  # examples in a batch of an evaluation: each batch computes all nodes of its graph
-Head = Literal["", "sigmoid", "softmax"]
-"""The function that a model ends with; empty if it gives logits or numbers."""
 
 
 def _mse(outputs: Tensor, targets: Tensor) -> Tensor:
@@ -251,45 +249,3 @@ class AugmentedTask(WrappedTask):
         batch = self.inner.batch(shard, rows, seed)
         # a store may have drawn with `seed` itself
         return batch if seed is None else replace(batch, inputs=self.augment(batch.inputs, ~seed % 2**62))
-
-
-class _Probabilities(TorchFunctionMode):
-    """Collects the results of each sigmoid, and the probabilities that `BCELoss` gets."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.seen: list[Tensor] = []
-
-    def __torch_function__(
-        self,
-        func: Callable[..., Any],
-        types: Sequence[type],
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-    ) -> Any:
-        found, name = func(*args, **(kwargs or {})), getattr(func, "__name__", "")
-        if name in ("sigmoid", "sigmoid_", "special_expit", "binary_cross_entropy"):
-            self.seen.append((args[0] if name == "binary_cross_entropy" else found).flatten())
-        return found
-
-
-def head_of(outputs: Any, again: Callable[[], Any]) -> Head:
-    """The head of a model with these outputs. `again` computes them once more, with their loss.
-
-    Logits may lie between 0 and 1 too, so that alone proves nothing.
-    """
-    if not isinstance(outputs, Tensor) or not outputs.is_floating_point() or ((outputs < 0) | (outputs > 1)).any():
-        return ""
-    with _Probabilities() as watch:
-        outputs = again()
-    if watch.seen and torch.isin(outputs, torch.cat(watch.seen).to(outputs)).all():
-        return "sigmoid"
-    sums = (outputs.double().sum(axis) for axis in (1, -1) if outputs.dim() > 1 and outputs.shape[axis] > 1)
-    return "softmax" if any(((each - 1).abs() <= 2e-5).all() for each in sums) else ""
-
-
-def as_logits(outputs: Tensor, head: Head) -> Tensor:
-    """The logits behind the outputs of a head. They are finite even for probabilities of 0 and 1."""
-    least = torch.finfo(torch.float32).tiny
-    logs = outputs.float().clamp(min=least).log()
-    return logs if head == "softmax" else logs - (1 - outputs.float()).clamp(min=least).log()

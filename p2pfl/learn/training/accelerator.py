@@ -1,8 +1,4 @@
-"""An accelerator, such as a GPU, and the copies of models and examples that stay on it between trainings.
-
-A device works off a stream of operations, and the host runs ahead of it. An ordinary copy makes the host wait until
-that stream is empty. The copies here have a stream of their own, so the host waits only for the copy itself.
-"""
+"""An accelerator, such as a GPU, and the copies of models and examples that stay on it between trainings."""
 
 from __future__ import annotations
 
@@ -11,11 +7,10 @@ import logging
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Iterator, MutableMapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 from weakref import ref
 
 import torch
@@ -26,10 +21,9 @@ from p2pfl.data.dataset import Dataset, Shard, widened
 from p2pfl.errors import ComputeError, ConfigError
 from p2pfl.learn.model import Model
 from p2pfl.learn.tasks.task import Task
+from p2pfl.learn.training.transfers import upload
 
-__all__ = [
-    "Accelerator", "Cause", "DeviceUsage", "deferred", "devices_of", "is_out_of_memory", "parse_device", "upload",
-]  # fmt: skip
+__all__ = ["Accelerator", "Cause", "DeviceUsage", "devices_of", "is_out_of_memory", "parse_device"]
 
 log = logging.getLogger("p2pfl.compute")
 
@@ -37,7 +31,6 @@ _TYPES = ("cuda", "xpu", "mps")
 _SHARE = 0.5  # of the free memory: examples that need more stay in host memory
 _DIVIDED = 0.9  # of a device's memory is divided among its workers; the driver needs some for each process
 _reported: MutableMapping[nn.Module, set[tuple[str, str]]] = WeakIdKeyDictionary()  # see `Cause.report`
-ResultT = TypeVar("ResultT")
 
 
 def parse_device(name: str) -> torch.device:
@@ -276,36 +269,3 @@ class _Placed(Dataset):
         x = upload(self.x.index_select(0, rows if self.x.is_cpu else there), device)
         y = self.y.index_select(0, there)
         return widened(x), widened(y)
-
-
-def upload(tensor: Tensor, device: torch.device) -> Tensor:
-    """The tensor on a device. The copy is complete when this returns, so the original may be changed."""
-    if tensor.device == device or (stream := _copy_stream(device)) is None:
-        return tensor.to(device)
-    backend = getattr(torch, device.type)
-    with backend.stream(stream):
-        there = tensor.to(device)
-    there.record_stream(backend.current_stream(device))  # or the next copy might reuse memory that is yet to be read
-    return there
-
-
-def deferred(fetch: Callable[[], ResultT], device: torch.device) -> Callable[[], ResultT]:
-    """Let `fetch`, which copies results to the host, wait for the device's work so far, not for later work."""
-    if (stream := _copy_stream(device)) is None:
-        return fetch
-    backend = getattr(torch, device.type)
-    computed = backend.current_stream(device).record_event()
-
-    def fetch_aside() -> ResultT:
-        computed.synchronize()
-        with backend.stream(stream):
-            return fetch()
-
-    return fetch_aside
-
-
-@cache
-def _copy_stream(device: torch.device) -> Any:
-    """None for devices without streams, such as mps, which shares the host's memory."""
-    make = None if device.type == "cpu" else getattr(getattr(torch, device.type), "Stream", None)
-    return None if make is None else make(device)

@@ -4,39 +4,35 @@ A client's result has the same bits whether it trains alone or with a hundred ot
 itself gets the same result as a simulation of all hosts. Four things ensure this. A batched product computes each of
 its matrices separately. Sums run within a client. Activations, convolutions and losses are written for it
 (batched_activations.py, batched_images.py). The padding of a client's batches does not depend on other clients.
-
-The built-in losses have manual gradients. Any other loss is differentiated by torch, client by client, because its bits
-might depend on which clients are computed together.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache, partial
 
 import torch
 from torch import Tensor
-from torch.nn import functional
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.learn.memory import empty
-from p2pfl.learn.model import LOSSES, Loss
 from p2pfl.learn.params import Layout
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.learn.training.accelerator import upload
-from p2pfl.learn.training.batched_activations import Activation, logistic
+from p2pfl.learn.training.batched_activations import Activation
 from p2pfl.learn.training.batched_images import Back, Convolution, Scratch
+from p2pfl.learn.training.batched_loss import Objective, Targets, objective_of
 from p2pfl.learn.training.batches import GATHER, Work, orders
 from p2pfl.learn.training.linear_chain import Dense, LinearChain
 from p2pfl.learn.training.placement import fit_cohort_there
 from p2pfl.learn.training.progress import TrainingProgress
 from p2pfl.learn.training.sgd_step import Part, Split, StepCoefficients, parts_of
 from p2pfl.learn.training.train import Fetch, Fit, FitResult
+from p2pfl.learn.training.transfers import upload
 
-__all__ = ["Targets", "cohort_parts", "cohort_results", "objective_of", "stacked", "suits", "together", "width_of"]
+__all__ = ["cohort_parts", "cohort_results", "stacked", "suits", "together", "width_of"]
 
 _CACHE_BYTES = 8 * 2**20  # a cohort stays in the cache from step to step; also the most memory that a result holds
 _IMAGES_BYTES = 32 * 2**20  # for a cohort with images: its steps have more calls, and these cost more than the cache
@@ -45,9 +41,6 @@ _MAX_CLIENTS = 100  # more clients at once are not faster on a CPU
 _MANY_ROWS = 10  # from this many rows in a batch, W x' is faster than x W' for large W
 _PIECE = 256  # rows of a large weight that are multiplied at once, so that torch's copies of them stay in the cache
 _ALIGNED = 16  # float32 in a cache line: aligned matrices multiply faster, and with the same bits
-Objective = Callable[[Tensor, "Targets"], tuple[Tensor, Tensor]]
-"""Maps outputs (clients, rows, outputs) to two results. The first are the losses (clients, rows), which add up to each
-client's sum over its examples. The second is the gradient of each client's mean loss."""
 
 
 def suits(chain: LinearChain, dataset: Dataset) -> bool:
@@ -221,67 +214,6 @@ def cohort_parts(split: Split, fits: Sequence[Fit], weights: Tensor, starts: Ten
 @cache
 def _scratch() -> Scratch:
     return Scratch()
-
-
-@dataclass(frozen=True, slots=True)
-class Targets:
-    """The targets of one step of `clients` clients. Rows after a client's own are padding, and count nothing."""
-
-    y: Tensor  # (clients, rows, ...)
-    present: Tensor  # (clients, rows) float32: 1 for an example, 0 for padding
-    share: Tensor  # `present` divided by the client's number of examples
-    counts: Tensor  # (clients,) int64, in host memory
-
-
-def objective_of(loss: Loss, y: Tensor, outputs: int) -> Objective:
-    """The objective for targets like `y`, (rows, ...), and models with `outputs` outputs for each example."""
-    per_example = math.prod(y.shape[1:])
-    if loss is functional.cross_entropy and y.dim() == 1 and not y.is_floating_point():
-        return _cross_entropy
-    if per_example == outputs:
-        if loss is LOSSES["bce"]:
-            return _bce
-        if loss is LOSSES["mse"] or (loss is functional.mse_loss and y.dim() == 2):
-            return _mse
-    return _by_torch(loss)
-
-
-def _cross_entropy(z: Tensor, targets: Targets) -> tuple[Tensor, Tensor]:
-    y = targets.y.unsqueeze(2)
-    logs = torch.log_softmax(z, 2)
-    losses = logs.gather(2, y).squeeze(2).neg_().mul_(targets.present)
-    share = targets.share.unsqueeze(2)
-    return losses, logs.exp_().mul_(share).scatter_add_(2, y, share.neg())
-
-
-def _mse(z: Tensor, targets: Targets) -> tuple[Tensor, Tensor]:
-    d = z - targets.y.reshape(z.shape)
-    losses = d.square().mean(2).mul_(targets.present)
-    return losses, d.mul_(2.0 / z.shape[2]).mul_(targets.share.unsqueeze(2))
-
-
-def _bce(z: Tensor, targets: Targets) -> tuple[Tensor, Tensor]:
-    y = targets.y.reshape(z.shape).to(z.dtype)
-    # max(z, 0) - z y + log(1 + exp(-|z|)); log1p gives the last elements other bits, see batched_activations.py
-    costs = z.clamp(min=0).sub_(z * y).add_(z.abs().neg_().exp_().add_(1).log_())
-    losses = costs.mean(2).mul_(targets.present)
-    d = logistic(z).sub_(y).mul_(1.0 / z.shape[2])
-    return losses, d.mul_(targets.share.unsqueeze(2))
-
-
-def _by_torch(loss: Loss) -> Objective:
-    def objective(z: Tensor, targets: Targets) -> tuple[Tensor, Tensor]:
-        losses = torch.zeros_like(targets.present)
-        d = torch.zeros_like(z)
-        for client, count in enumerate(targets.counts.tolist()):
-            outputs = z[client, :count].detach().requires_grad_()
-            mean = loss(outputs, targets.y[client, :count])
-            (gradient,) = torch.autograd.grad(mean, outputs)
-            d[client, :count] = gradient
-            losses[client, 0] = mean.detach() * count
-        return losses, d
-
-    return objective
 
 
 class _Cohort:

@@ -14,8 +14,9 @@ from torch import Tensor
 from p2pfl.data.dataset import Shard
 from p2pfl.learn.evaluation.evaluate import Evaluation, evaluate
 from p2pfl.learn.model import Model
-from p2pfl.learn.training.accelerator import Accelerator, deferred, is_out_of_memory, upload
+from p2pfl.learn.training.accelerator import Accelerator, is_out_of_memory
 from p2pfl.learn.training.train import Fetch, Fit, FitResult, fit_plainly
+from p2pfl.learn.training.transfers import deferred, upload
 from p2pfl.learn.training.user_function import takes_arrays
 
 __all__ = ["evaluate_there", "fit_cohort_there", "fit_there"]

@@ -30,7 +30,8 @@ from p2pfl.rounds.gossip.node import neighborhood
 from p2pfl.rounds.gossip.own_pace import packed
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.streaming.change_log import ChangeId, ChangeLog, FragmentChange, LogSummary
-from p2pfl.rounds.streaming.common_model import CommonModel, needed_changes
+from p2pfl.rounds.streaming.combination import needed_changes
+from p2pfl.rounds.streaming.common_model import CommonModel
 from p2pfl.rounds.streaming.messages import (
     ChangeSent,
     ChangesKept,

@@ -7,81 +7,22 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
-import torch
-from torch import Tensor
-
-from p2pfl.errors import ComputeError, RemoteProtocolError
-from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded, RoundStarted, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.rounds.algorithm import Remembering, RoleState, SeatContext, as_tensor
+from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.catch_up import Pull, Pulled, WentOnAlone, reached_by
 from p2pfl.rounds.gossip.node import Gossiping, awaited_until, change_by, neighborhood
-from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.offload import offload
-from p2pfl.rounds.streaming.change_log import ChangeId, FragmentChange
-from p2pfl.rounds.streaming.common_model import Fragments, require_sound
+from p2pfl.rounds.streaming.change_log import ChangeId
 from p2pfl.rounds.streaming.exchange import Announcement, ChangeExchange
-from p2pfl.rounds.streaming.messages import MAX_WORK
+from p2pfl.rounds.streaming.local_work import LocalWork
 
-__all__ = ["EndedApart", "LocalWork", "Streamer"]
+__all__ = ["EndedApart", "Streamer"]
 
 _AGREE_SECONDS = 600.0  # to wait for distant nodes, once all neighbours have finished
-
-
-class LocalWork(Remembering):
-    """Trains, and makes changes with error feedback. Its tensors are replaced, and never written to."""
-
-    _remembered = ("_fresh", "_error", "_examples", "_memory")
-    _memory: Tensor | None = None  # the state of the optimizer, if it is carried
-
-    def __init__(self, learner: Learner, fragments: Fragments, retain: float, *, carry: bool) -> None:
-        """`retain`: the share of the compression error that stays in the node's weights.
-        `carry`: whether the optimizer keeps its state between rounds.
-        """
-        self.fragments = fragments
-        self._learner, self._retain = learner, retain
-        self._fresh = torch.zeros(fragments.weights)  # learned since each fragment's last turn
-        self._error = torch.zeros(fragments.weights)  # left out by compression
-        self._examples = torch.zeros(fragments.count, dtype=torch.int64)  # behind `_fresh`, by fragment
-        self._memory = torch.empty(0) if carry and is_mindful(learner.train) else None
-
-    async def train(self, common: Tensor, round: int, sent: FragmentChange | None) -> tuple[FitResult, FragmentChange]:
-        """Train in a round, and take out its change. `sent`: that of the round before, which `common` still lacks.
-
-        Raises ComputeError if the training fails or diverges; nothing has changed then.
-        """
-        try:
-            start = await offload(len(common), self._start, common, round, sent)
-            fitted = await self._learner.fit(start, round, memory=self._memory)
-            return fitted, await offload(len(common), self._take, start, fitted, round)
-        except RemoteProtocolError as error:
-            raise ComputeError(f"local training failed: {error}") from error
-
-    def _start(self, common: Tensor, round: int, sent: FragmentChange | None) -> Tensor:
-        start = common.clone()
-        start[: len(self._fresh)].add_(self._fresh).add_(self._error, alpha=self._retain)
-        if sent is not None:
-            self.fragments.of(start, round - 1).add_(self.fragments.decode(sent.packed, round - 1)[0])
-        return start
-
-    def _take(self, start: Tensor, fitted: FitResult, round: int) -> FragmentChange:
-        fragments, learner, weights = self.fragments, self._learner, len(self._fresh)
-        fresh, error = (fitted.params - start)[:weights].add_(self._fresh), self._error.clone()
-        require_sound(fresh)
-        wanted = fragments.of(error, round).add_(fragments.of(fresh, round))
-        packed = fragments.encode(wanted, fitted.params[weights:], seed_of(learner.seed, "change", round, learner.seat))
-        wanted -= fragments.decode(packed, round)[0]
-        fragments.of(fresh, round).zero_()
-        batch = min(learner.train.batch_size * learner.train.accumulate, fitted.num_examples)
-        examples = self._examples + fitted.steps * batch
-        work = int(examples[round % fragments.count].clamp(1, MAX_WORK))
-        examples[round % fragments.count] = 0
-        self._fresh, self._error, self._examples, self._memory = fresh, error, examples, fitted.memory
-        return FragmentChange(work, packed)
 
 
 @dataclass(frozen=True, slots=True)

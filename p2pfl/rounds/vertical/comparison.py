@@ -1,6 +1,6 @@
 """Finds the rows that all parties have, and converts arrays for their messages.
 
-p2pfl/crypto/intersection.py has the encryption of ids. The party with the labels leads:
+p2pfl/crypto/intersection.py and share_tables.py have the cryptography. The party with the labels leads:
 
 1. The passive parties agree on a secret, which it does not learn: M. Steiner, G. Tsudik, M. Waidner: "Diffie-Hellman
    Key Distribution Extended to Group Communication", CCS 1996, https://doi.org/10.1145/238168.238182.
@@ -10,19 +10,12 @@ p2pfl/crypto/intersection.py has the encryption of ids. The party with the label
 4. It compares only these ids with each passive party, to get their places in that party's list.
 
 If it cheats, or one passive party tells it the secret, it learns for any id that it sends whether a party has it.
-
-Each owner of a list writes a share of zero for each of its names into a table that looks random. The shares of
-a name cancel out only if all lists have it: V. Kolesnikov et al.: "Practical Multi-party Private Set Intersection from
-Symmetric-Key Techniques", CCS 2017, https://eprint.iacr.org/2017/799. The table is filled by peeling, as in G.
-Garimella et al.: "Oblivious Key-Value Stores and Amplification for Private Set Intersection", CRYPTO 2021,
-https://eprint.iacr.org/2021/883.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
@@ -36,22 +29,20 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
 from p2pfl.rounds.secure.session import signer_of
 from p2pfl.rounds.vertical.matching import MatchedOpenly, plain_form
+from p2pfl.rounds.vertical.share_tables import look_up, share_table, shuffled, zero_shares
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import DType, Tensors, TensorSpec
 
 __all__ = [
     "CommonRows", "Compare", "Compared", "ComparingParty", "Integers", "PassiveParties", "array_of", "compare",
-    "look_up", "places_in", "rows_of", "share_table", "tensor_of", "zero_shares",
+    "places_in", "rows_of", "tensor_of",
 ]  # fmt: skip
 
 Integers = npt.NDArray[np.int64]
 ReplyT = TypeVar("ReplyT", bound=Message)
 _DTYPES: Mapping[str, DType] = {"uint8": "u8", "int64": "i64", "float64": "f64"}
 _SEED_BYTES = 16
-Words = npt.NDArray[np.uint64]
-_CELLS = 8  # of a table that add up to one share; peeling then fails in less than one of 10^15 tables
-_SPARE = 512  # cells in each part of a table, besides one for every two names
 
 
 class KeyParts(Message, reveals=Reveals.NOTHING):
@@ -291,51 +282,3 @@ def _shaped(points: npt.NDArray[np.uint8], many: int) -> npt.NDArray[np.uint8]:
     if points.shape != (many, POINT_BYTES):
         raise RemoteProtocolError(f"points of the shape {points.shape} arrived; expected {many} points")
     return points
-
-
-def shuffled(secret: bytes, count: int) -> npt.NDArray[np.int64]:
-    """An order of `count` things that only the holders of the secret know."""
-    return _words([b"order" + secret], count).ravel().argsort(kind="stable")
-
-
-def zero_shares(secret: bytes, names: Sequence[str], place: int, parties: int) -> Words:
-    """One party's share for each name. The XOR over all parties is 0; that over fewer of them looks random."""
-    starts = (b"share %d " % each + secret for each in (place, (place + 1) % parties))
-    own, following = (_words([start + name.encode() for name in names], 1)[:, 0] for start in starts)
-    return own ^ following
-
-
-def share_table(points: Sequence[bytes], shares: Words, draw: Callable[[int], bytes]) -> Words:
-    """A random table in which `look_up` finds the share of each of these different points."""
-    size = _CELLS * (len(points) // 2 + _SPARE)
-    table, cells = np.frombuffer(draw(8 * size), np.uint64).copy(), _cells(points, size)
-    left, layers = np.arange(len(points)), []
-    while len(left):  # set aside the points that have a cell to themselves
-        alone = np.bincount(cells[left].ravel())[cells[left]] == 1
-        free = alone.any(1)
-        assert free.any(), "the points differ"
-        layers.append((left[free], alone[free].argmax(1)))
-        left = left[~free]
-    for rows, own in reversed(layers):
-        table[cells[rows, own]] ^= np.bitwise_xor.reduce(table[cells[rows]], 1) ^ shares[rows]
-    return table
-
-
-def look_up(table: Words, points: Sequence[bytes]) -> Words:
-    """The share of each point; a random number for a point that the table lacks. Raises RemoteProtocolError."""
-    if len(table) < _CELLS:
-        raise RemoteProtocolError(f"a table of {len(table)} cells arrived, but it needs at least {_CELLS}")
-    found: Words = np.bitwise_xor.reduce(table[_cells(points, len(table))], 1)
-    return found
-
-
-def _cells(points: Sequence[bytes], size: int) -> npt.NDArray[np.int64]:
-    """For each point, one cell in each part of a table."""
-    part = size // _CELLS
-    return (_words(points, _CELLS) % np.uint64(part)).astype(np.int64) + part * np.arange(_CELLS)
-
-
-def _words(seeds: Iterable[bytes], count: int) -> Words:
-    """(seeds, count) pseudorandom numbers."""
-    drawn = [hashlib.shake_256(b"p2pfl-match" + seed).digest(8 * count) for seed in seeds]
-    return np.frombuffer(b"".join(drawn), "<u8").reshape(len(drawn), count)

@@ -16,7 +16,7 @@ import torch
 
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.config import course_text, from_mapping
-from p2pfl.app.inference import exported, onnx_model
+from p2pfl.app.inference import exported, onnx_graph
 from p2pfl.learn.columns import xgboost_file
 
 MANUAL = Path(__file__).parents[3] / "docs" / "using-models.md"
@@ -151,8 +151,8 @@ def test_notes_name_the_columns_that_xgboost_rounds_and_a_missing_runtime(
 @pytest.mark.parametrize(
     ("name", "file", "broken"),
     [
-        ("boost", "model.onnx", (onnx_model, "_BLANK", "_")),
-        ("linear", "model.onnx", (onnx_model, "CYCLE", 365)),
+        ("boost", "model.onnx", (onnx_graph, "_BLANK", "_")),
+        ("linear", "model.onnx", (onnx_graph, "CYCLE", 365)),
         ("boost", "model.json", (xgboost_file, "_above", lambda cut: min(cut, 1e38))),
         ("network", "model.pt2", (exported, "chances_of", lambda outputs, *rest, **more: outputs)),
     ],

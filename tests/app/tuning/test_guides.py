@@ -10,12 +10,13 @@ import pytest
 
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.tuning.guides import ForestGuide, GaussianProcessGuide, Tpe
+from p2pfl.app.tuning.forest import ForestGuide
 from p2pfl.app.tuning.halving import Rung
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Range
+from p2pfl.app.tuning.tpe import GaussianProcessGuide, Tpe
 from p2pfl.app.tuning.worker import TrialDone
 from p2pfl.errors import MissingPackage
 from p2pfl.rounds.stopping import Goal

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from p2pfl.app.tuning.guides import Tpe
 from p2pfl.app.tuning.space import Choices, Point, Range, Space
+from p2pfl.app.tuning.tpe import Tpe
 from p2pfl.errors import MissingPackage
 
 SPACE: Space = {"lr": Range(0.001, 1.0), "epochs": Range(1, 20), "hidden": Choices(([], [32]))}

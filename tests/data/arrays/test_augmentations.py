@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pfl.learn.augmentation import AUGMENTATIONS
+from p2pfl.data.arrays.augmentations import AUGMENTATIONS
 from p2pfl.learn.seeded import seeded
 
 IMAGE = torch.rand(3, 16, 24, generator=torch.Generator().manual_seed(0))

@@ -11,10 +11,10 @@ from torch import nn
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.dealing import deal
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
+from p2pfl.data.graphs.molecules import parse_smiles
 from p2pfl.data.partition import partition
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, PartitionSpec
-from p2pfl.data.tables.smiles import parse_smiles
 from p2pfl.errors import ConfigError
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec

@@ -16,7 +16,7 @@ from p2pfl.data.arrays.streams import Given
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.data.text.instructions import Columns
+from p2pfl.data.text.conversations import Columns
 from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError
 from tests.learn.kit import SPECIAL, WORDS, save_chat_template, save_tokenizer

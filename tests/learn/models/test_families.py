@@ -19,7 +19,8 @@ from p2pfl.data.tokens import PADDING
 from p2pfl.errors import ConfigError
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.models.adapters import linear_layers
-from p2pfl.learn.models.pretrained import LanguageModel, TextClassifier, in_own_rows
+from p2pfl.learn.models.packing import in_own_rows
+from p2pfl.learn.models.pretrained import LanguageModel, TextClassifier
 from p2pfl.learn.models.quantized import quantize
 from p2pfl.learn.seeded import drawn_from
 from p2pfl.learn.specs import ModelSpec

@@ -9,8 +9,9 @@ import torch
 from torch import nn
 
 from p2pfl.errors import ConfigError
+from p2pfl.learn.models.graph_layers import GatLayer, GcnLayer, GinLayer, GprLayer, SageLayer
 from p2pfl.learn.models.graph_matrices import SparseMatrix, adjacency_of, sparse_if_thin
-from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS, GatLayer, GcnLayer, GinLayer, GprLayer, SageLayer
+from p2pfl.learn.models.graph_networks import GRAPH_NETWORKS
 
 NODES, BEFORE, AFTER = 30, 40, 5
 

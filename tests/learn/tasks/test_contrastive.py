@@ -17,7 +17,8 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
-from p2pfl.learn.evaluation.evaluate import _balanced, evaluate
+from p2pfl.learn.evaluation.evaluate import evaluate
+from p2pfl.learn.evaluation.probe import _balanced
 from p2pfl.learn.training.batches import step_rows
 from p2pfl.rounds.seeds import seed_of
 

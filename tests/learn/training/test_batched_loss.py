@@ -6,7 +6,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pfl.learn.model import LOSSES
-from p2pfl.learn.training.batched import Targets, objective_of
+from p2pfl.learn.training.batched_loss import Targets, objective_of
 
 
 def smooth(outputs: Tensor, targets: Tensor) -> Tensor:

@@ -11,8 +11,9 @@ import torch
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.errors import ConfigError, ImpossibleValue
 from p2pfl.node.events import CourseEnded
-from p2pfl.rounds.finish.agreeing import Agreeing, GatherMean, MeanOfModels, Plausibility, _Mean
+from p2pfl.rounds.finish.agreeing import Agreeing, GatherMean, MeanOfModels, _Mean
 from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
+from p2pfl.rounds.finish.plausibility import Plausibility
 from p2pfl.rounds.finish.wave import Rank, Wave
 from tests.matrix.table import prepared
 from tests.rounds.finish.kit import Finishing, setup_of

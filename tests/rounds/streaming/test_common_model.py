@@ -12,7 +12,9 @@ from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.streaming.change_log import ChangeId, ChangeLog, FragmentChange
-from p2pfl.rounds.streaming.common_model import STREAMING_RULES, CommonModel, Fragments, combined
+from p2pfl.rounds.streaming.combination import STREAMING_RULES, combined
+from p2pfl.rounds.streaming.common_model import CommonModel
+from p2pfl.rounds.streaming.fragments import Fragments
 from tests.rounds.kit import dataset
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl.crypto.intersection import POINT_BYTES
-from p2pfl.rounds.vertical.comparison import look_up, share_table, zero_shares
+from p2pfl.rounds.vertical.share_tables import look_up, share_table, zero_shares
 
 
 @pytest.mark.parametrize("count", [0, 1, 341, 20_000])

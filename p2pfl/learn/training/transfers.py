@@ -1,0 +1,51 @@
+"""Copies between the host and an accelerator that overlap with its computations.
+
+A device works off a stream of operations, and the host runs ahead of it. An ordinary copy makes the host wait until
+that stream is empty. These copies have a stream of their own, so the host waits only for the copy itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+__all__ = ["deferred", "upload"]
+
+ResultT = TypeVar("ResultT")
+
+
+def upload(tensor: Tensor, device: torch.device) -> Tensor:
+    """The tensor on a device. The copy is complete when this returns, so the original may be changed."""
+    if tensor.device == device or (stream := _copy_stream(device)) is None:
+        return tensor.to(device)
+    backend = getattr(torch, device.type)
+    with backend.stream(stream):
+        there = tensor.to(device)
+    there.record_stream(backend.current_stream(device))  # or the next copy might reuse memory that is yet to be read
+    return there
+
+
+def deferred(fetch: Callable[[], ResultT], device: torch.device) -> Callable[[], ResultT]:
+    """Let `fetch`, which copies results to the host, wait for the device's work so far, not for later work."""
+    if (stream := _copy_stream(device)) is None:
+        return fetch
+    backend = getattr(torch, device.type)
+    computed = backend.current_stream(device).record_event()
+
+    def fetch_aside() -> ResultT:
+        computed.synchronize()
+        with backend.stream(stream):
+            return fetch()
+
+    return fetch_aside
+
+
+@cache
+def _copy_stream(device: torch.device) -> Any:
+    """None for devices without streams, such as mps, which shares the host's memory."""
+    make = None if device.type == "cpu" else getattr(getattr(torch, device.type), "Stream", None)
+    return None if make is None else make(device)

@@ -287,7 +287,7 @@ def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
 
 def _show_start(display: Display, setup: Setup, compute: object, start: Checkpoint) -> None:
     config = setup.config
-    course = f"{config.course.name} on {counted(setup.topology.n, 'node')} ({setup.topology.family})"
+    course = f"{config.course.name} on {counted(setup.topology.n, 'node')} ({setup.graph_name})"
     if setup.algorithm.of_tables:
         rows, faster = sum(map(len, setup.tables.values())), []
         display.line(f"{course}; {counted(rows, 'row')} at {counted(len(setup.tables), 'site')}")

@@ -79,7 +79,7 @@ class SeatRun:
     def show_seat(self) -> None:
         """Print the seat and the topology."""
         topology = self.setup.topology
-        whole = "an open course" if self.setup.config.topology.open else f"{topology.n} ({topology.family})"
+        whole = "an open course" if self.setup.config.topology.open else f"{topology.n} ({self.setup.graph_name})"
         self.display.line(f"seat {self.seat} of {whole}")
         self.display.detail(repr(topology))
 

@@ -17,9 +17,11 @@ import msgspec
 import orjson
 
 from p2pfl.app.course.catalogue import CATALOGUE, Result, entry_of
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.terminal.words import counted, measured, measured_by_group
 from p2pfl.errors import ConfigError, CourseError
+from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.columns.shown import Bars, ShownResult, TextTable, worded
 
 if TYPE_CHECKING:
@@ -138,10 +140,12 @@ def print_outcome(display: Display, report: Mapping[str, Any], metrics: Mapping[
     """Print what a run has made, on a host or in a simulation, from its report.json and its last metrics."""
     print_result(display, report)
     print_verdict(display, report)
+    keeps_best = CourseShape(object_of(folder / "course.json")).settings.keep == "best"
+    what = "last round" if keeps_best else "result"
     if shown := measured(metrics):
-        display.line(f"result: {shown}")
+        display.line(f"{what}: {shown}{'; the final model is that of the best round' * keeps_best}")
     for line in measured_by_group(metrics):
-        display.line(f"result of {line}")
+        display.line(f"{what} of {line}")
     if why := report.get("hashes_differ"):
         display.line(f"note: {why}")
     display.line(f"{outcome_line(report)}  trace {report['trace']}" if "trace" in report else outcome_line(report))

@@ -235,10 +235,12 @@ def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     floors, is_elected = policy.floors, terms.settings.is_elected
     with_reader = is_elected or (terms.settings.server_trains and site.seat != 0)
     if terms.is_open and terms.cohort - (with_reader and not floors.counts_server) < floors.min_cohort:
+        besides = " besides one that reads it" * (with_reader and not floors.counts_server)
         yield Breach(
             "min_cohort",
-            f"this site needs {floors.min_cohort} sites in a sum, but the course begins with fewer, so it sits out the "
-            f"rounds until more have joined; {'raise' if site.seat == 0 else 'ask the hub to raise'} topology.least",
+            f"this site needs {floors.min_cohort} sites in a sum{besides}, but the course begins with fewer, so it "
+            f"sits out the rounds until more have joined; "
+            f"{'raise' if site.seat == 0 else 'ask the hub to raise'} topology.least",
             binding=False,
         )
     elif terms.cohort < floors.min_cohort:

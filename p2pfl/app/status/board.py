@@ -205,7 +205,8 @@ class StatusBoard:
         tracker = self.tracker
         if tracker.started is None:
             return "starting"
-        if status.coordinator in gone:
+        is_elected = tracker.facts.shape.settings.is_elected
+        if status.coordinator in gone or any(" a sum" in what for what, _ in tracker.node.waits() if is_elected):
             return "waiting"
         if tracker.facts.is_open and status.view == "server" and not (gone or tracker.open):
             return "waiting" if status.time - (tracker.last_ended or 0) > _PAUSE_SECONDS else "running"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -179,7 +179,7 @@ class Candidate:
             await self._catch_up(node)
             if (last := self._last) is not None and last.reason:
                 break
-            await (self._run_term(node) if self.council.leads else node.change(looked))
+            await (self._run_term(node) if self.council.leads else self._follow(node, looked))
         served = await last.result()
         self.common = last.params
         lingers = self.council.leads or self.council.committed is resumed
@@ -191,6 +191,16 @@ class Candidate:
             await self._client.conclude(Finish(self.rounds, served))
         self._reason = last.reason
         node.emit(CourseEnded(self.rounds, self._reason))
+
+    async def _follow(self, node: Node, looked: int) -> None:
+        """Wait for a change. If too few peers are there for a sum, say so, since the leader waits for them too."""
+        first = int(not self._settings.server_trains)
+        there = {node.seat, *(each.seat for each in self.council.members())}
+        lacking = _FEWEST_IN_A_SUM - len(there - set(range(first)))
+        away = [seat for seat in self.council.voters if seat >= first and seat not in there]
+        is_short = self._parts.secrecy is not None and lacking > 0 and away
+        with node.waiting(f"{missing_seats(node, away, lacking)}, for a sum") if is_short else nullcontext():
+            await node.change(looked)
 
     async def _catch_up(self, node: Node, metrics: Mapping[str, float] | None = None) -> None:
         """Adopt the last committed round. If its saved state is damaged, any member gives it again."""

@@ -79,9 +79,15 @@ class Election:
                 await self._voting.change()
 
     async def _preside(self) -> None:
-        """Lead as long as a quorum is linked. At the start, this also waits for the first links."""
-        backed = False
+        """Lead as long as a quorum is linked. At the start, this also waits for the first links.
+
+        A member that links hears of it at once. Its answer tells a restarted first leader if another has been elected.
+        """
+        backed, told = False, set(self._voting.members())
         while self.leads and not self._over:
+            if new := (members := set(self._voting.members())) - told:
+                self._voting.node.spawn(self.announce(new))
+            told = members
             if backed and not self._voting.backed:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_TURN_SECONDS):
@@ -212,6 +218,8 @@ class Election:
     def note(self, standing: VoterState, peer: Peer) -> None:
         """Record the state of a voter, which decides the order of the candidates."""
         self.highest_term = max(self.highest_term, standing.term)
+        if self.lead is not None and self.leads and standing.term > self.lead.term:
+            self.lose(self.lead)
         if peer.seat is not None:
             self.rounds[peer.seat] = standing.rounds
             self._voting.node.notify_change()

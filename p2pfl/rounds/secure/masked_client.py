@@ -184,7 +184,9 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
                     return Keys(b"", "")
                 self._begin(peer, session, update, difference, f"{request.round}/{found}")
             client = self._pledged(request.session).client
-        return Keys(client.advert.keys, client.advert.signature)
+        floors = self._floors_with(peer, node.id)
+        fewest = 0 if self.elected is None else floors.min_cohort + (not floors.counts_server)
+        return Keys(client.advert.keys, client.advert.signature, fewest)
 
     def _repeats_earlier(self, session: AggregationSession, digest: str) -> bool:
         """Whether an earlier round has given this very update, as training without randomness does after a lost sum.
@@ -212,7 +214,8 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         if isinstance(encoding := session.terms.encoding, Encoding):  # with noise, clipping is intended
             self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
             self._cuts.entries(server.node, session.round, encoding, difference, weight)
-            self._cuts.loss(server.node, session.round, encoding, update.loss)
+            if self._learner.private is None:  # DP-SGD keeps its loss to itself
+                self._cuts.loss(server.node, session.round, encoding, update.loss)
 
     def _floors_with(self, server: Peer, me: str) -> SiteMinimums:
         """This client's requirements in a session of this server, which is a member only if the course says so."""

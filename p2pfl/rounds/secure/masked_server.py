@@ -27,6 +27,7 @@ from p2pfl.privacy.encoding import Encoding, Mean, Words
 from p2pfl.privacy.protocols.enlisting import ListKeeper
 from p2pfl.privacy.protocols.secagg_server import Aggregator
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
+from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import Train
@@ -102,6 +103,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         self._secrecy = secrecy
         self._revealing = False  # whether clients have begun to reveal a sum from the current model
         self._refused = False  # whether a client has refused the model of this round
+        self._shortage = ""  # why this round needs more peers than are there, if it does
         self._received = torch.empty(0)  # the server's model, as clients would receive it
 
     async def collect(
@@ -115,7 +117,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         node.agree(self._secrecy.schema)
         self._received = self._secrecy.strategy.down.vector(request.params)
         sent = self._shifted(node, request.round) if self._revealing else request
-        self._refused = False
+        self._refused, self._shortage = False, ""
         try:
             found = await self._all_summed(node, cohort, request, sent)
             if self._refused and found.mean is None:  # for example the first model of a course that is run again
@@ -124,6 +126,9 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
                 )
         finally:
             await self._clients.dismiss(node, cohort.peers)
+        if self._shortage:  # no update has left its client, so the round can begin again
+            await self._clients.await_another(node, self._shortage)
+            return Collected(None, 0, 0, None, must_repeat=True)
         is_short = 0 < found.count < self._rules.enough(self._clients.total)
         if is_short and self._clients.absences.below_minimum(node, found.count):
             few = f"it has {found.count} updates, and course.min_clients is {self._rules.min_clients}"
@@ -242,18 +247,30 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         return 1
 
     async def _advertise(self, state: SessionState[AggregatorT], request: Train) -> None:
+        needs: list[int] = []
+
         async def take(peer: Peer, keys: Keys, _: float) -> None:
             if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
                 self._revealing = self._refused = True
                 raise AggregationAborted("it has already helped to reveal a sum from this model")
             state.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
+            needs.append(keys.fewest)
 
         enlist = Enlist(state.nonce, self._secrecy.run, request.round, self._clients.as_sent(request.params))
-        enough = min(
-            self._rules.enough(self._clients.total) // (self._rules.robust.groups or 1),
-            len(state.peers),
-        )
-        await self._ask(state, dict.fromkeys(state.peers.values(), enlist), take, enough)
+        enough = self._rules.enough(self._clients.total) // (self._rules.robust.groups or 1)
+        await self._ask(state, dict.fromkeys(state.peers.values(), enlist), take, min(enough, len(state.peers)))
+        have_all_answered = any(needs) and len(needs) == self._clients.available(state.node)
+        may_grow = self._secrecy.opening is not None or len(needs) < self._clients.total
+        if have_all_answered and may_grow and not self._can_be_summed(needs):
+            self._shortage = f"a sum needs {max(needs)} peers, by the course or by a site's policy"
+            raise AggregationAborted(f"only {len(needs)} peers are there, and {self._shortage}")
+
+    def _can_be_summed(self, needs: list[int]) -> bool:
+        """Whether enough of these clients accept a sum of all that do. `needs`: the fewest members for each."""
+        willing = sorted(needs)
+        while willing and willing[-1] > len(willing):
+            willing.pop()
+        return bool(willing) and len(willing) >= plan(len(needs), self._secrecy.terms.resilience).threshold
 
     def _vector(self, mean: Mean, received: Tensor) -> Tensor:
         """The mean of the updates, from the mean of their differences."""

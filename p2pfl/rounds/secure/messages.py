@@ -17,6 +17,8 @@ class Keys(Message, reveals=Reveals.NOTHING):
 
     keys: bytes
     signature: str
+    fewest: int = 0
+    """Among peers: the fewest members of a sum that the client accepts. The leader waits for so many."""
 
 
 class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL):

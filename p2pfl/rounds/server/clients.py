@@ -18,6 +18,7 @@ from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking, Calls, Replies
+from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
 from p2pfl.rounds.learner import Learner, seed_of
@@ -150,6 +151,21 @@ class Clients:
         else:
             least = self.rules.min_clients
             await self.assemble(node, least - (self.own is not None) if least else len(self.seats))
+
+    def available(self, node: Node) -> int:
+        """The number of clients that train and can be asked now."""
+        self.count(node)
+        return sum(map(self._there(node), self.trainers))
+
+    async def await_another(self, node: Node, why: str) -> None:
+        """Wait until one more client is available."""
+        before = self.available(node)
+        with node.waiting(f"one more peer, as {why}") as reword:
+            while self.available(node) <= before:
+                node.want(self.seats)
+                if away := [seat for seat in self.seats if node.at(seat) is None]:
+                    reword(f"{missing_seats(node, away, 1)}, as {why}")
+                await node.change()
 
     async def _attend(self, node: Node) -> None:
         """Wait until a round can begin, and note which clients are there."""

@@ -232,3 +232,11 @@ def test_a_finished_run_is_never_overwritten(tmp_path: Path, caplog: pytest.LogC
     assert "mine has a finished run, which is now in" in caplog.text
     assert main([*again, "3"]) == 0
     assert sorted(path.name for path in tmp_path.iterdir()) == ["mine", "mine-earlier", "mine-earlier-2"]
+
+
+def test_the_metrics_of_the_last_round_are_not_called_the_result_if_the_best_model_is_kept(tmp_path, capsys):
+    run(tmp_path, "last", "--course.keep", "last")
+    assert "result: accuracy" in "".join(capsys.readouterr())
+    run(tmp_path, "best", "--course.keep", "best")
+    shown = "".join(capsys.readouterr())
+    assert "last round: accuracy" in shown and "result: accuracy" not in shown

@@ -8,7 +8,8 @@ import pytest
 
 from p2pfl.app.course.catalogue import ALGORITHMS as KNOWN
 from p2pfl.errors import AggregationAborted, ConfigError, NoUpdates
-from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
+from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
+from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.rounds.election.candidate import Candidate
 from p2pfl.rounds.election.replica import Replica, StateDiffers
 from p2pfl.rounds.secure.masked_server import MaskedAggregation
@@ -116,6 +117,47 @@ def test_three_peers_are_enough_for_a_secure_sum_and_two_wait():
 
     run.run(story())
     assert sum(event.participants == 3 for event in run.told(RoundEnded)) >= 4
+
+
+@pytest.mark.parametrize(("n", "strict"), [(3, False), (4, True)])
+def test_peers_that_are_too_few_for_the_course_or_for_a_policy_wait_and_lose_no_round(n, strict):
+    """Seat 2 dies while it trains. Seat 1 may have a policy that does not count the reader of a sum."""
+    run = peers(n=n, privacy="secagg+consistency", rounds=4)
+    roles, floors = run.world.make_roles, SiteMinimums(counts_server=not strict)
+    run.world.make_roles = lambda seat, compute: roles(seat, compute, floors=floors if seat == 1 else None)
+
+    async def story():
+        while len(run.told(RoundStarted)) < 2:
+            await run.world.seats[0].node.change()
+        await asyncio.sleep(0.05)
+        run.world.kill(2)
+        await asyncio.sleep(300)
+        waiting = {wait.partition(":")[0] for wait in run.world.waits() if "of the seats 2" in wait}
+        assert len(run.told(RoundEnded)) == 1 and waiting == ({"seat 0"} if strict else {"seat 0", "seat 1"})
+        await run.world.restart(2)
+
+    async def later():
+        await asyncio.sleep(0.01)
+        await story()
+
+    assert [event.participants for event in run.run(later()).told(RoundEnded)] == [n] * 4
+
+
+def test_a_first_leader_that_returns_after_an_election_follows_at_once():
+    run = peers(n=3, privacy="secagg", rounds=4)
+
+    async def story():
+        await asyncio.sleep(0.8)
+        run.world.kill(0)
+        await asyncio.sleep(100)
+        await run.world.restart(0)
+
+    run.run(story())
+    assert not run.told(UpdateMissing) and not any(seat.node.dispatch.failures for seat in run.world.seats.values())
+
+
+def test_dp_sgd_under_masks_gives_no_warning_about_its_loss():
+    assert peers(privacy="secagg", more=DP_SGD).run().troubles == []
 
 
 def test_a_sum_that_is_lost_after_the_masks_costs_one_round_even_if_training_has_no_randomness(monkeypatch):

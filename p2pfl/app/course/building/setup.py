@@ -123,6 +123,11 @@ class Setup:
         return self.topology.family == OPEN
 
     @property
+    def graph_name(self) -> str:
+        """The name of the links for people. Nodes that elect their server all link to each other."""
+        return "peers" if self.config.shape.settings.is_elected else self.topology.family
+
+    @property
     def is_endless(self) -> bool:
         """Whether the course goes on until its nodes are stopped."""
         return self.config.shape.is_endless

@@ -1,6 +1,5 @@
 from p2pfl.topology import Topology, build, load
-from p2pfl.topology.draw import PAPER
-from p2pfl.topology.scene import COLOURS, Dot, Line, Scene, Shape, Text, scene
+from p2pfl.topology.scene import COLOURS, PAPER, Dot, Line, Scene, Shape, Text, scene
 
 
 def words(found: Scene) -> list[str]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 from xml.sax.saxutils import escape
 
-from p2pfl.topology.draw import INK, LINK, PAPER, QUIET
+from p2pfl.topology.scene import INK, LINK, PAPER, QUIET
 
 __all__ = ["Flow", "MessageArrow", "draw", "draw_svg"]
 

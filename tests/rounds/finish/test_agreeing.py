@@ -229,7 +229,7 @@ async def test_a_near_model_is_refused_if_it_is_bad_on_the_own_examples():
 
 
 def test_robust_nodes_refuse_a_result_that_is_only_bad(monkeypatch):
-    monkeypatch.setattr("p2pfl.rounds.finish.agreeing._LEAST_REACH", math.inf)
+    monkeypatch.setattr("p2pfl.rounds.finish.plausibility._LEAST_REACH", math.inf)
     run = Finishing(
         agreeing({"family": "full", "n": 5}, robust=ROBUST), recast=announcing(lambda own: -10 * own)
     ).play()

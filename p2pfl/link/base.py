@@ -19,10 +19,12 @@ if TYPE_CHECKING:
     from p2pfl.link.address import Address
 
 __all__ = [
-    "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay", "Finishing", "Homebound", "Link",
-    "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "OverSockets", "Receiver", "Transport", "Tunnelling",
-    "error_of_close",
+    "TRIAL", "ChecksAddresses", "CloseCode", "DeafReceiver", "DialsBack", "DialsHearsay", "Finishing", "Homebound",
+    "Link", "LinkLimits", "LinkStatistics", "Listener", "MessageSocket", "OverSockets", "Receiver", "Transport",
+    "Tunnelling", "error_of_close",
 ]  # fmt: skip
+
+TRIAL = "trial"  # in the caps of a link that only tests an address, and carries no messages
 
 
 @dataclass(slots=True)

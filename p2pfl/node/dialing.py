@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from p2pfl.errors import ConfigError, LinkError, LinkToSelf, PeerUnreachable
+from p2pfl.errors import ConfigError, LinkError, LinkToSelf, P2pflError, PeerUnreachable
 from p2pfl.link.base import Tunnelling
 from p2pfl.node.events import PeerUnreached
 
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["Backoff", "Dialler"]
 
 _REPORT_EVERY = 10  # of the quick redials that fail
+_HEAD_START_SECONDS = 0.5  # of each address over the next one
 _FIRST_DIRECT_SECONDS = 5.0  # soon, because a peer that cannot dial this node may well be dialled by it
 
 
@@ -59,9 +60,11 @@ class Backoff:
 class Dialler:
     """Runs one task for each wanted address or peer."""
 
-    def __init__(self, node: Services) -> None:
-        self._node = node
+    def __init__(self, node: Services, *, anyone: bool = False) -> None:
+        """`anyone`: whoever answers at an address is taken, even if another peer was lost there."""
+        self._node, self._anyone = node, anyone
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._attempts: set[asyncio.Task[None]] = set()  # see `race`
         self._over = self._paused = False
         self._addresses: dict[str, bool] = {}  # all wanted addresses, and whether each came from a peer
         self._owners: dict[str, str] = {}
@@ -97,21 +100,53 @@ class Dialler:
             self._want(member.id, addresses, member.id, heard=True)
 
     async def dial_once(self, member: Member) -> None:
-        """Try once to link to a member, at each of its addresses. A failure is reported as an event."""
-        node = self._node
-        for address in self._all_addresses(member):
-            try:
-                node.peer(member.id).check_quarantine()
-                link = await node.relay.dial(address, member.id, heard=True)
-            except (LinkError, ConfigError) as error:  # a peer may have passed on a malformed address
-                node.emit(PeerUnreached(address, str(error), math.inf))
-            else:
-                node.accept(link)
-                return
+        """Try once to link to a member. A failure is reported as an event."""
+        self._report(await self.reach(member.id))
 
-    def _all_addresses(self, member: Member) -> Iterator[str]:
-        yield from member.addresses
-        yield from self._node.relay.ways(member.id)  # looked up only if none of these works
+    def _report(self, errors: dict[str, P2pflError]) -> None:
+        for address, error in errors.items():
+            self._node.emit(PeerUnreached(address, str(error), math.inf))
+
+    async def reach(self, peer_id: str) -> dict[str, P2pflError]:
+        """Try once to link to a peer, at its addresses and through relays. Gives the errors by address."""
+        member = self._node.members.get(peer_id)
+        return (await self.race([*(member.addresses if member else ()), *self._node.relay.ways(peer_id)], peer_id))[1]
+
+    async def race(
+        self, addresses: Sequence[str], expect: str | None, *, heard: bool = True
+    ) -> tuple[Link | None, dict[str, P2pflError]]:
+        """Dial addresses until one works. Gives the first link, which the node has accepted, and the errors so far.
+
+        Each attempt starts when another has failed, or after a short head start: D. Schinazi, T. Pauly, "Happy Eyeballs
+        Version 2", RFC 8305. Slower attempts go on, so that a direct link still replaces a relayed one.
+        """
+        node, links, errors = self._node, list["Link"](), dict[str, P2pflError]()
+
+        async def attempt(address: str) -> None:
+            try:
+                if expect is not None:
+                    node.peer(expect).check_quarantine()
+                links.append(await node.relay.dial(address, expect, heard=heard))
+            except (LinkError, ConfigError) as error:  # a peer may have passed on a malformed address
+                errors[address] = error
+            else:
+                node.accept(links[-1])
+
+        waiting, running = list(addresses), set[asyncio.Task[None]]()
+        if len(waiting) == 1:  # the usual case needs no task
+            await attempt(waiting.pop())
+        try:
+            while (waiting or running) and not links and not self._over:
+                if waiting:
+                    running.add(task := asyncio.create_task(attempt(waiting.pop(0))))
+                    self._attempts.add(task)
+                    task.add_done_callback(self._attempts.discard)
+                patience = _HEAD_START_SECONDS if waiting else None
+                _, running = await asyncio.wait(running, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in () if links else running:
+                task.cancel()
+        return next(iter(links), None), errors
 
     @property
     def has_addresses(self) -> bool:
@@ -137,10 +172,10 @@ class Dialler:
     def cancel(self) -> Collection[asyncio.Task[None]]:
         """Stop dialling. Gives the cancelled tasks."""
         self._over = True
-        tasks, self._tasks = self._tasks, {}
-        for task in tasks.values():
+        tasks, self._tasks = [*self._tasks.values(), *self._attempts], {}
+        for task in tasks:
             task.cancel()
-        return tasks.values()
+        return tasks
 
     def _want(self, key: str, addresses: Callable[[], tuple[str, ...]], peer_id: str | None, *, heard: bool) -> None:
         if key not in self._tasks and not self._over and not self._paused:  # handlers run on while the node stops
@@ -163,46 +198,39 @@ class Dialler:
                 await self._node.change()  # the removal may be taken back
             choice = addresses() if peer_id is None else (*addresses(), *self._ways(peer_id))
             # A node that said goodbye may be replaced by another one at the same address, with another identity.
-            expect = None if peer_id is None or (given and self._node.peer(peer_id).has_left) else peer_id
-            try:
-                link = await self._dial(choice[turn % len(choice)], expect, backoff, heard=heard) if choice else None
-            except LinkToSelf:
-                return
-            turn += 1
-            if link is not None:
-                if given:
-                    self.answered[choice[0]] = link.remote
-                    self._node.notify_change()  # a peer that was linked before causes no other event
-                peer_id, turn = link.remote, 0
-                self._node.accept(link)
-            if not choice or (link is not None and not self._node.peer(link.remote).connected):
-                await asyncio.sleep(backoff.next())  # there is no address to dial, or the link was rejected after all
+            is_free = peer_id is None or self._anyone or (given and self._node.peer(peer_id).has_left)
+            expect = None if is_free else peer_id
+            link, errors = await self.race(choice, expect, heard=heard)
+            if link is None:
+                if math.isinf(pause := self._failed(errors, expect, backoff, turn)):
+                    return
+                await asyncio.sleep(pause)
+                turn += 1
+                continue
+            self._report(errors)
+            peer_id, turn = link.remote, 0
+            if given:
+                self.answered[choice[0]] = peer_id
+                self._node.notify_change()  # a peer that was linked before causes no other event
+            if not self._node.peer(peer_id).connected:
+                await asyncio.sleep(backoff.next())  # the link was rejected after all
 
-    async def _dial(self, address: str, peer_id: str | None, backoff: Backoff, *, heard: bool) -> Link | None:
-        """Dial once; gives None after a failure and a pause.
-
-        Raises LinkToSelf if the user gave this node's own address.
-        """
-        peer = None if peer_id is None else self._node.peer(peer_id)
-        try:
-            if peer is not None:
-                peer.check_quarantine()
-            return await self._node.relay.dial(address, peer_id, heard=heard)
-        except LinkToSelf as error:
-            pause = math.inf if peer_id is None else backoff.next()
+    def _failed(self, errors: dict[str, P2pflError], peer_id: str | None, backoff: Backoff, turn: int) -> float:
+        """Report one of the errors, each in its turn. Gives the pause; infinite for this node's own address."""
+        if not errors:  # there was no address to dial
+            return backoff.next()
+        address, error = [*errors.items()][turn % len(errors)]
+        if peer_id is None:
+            pause = math.inf if isinstance(error, LinkToSelf) else backoff.next()
+        else:
+            pause = max(backoff.next(), self._node.peer(peer_id).quarantine_seconds)
+        if not (backoff.quiet and isinstance(error, PeerUnreachable)):
             self._node.emit(PeerUnreached(address, str(error), pause))
-            if peer_id is None:
-                raise
-        except (LinkError, ConfigError) as error:  # a peer may have passed on a malformed address
-            pause = max(backoff.next(), 0.0 if peer is None else peer.quarantine_seconds)
-            if not (backoff.quiet and isinstance(error, PeerUnreachable)):
-                self._node.emit(PeerUnreached(address, str(error), pause))
-        await asyncio.sleep(pause)
-        return None
+        return pause
 
     def _yields(self, peer_id: str, addresses: Collection[str]) -> bool:
         """Whether the peer should dial first: the end that has no address of its own, or else the smaller id."""
-        if bool(addresses) != bool(self._node.addresses):
+        if bool(addresses) != bool(self._node.members.own.addresses):
             return not addresses
         return peer_id < self._node.id
 

@@ -19,7 +19,7 @@ from weakref import WeakSet
 
 from p2pfl.errors import LinkError, PeerUnreachable, RemoteError
 from p2pfl.link.tcp.endpoints import Endpoints, endpoints_of, foreign_ip
-from p2pfl.node.events import Event
+from p2pfl.node.events import Event, Trouble
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -29,10 +29,11 @@ if TYPE_CHECKING:
     from p2pfl.node.peer import Peer
     from p2pfl.node.services import Services
 
-__all__ = ["Introduce", "Introduction", "Introductions", "MeetPeer", "PeerRouted"]
+__all__ = ["Introduce", "Introduction", "Introductions", "MeetPeer", "OneRelayOnly", "PeerRouted", "only_relay"]
 
 log = logging.getLogger("p2pfl.link")
 _FIRST_PAUSE_SECONDS = 2.0
+_LOOK_SECONDS = 10.0  # time for a direct link to replace a relayed one, before a warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,23 @@ class PeerRouted(Event):
 
     def __str__(self) -> str:
         return f"the link to {self.peer[:10]} is " + (f"relayed by {self.relay[:10]}" if self.relay else "direct now")
+
+
+@dataclass(frozen=True, slots=True)
+class OneRelayOnly(Trouble):
+    """This node has one direct link, and all its other links go through that peer."""
+
+    peer: str
+
+    def __str__(self) -> str:
+        return f"all your links depend on one node, {self.peer[:10]}; add a second node or relay that all can reach"
+
+
+def only_relay(node: Services) -> str:
+    """The id of the peer on which all links of a node depend, if it relays some of them; otherwise empty."""
+    links = [peer.connection().link for peer in node.peers]
+    direct = {link.relay or link.remote for link in links}
+    return direct.pop() if len(direct) == 1 and any(link.relay for link in links) else ""
 
 
 class Introduction(Message, tag="relay/introduction", reveals=Reveals.NODE):
@@ -75,6 +93,7 @@ class Introductions:
         self._transport = transport
         self._punched: WeakSet[Link] = WeakSet()
         self._answering: set[str] = set()  # peers that this node connects to now, at their request
+        self._watching = False
 
     def linked(self, peer: Peer) -> None:
         """Report the route of a new link. The end that dialled a relayed link starts to replace it."""
@@ -83,6 +102,18 @@ class Introductions:
             self._node.emit(PeerRouted(peer.id, link.relay))
         if link.relay and link.initiator and self._node.settings.hole_punching:
             self._node.spawn(self._replace(peer, link))
+        if link.relay and not self._watching:
+            self._watching = True
+            self._node.spawn(self._watch())
+
+    async def _watch(self) -> None:
+        """Warn whenever all links have come to depend on one peer."""
+        before = ""
+        while True:
+            await asyncio.sleep(_LOOK_SECONDS)
+            if (relay := only_relay(self._node)) and relay != before:
+                self._node.emit(OneRelayOnly(relay))
+            before = relay
 
     async def _replace(self, peer: Peer, link: Link) -> None:
         """Try with growing pauses while the link is in use. A direct link is renewed in the same way."""

@@ -3,14 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import socket
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import lru_cache
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
-from p2pfl.errors import ConfigError, UserError, require
-from p2pfl.link.base import ChecksAddresses, DialsHearsay, Link, LinkStatistics, Listener, OverSockets, Transport
+from p2pfl.errors import ConfigError, ListenFailed, UserError, require
+from p2pfl.link.address import Address
+from p2pfl.link.base import (
+    TRIAL,
+    ChecksAddresses,
+    DeafReceiver,
+    DialsHearsay,
+    Link,
+    LinkStatistics,
+    Listener,
+    OverSockets,
+    Transport,
+)
 from p2pfl.link.tcp.peer_addresses import check_advertised
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import Event, EventStream, Listening, Observer, Observers, PeerJoined, PeerLost, PeerRefused
@@ -35,6 +49,7 @@ from p2pfl.wire.tensor import Schema, schema_bytes
 
 __all__ = ["Node", "Runs"]
 
+log = logging.getLogger("p2pfl.link")
 ReplyT = TypeVar("ReplyT", bound=Message)
 
 
@@ -119,9 +134,9 @@ class Node:
         self._end: asyncio.Task[None] | None = None
         self.violations = 0  # by peers, of the protocol
         self.given_addresses: tuple[str, ...] = ()  # from `advertise` or `listen`, without those that links showed
-        self._own_addresses: OwnAddresses | None = None
         self._introductions = self._introducer()
-        self.add(self.members, self.relay, *filter(None, [self._introductions]), *roles)
+        self._own_addresses = None if self._introductions is None else OwnAddresses(self)
+        self.add(self.members, self.relay, *filter(None, [self._introductions, self._own_addresses]), *roles)
 
     @property
     def _in_process(self) -> bool:
@@ -201,21 +216,34 @@ class Node:
         return self
 
     async def listen(self, *addresses: str) -> None:
-        """Listen on further addresses, and tell the peers. Raises ConfigError and ListenFailed."""
+        """Listen on further addresses, and tell the peers. Raises ConfigError and ListenFailed.
+
+        0.0.0.0 and [::] both stand for all interfaces, with IPv4 and IPv6 as far as the host has them.
+        """
         self.home.check_entered("listen")
         for address in addresses:
             self._listeners.append(await self.transport.listen(address, self.accept))
-        listening = tuple(address for listener in self._listeners for address in listener.addresses)
-        if told := self._advertise or listening:
-            await self.members.announce(addresses=told)
-        self.given_addresses = told
-        wildcards = [bound for listener in self._listeners for bound in getattr(listener, "wildcards", ())]
-        if wildcards and not self._advertise:
-            self._own_addresses = OwnAddresses(self, told, wildcards)
-            for peer in self.peers:
-                self._own_addresses.learn(peer.connection().link)
+        for bound in self._wildcards:
+            if (twin := replace(bound, host="0.0.0.0" if bound.host == "::" else "::")) not in self._wildcards:
+                try:
+                    self._listeners.append(await self.transport.listen(str(twin), self.accept))
+                except ListenFailed as error:
+                    log.info("this node listens on one version of IP only: %s", error)
+        listening = tuple(dict.fromkeys(address for listener in self._listeners for address in listener.addresses))
+        self.given_addresses = self._advertise or listening
+        wildcards = [] if self._advertise else self._wildcards
+        # a name in a certificate needs no proof
+        unproven = {str(replace(bound, host=socket.gethostname())) for bound in wildcards if not bound.tls}
+        if certain := tuple(each for each in self.given_addresses if each not in unproven):
+            await self.members.announce(addresses=certain)
+        if self._own_addresses is not None and self.given_addresses:
+            self._own_addresses.listening(certain, wildcards)
         if listening:
             self.emit(Listening(listening))
+
+    @property
+    def _wildcards(self) -> list[Address]:
+        return [bound for listener in self._listeners for bound in getattr(listener, "wildcards", ())]
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -310,8 +338,11 @@ class Node:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The addresses at which others can dial this node, once it is entered. See `advertise`."""
-        return self.members.own.addresses
+        """The addresses at which others can dial this node, once it is entered. See `advertise`.
+
+        A node that listens on all interfaces gives its host's name, until a peer has reached it at some address.
+        """
+        return self.members.own.addresses or self.given_addresses
 
     @property
     def peers(self) -> list[Peer]:
@@ -426,6 +457,12 @@ class Node:
         closed = "the node has stopped" if self._stopping.is_set() else "the node has not been entered"
         if self._open and self.guard is not None and self.guard.turns_away(link):
             return
+        if self._open and self._own_addresses is not None:
+            self._own_addresses.arrived(link)
+            if link.remote_caps.get(TRIAL):
+                link.start(DeafReceiver())
+                self.spawn(link.close())
+                return
         self._peers.take(link, "" if self._open else closed)
 
     # -- events ----------------------------------------------------------------------------------------------------
@@ -485,7 +522,7 @@ class Node:
             self.emit(PeerJoined(peer.id))
             self.notify_change()
         if self._own_addresses is not None:
-            self._own_addresses.learn(peer.connection().link)
+            self._own_addresses.linked(peer)
         if self._introductions is not None:
             self._introductions.linked(peer)
         if self.guard is not None:

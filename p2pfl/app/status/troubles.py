@@ -12,6 +12,7 @@ from p2pfl.app.status.rounds import RoundTracker
 from p2pfl.app.status.status import BudgetStatus, MemberStatus, NodeStatus, TroubleRow
 from p2pfl.app.terminal.words import clock, counted, listed, short, span
 from p2pfl.node.events import Event, PeerRefused, PeerUnreached, Trouble, UpdateMissing
+from p2pfl.node.introductions import OneRelayOnly, only_relay
 from p2pfl.node.naming import with_name
 from p2pfl.rounds.durable import NotDurable
 from p2pfl.rounds.secure.cuts import SumDistorted
@@ -43,6 +44,7 @@ _WARNINGS = {  # by the type of an event: the title, and what to do
     "EndedApart": ("The final models may differ", "Compare the model hashes of the nodes."),
     "WentOnAlone": ("This node went on alone", "See whether its neighbours run."),
     "MessageIgnored": ("A message was not understood", "Compare p2pfl --version on both hosts."),
+    "OneRelayOnly": ("All your links depend on one node", "If it stops, this node is cut off."),
     "PeerMisbehaved": ("A node broke the protocol", "Ask its operator. If it goes on, it is blocked for a while."),
     "PeerUnreached": ("An address cannot be reached", "Check the address, and whether p2pfl runs there."),
 }
@@ -146,7 +148,8 @@ class TroubleList:
             )
         for kind, (moment, text) in self._recent.items():
             settled = kind == PeerUnreached.__name__ and (status.view != "none" or self._tracker.node.peers)
-            if status.time - moment < _SHOWN_SECONDS and not settled:
+            lasts = kind == OneRelayOnly.__name__  # and is shown for as long as it is true
+            if only_relay(self._tracker.node) if lasts else status.time - moment < _SHOWN_SECONDS and not settled:
                 title, advice = _WARNINGS.get(kind, ("This node warns", ""))
                 yield TroubleRow(key=kind, kind="warning", title=title, note=clock(moment), meaning=text, advice=advice)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import ipaddress
 import socket
 from pathlib import Path
 
@@ -16,17 +15,19 @@ _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL, errno.ENETUN
 _ANY_PORT = 9
 
 
-def own_host() -> str:
-    """The IPv4 address of this host in its network; empty if it is in none.
+def own_host(version: int = 0) -> str:
+    """The address of this host in its network; empty if it is in none. Without an IP `version`, IPv4 comes first.
 
     On Linux, the interface of the default route comes first, before those of containers and virtual machines.
     """
-    import psutil  # noqa: PLC0415 - only invitations need it
+    import psutil  # noqa: PLC0415 - few nodes need it
 
     interfaces = psutil.net_if_addrs()
     listed = (each for name in (*_default_interfaces(), *interfaces) for each in interfaces.get(name, ()))
-    hosts = (ipaddress.IPv4Address(each.address) for each in listed if each.family == socket.AF_INET)
-    return next((str(host) for host in hosts if not (host.is_loopback or host.is_link_local)), "")
+    hosts = (ip_of(each.address) for each in listed if each.family in (socket.AF_INET, socket.AF_INET6))
+    usable = [host for host in hosts if host and not (host.is_loopback or host.is_link_local)]
+    usable.sort(key=lambda host: host.version)
+    return next((str(host) for host in usable if version in (0, host.version)), "")
 
 
 def is_own_address(host: str) -> bool:

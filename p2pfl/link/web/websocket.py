@@ -35,7 +35,7 @@ from p2pfl.errors import (
     VersionMismatch,
 )
 from p2pfl.link.address import PATH, Address, is_loopback, parse_address
-from p2pfl.link.base import CloseCode, Link, LinkLimits, MessageSocket
+from p2pfl.link.base import TRIAL, CloseCode, Link, LinkLimits, MessageSocket
 from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.handshake import (
     VERSIONS,
@@ -169,9 +169,12 @@ class WebSocketTransport:
         """Dial an address.
 
         `label`: the key under which the trust policy pins the address. None: the address comes from the peer `expect`
-        itself, and is not pinned. `near`: see Upgrade.
+        itself, and is only tested, not pinned. `near`: see Upgrade.
         """
         self._check_room()
+        security = self._security
+        if label is None:
+            security = replace(security, caps={**security.caps, TRIAL: True})
         offered = offered_subprotocols(self.versions)
         upgrade = Upgrade(target, self._tls, named=label is not None, near=near)
         try:
@@ -183,7 +186,7 @@ class WebSocketTransport:
                     f"the server at {target} has a WebSocket, but is not a p2pfl node; correct the address"
                 )
             handshake = Handshake(
-                self._security, initiator=True, offered=offered, chosen=ws.protocol, expect=expect, label=label
+                security, initiator=True, offered=offered, chosen=ws.protocol, expect=expect, label=label
             )
             link = await self._shake(wire, handshake, handshake.begin(), here=is_loopback(target.host))
         except BaseException:

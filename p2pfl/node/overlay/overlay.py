@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from random import Random
 
-from p2pfl.errors import ConfigError, LinkError, RemoteError, RemoteProtocolError, RemoteUnready
+from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError, RemoteUnready
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
 from p2pfl.node.overlay.messages import PeerSample, SeatShared, Shuffle, Shuffled, Unlink, Unlinked, Wish
@@ -198,8 +198,9 @@ class Overlay:
         """Give up the oldest link now and then."""
         self._turns += 1
         share = 0.5 if self._turns <= _YOUNG_TURNS else _RENEWED
-        if self._is_large and len(self._neighbors) >= self.degree and self._rng.random() < share:
-            self._give_up(next(iter(self._neighbors)))
+        is_due = self._is_large and len(self._neighbors) >= self.degree and self._rng.random() < share
+        if is_due and (oldest := next((peer for peer in self._neighbors if not _carries(peer)), None)):
+            self._give_up(oldest)
 
     def _candidates(self) -> list[str]:
         """The nodes to ask now. A node asks only so many in a turn, because all may be full."""
@@ -237,7 +238,7 @@ class Overlay:
         try:
             async with asyncio.timeout(_PATIENCE_SECONDS):
                 if dialled:
-                    await _dial(node, peer)
+                    await node.dialler.reach(peer.id)
                 answer = await peer.ask(Shuffle(self._sample(peer, wish), wish))
             self._learn(answer.sample, peer)
             self._settle(peer, wish, answer)
@@ -250,7 +251,7 @@ class Overlay:
                 self._wake.set()
             if len(self._neighbors) < self.degree or self._waiting:
                 node.notify_change()
-        if peer not in self._watched and (dialled or self._neighbors):
+        if peer not in self._watched and (dialled or self._neighbors) and not _carries(peer):
             await node.dismiss([peer])
         elif peer not in self._watched:  # a newcomer keeps its only contact
             self._reserve.lose(peer.id, asyncio.get_running_loop().time())
@@ -259,7 +260,7 @@ class Overlay:
         """Act on a node's answer."""
         if wish is Wish.SAMPLE:
             crowded = self._is_large and min(len(self._neighbors), answer.sample.links) > self.degree
-            if peer in self._neighbors and (crowded or not answer.linked):
+            if peer in self._neighbors and ((crowded and not _carries(peer)) or not answer.linked):
                 self._give_up(peer)
         elif answer.linked and not self._admit(peer) and peer.seat is not None:
             self._watch(peer, peer.seat)
@@ -387,11 +388,7 @@ def _takes_part(node: Node, peer_id: str) -> bool:
     return member is not None and member.seat is not None and member.run == node.members.own.run and peer_id != node.id
 
 
-async def _dial(node: Node, peer: Peer) -> None:
-    """Try once to link to a peer. One that does not listen is tried through neighbours. Raises LinkError."""
-    peer.check_quarantine()
-    member = node.members.get(peer.id)
-    for address in () if member is None else member.addresses or node.relay.ways(peer.id):
-        with suppress(LinkError, ConfigError):  # a peer may have passed on a malformed address
-            node.accept(await node.relay.dial(address, peer.id, heard=True))
-            return
+def _carries(peer: Peer) -> bool:
+    """Whether tunnels use the link to a peer. They would end with it."""
+    relay = peer.node.relay
+    return any(end == peer.id for end, _ in relay.ends) or any(peer in route.ends for route in relay.routes.values())

@@ -17,7 +17,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.learn.params import model_hash
 from p2pfl.node.access.guard import AccessNews, SiteRemoved
-from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
+from p2pfl.node.events import CourseEnded, PeerMisbehaved, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.privacy.protocols.exposure import view
 from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import RoleState
@@ -447,6 +447,12 @@ def unsolved(evidence: Evidence) -> Iterator[Violation]:
             yield Violation("I15", f"seat {seat_of(node)} can solve for an update of seat {seat_of(updates[found][0])}")
 
 
+def unaccused(evidence: Evidence) -> Iterator[Violation]:
+    """I16: no node says that another broke the protocol. Faults make no node dishonest."""
+    for entry, event in evidence.history.of(PeerMisbehaved):
+        yield Violation("I16", f"seat {entry.seat} accuses seat {seat_of(event.peer)}: {event.reason}", (entry,))
+
+
 CHECKERS: Mapping[str, Checker] = {
     "I1": once,
     "I2": certified,
@@ -465,6 +471,7 @@ CHECKERS: Mapping[str, Checker] = {
     "I13": shunned,
     "I14": unanimous,
     "I15": unsolved,
+    "I16": unaccused,
 }
 
 

@@ -11,7 +11,7 @@ from p2pfl.rounds.common_settings import CommonSettings
 
 __all__ = ["checked", "checked_when_open"]
 
-_ANY = {"I3", "I7", "I8", "I11"}  # for every algorithm
+_ANY = {"I3", "I7", "I8", "I11", "I16"}  # for every algorithm
 
 
 def checked(

@@ -40,8 +40,9 @@ def test_the_default_route_chooses(
     monkeypatch.setattr(interfaces, "_ROUTES", tmp_path / "route")
     monkeypatch.setattr(psutil, "net_if_addrs", listed)
     assert own_host() == host
+    assert own_host(6) == "2001:db8::5"
     addresses.clear()
-    assert own_host() == ""
+    assert (own_host(), own_host(4)) == ("2001:db8::5", "")
 
 
 def test_all_addresses_of_the_interfaces_are_own() -> None:

@@ -43,6 +43,7 @@ from p2pfl.node.diagnostics.probe import Probed
 from p2pfl.node.introductions import Introductions
 from p2pfl.node.membership import Membership
 from p2pfl.node.node import Node
+from p2pfl.node.own_addresses import OwnAddresses
 from p2pfl.node.relay import Relay
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import COORDINATED, GOSSIPING
@@ -75,7 +76,17 @@ from tests.matrix.table import ALGORITHMS, tables_of
 from tests.node.kit import until
 from tests.package_classes import package_classes
 
-OF_EVERY_HOST = (Membership, Relay, Introductions, Probed, TwinGuard, AccessGuard, DiskReports, CourseServer)
+OF_EVERY_HOST = (
+    Membership,
+    Relay,
+    Introductions,
+    OwnAddresses,
+    Probed,
+    TwinGuard,
+    AccessGuard,
+    DiskReports,
+    CourseServer,
+)
 OF_THE_HUB = (SeatAllocator, SeatRegister, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {

@@ -82,6 +82,7 @@ class MemoryNetwork:
         self.lags: dict[tuple[str, str], float] = {}  # (source, destination) -> additional delay in seconds
         self.offline: dict[str, asyncio.Event] = {}  # unreachable nodes; an event is set when its node is back
         self.sides: Callable[[str], int] | None = None  # see `split`
+        self.dial_seconds: Callable[[], float] | None = None  # draws the time that a dial takes; by default none
         self._dials = 0
 
     def transport(
@@ -221,6 +222,8 @@ class MemoryTransport:
     async def dial(self, address: str, expect: str | None = None) -> MemoryLink:
         """Link to the node that listens at the address; see Transport."""
         name = _name(address)
+        if self.network.dial_seconds is not None:
+            await asyncio.sleep(self.network.dial_seconds())
         door = self.network.doors.get(name)
         if door is None and self.network.wake is not None and self.peer_id not in self.network.offline:
             await self.network.wake(name)

@@ -60,9 +60,8 @@ class Backoff:
 class Dialler:
     """Runs one task for each wanted address or peer."""
 
-    def __init__(self, node: Services, *, anyone: bool = False) -> None:
-        """`anyone`: whoever answers at an address is taken, even if another peer was lost there."""
-        self._node, self._anyone = node, anyone
+    def __init__(self, node: Services) -> None:
+        self._node = node
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._attempts: set[asyncio.Task[None]] = set()  # see `race`
         self._over = self._paused = False
@@ -198,8 +197,7 @@ class Dialler:
                 await self._node.change()  # the removal may be taken back
             choice = addresses() if peer_id is None else (*addresses(), *self._ways(peer_id))
             # A node that said goodbye may be replaced by another one at the same address, with another identity.
-            is_free = peer_id is None or self._anyone or (given and self._node.peer(peer_id).has_left)
-            expect = None if is_free else peer_id
+            expect = None if peer_id is None or (given and self._node.peer(peer_id).has_left) else peer_id
             link, errors = await self.race(choice, expect, heard=heard)
             if link is None:
                 if math.isinf(pause := self._failed(errors, expect, backoff, turn)):

@@ -66,8 +66,8 @@ class Peers:
 
     def forget(self, peer: Peer) -> None:
         """Forget a peer but keep its traffic counts. Peers with a link or with recent violations stay."""
-        if peer.forgettable and self._known.pop(peer.id, None) is not None:
-            self.count(peer.counts())
+        if peer.forgettable and self._known.get(peer.id) is peer:  # else it was forgotten, and may have returned
+            self.count(self._known.pop(peer.id).counts())
 
     def count(self, traffic: LinkStatistics) -> None:
         """Add the counts of links that no known peer has."""

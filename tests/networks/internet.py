@@ -17,6 +17,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2pfl.link.address import Address
+
 HERE = Path(__file__).parent
 HUB = "198.18.0.2:7700"
 ROUTERS = {  # how a router maps ports, and what it does with packets that nobody asked for
@@ -61,12 +63,16 @@ class LoggedHost:
 
 
 class Internet:
-    """Site n has the public address 198.18.n.2. `stack` removes everything. Skips the test where that cannot work."""
+    """Site n has the public address 198.18.n.2, or with `ipv6` only 2001:db8:n::2.
 
-    def __init__(self, stack: ExitStack) -> None:
+    `stack` removes everything. Skips the test where that cannot work.
+    """
+
+    def __init__(self, stack: ExitStack, *, ipv6: bool = False) -> None:
         if not (shutil.which("ip") and shutil.which("nft")) or os.geteuid():
             pytest.skip("network namespaces need root, iproute2 and nftables")
-        self._stack = stack
+        self._stack, self._ipv6 = stack, ipv6
+        self._public, self._private = ("2001:db8:{}::", "fd00:{}::") if ipv6 else ("198.18.{}.", "10.0.{}.")
         self._prefix = f"p2pfl-{uuid.uuid4().hex[:8]}-"
         try:
             self._add("core")
@@ -81,6 +87,8 @@ class Internet:
         self._stack.callback(subprocess.run, ["ip", "netns", "del", self._prefix + name], check=True)
         settings = "echo 1 >ip_forward; echo 0 >conf/all/rp_filter; echo 0 >conf/default/rp_filter"
         self.run(name, f"ip link set lo up; cd /proc/sys/net/ipv4; {settings}")
+        if self._ipv6:
+            self.run(name, "cd /proc/sys/net/ipv6/conf; echo 1 >all/forwarding; echo 0 >default/accept_dad")
 
     def inside(self, name: str) -> list[str]:
         return ["ip", "netns", "exec", self._prefix + name]
@@ -93,26 +101,37 @@ class Internet:
     def _attach(self, name: str, parent: str, network: str) -> None:
         self._add(name)
         self.run(parent, f"ip link add {name} type veth peer name wan netns {self._prefix}{name}")
-        self.run(parent, f"ip addr add {network}.1/24 dev {name}; ip link set {name} up")
-        self.run(name, f"ip addr add {network}.2/24 dev wan; ip link set wan up; ip route add default via {network}.1")
+        bits = 64 if self._ipv6 else 24
+        self.run(parent, f"ip addr add {network}1/{bits} dev {name}; ip link set {name} up")
+        self.run(name, f"ip addr add {network}2/{bits} dev wan; ip link set wan up")
+        self.run(name, f"ip route add default via {network}1")
 
     def rule(self, name: str, kind: str, hook: str, rule: str) -> None:
-        chain = f"add chain ip t on_{hook} {{ type {kind} hook {hook} priority 0; }}"
-        self.run(name, f"nft 'add table ip t; {chain}; add rule ip t on_{hook} {rule}'")
+        table = "ip6 t" if self._ipv6 else "ip t"
+        chain = f"add chain {table} on_{hook} {{ type {kind} hook {hook} priority 0; }}"
+        self.run(name, f"nft 'add table {table}; {chain}; add rule {table} on_{hook} {rule}'")
 
     def _translate(self, name: str, router: str) -> None:
         mapping, unasked = ROUTERS[router]
         self.rule(name, "nat", "postrouting", f"oifname wan {mapping}")
-        self.rule(name, "filter", "input", unasked)
+        self.rule(name, "filter", "input", f"meta l4proto tcp {unasked}")
 
     def site(self, n: int, router: str = "") -> str:
         """Add a host, alone or behind one of ROUTERS. Gives its name."""
-        self._attach(f"site{n}", "core", f"198.18.{n}")
+        self._attach(f"site{n}", "core", self._public.format(n))
         if not router:
             return f"site{n}"
         self._translate(f"site{n}", router)
-        self._attach(f"host{n}", f"site{n}", f"10.0.{n}")
+        return self.behind(n, n)
+
+    def behind(self, site: int, n: int) -> str:
+        """Add host n behind the router of a site. Gives its name."""
+        self._attach(f"host{n}", f"site{site}", self._private.format(n))
         return f"host{n}"
+
+    def address(self, site: int) -> str:
+        """The usual port at the public address of a site."""
+        return Address(f"{self._public.format(site)}2", 7700).label
 
     def delay(self) -> None:
         """Put 20 ms between sites 1 and 2."""

@@ -71,6 +71,7 @@ _EXAMPLES = 4  # of each client
 _PATIENCE_SECONDS = 300.0  # after the last fault; a course that can still end does so within this time
 _FAULTY = 3.0  # the period with faults, as a multiple of the course's duration without faults
 _LINGER_SECONDS = 1.0  # after the end, for tasks that are still finishing
+_DIAL_SECONDS = (0.1, 0.1, 1.0, 3.0)  # in an open course, where links come and go meanwhile; TCP may need retries
 _RUN = "trial"
 _LAST = ("3.*",)  # the last layer of Layered
 
@@ -261,6 +262,7 @@ class Trial:
         world.memory.watch = history.packet
         if isinstance(world, OpenWorld):
             world.made = Guards(world)
+            world.memory.dial_seconds = partial(Random(f"{seed}/dials").choice, _DIAL_SECONDS)
         return world
 
     @cached_property

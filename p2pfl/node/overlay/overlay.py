@@ -26,6 +26,7 @@ from p2pfl.node.overlay.messages import PeerSample, SeatShared, Shuffle, Shuffle
 from p2pfl.node.overlay.reserve import Reserve
 from p2pfl.node.peer import Peer
 from p2pfl.node.records import MAX_RECORDS, Roster
+from p2pfl.wire.codec import MismatchError
 
 __all__ = ["Overlay"]
 
@@ -112,9 +113,12 @@ class Overlay:
         """The seat of a message's sender, which may have been a neighbour until a moment ago.
 
         A peer that takes this node for its neighbour by mistake, as after a restart, is told. Raises
-        RemoteProtocolError for a peer without a seat in this run.
+        RemoteProtocolError for a peer without a seat in this run. That is a violation only if its own record says so:
+        this node forgets records, and two honest nodes may claim one seat.
         """
         if (seat := peer.seat) is None:
+            if peer.node.members.get(peer.id) is None or _takes_part(peer.node, peer.id):
+                raise MismatchError(f"the seat of {peer.label} is not known here")
             raise RemoteProtocolError(f"{peer.label} has no seat in this run, so it may not send this")
         if peer not in self._watched and peer.id not in self._busy:
             self._watch(peer, seat)
@@ -239,6 +243,7 @@ class Overlay:
             async with asyncio.timeout(_PATIENCE_SECONDS):
                 if dialled:
                     await node.dialler.reach(peer.id)
+                    peer = node.peer(peer.id)  # it may have come, gone and been forgotten meanwhile
                 answer = await peer.ask(Shuffle(self._sample(peer, wish), wish))
             self._learn(answer.sample, peer)
             self._settle(peer, wish, answer)

@@ -6,6 +6,8 @@ import asyncio
 import math
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
+from random import Random
 
 import networkx as nx
 import pytest
@@ -20,22 +22,38 @@ from p2pfl.node.settings import NodeSettings
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.register import id_of
 from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.session import SessionLimits
 
 QUIET = NodeSettings(SessionLimits(silence_seconds=math.inf), report_seconds=math.inf)
 DEGREE = 4
 
 
+class Hello(Message, reveals=Reveals.NOTHING):
+    """Stands for a model."""
+
+
+class Greeter:
+    def __init__(self, overlay):
+        self.overlay, self.heard = overlay, []
+
+    @Hello.handler
+    def hello(self, message: Hello, peer) -> None:
+        self.heard.append(self.overlay.seat_of(peer))
+
+
 class Crowd:
     def __init__(self, stack, least):
         self.stack, self.least, self.network = stack, least, MemoryNetwork(lambda a, b, size: 0.01)
         self.nodes, self.overlays, self.joining = {}, {}, {}
+        self.settings = QUIET
 
     async def start(self, number, contact=None, seat=None):
         transport = self.network.transport(id_of(number), signer=SimulatedSigner(id_of(number)))
         overlay, peers = Overlay(DEGREE, self.least, number), [] if contact is None else [id_of(contact)]
         seat = number if seat is None else seat
-        node = Node(overlay, transport=transport, listen=id_of(number), peers=peers, seat=seat, settings=QUIET)
+        node = Node(overlay, transport=transport, listen=id_of(number), peers=peers, seat=seat, settings=self.settings)
         await self.stack.enter_async_context(node)
         self.nodes[number], self.overlays[number] = node, overlay
         self.joining[number] = asyncio.create_task(overlay.join(node))
@@ -191,5 +209,53 @@ def test_a_forged_record_in_a_sample_is_refused():
         with pytest.raises(RemoteError):
             await crowd.nodes[0].at(1).ask(Shuffle(PeerSample([forged], [0], [], 1, begun=True), Wish.SAMPLE))
         assert crowd.nodes[1].members.get(id_of(7)) is None
+
+    with_crowd(test)
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 10))])
+def test_nobody_is_accused_or_forgotten_while_slow_dials_cross_after_partitions(seed):
+    rng, count = Random(seed), 10
+
+    async def chat(node, overlay):
+        while True:
+            overlay.turn()
+            await node.tell_all([peer for seat in overlay.seats if (peer := node.at(seat))], Hello())
+            await asyncio.sleep(rng.choice((0.05, 0.5, 1)))
+
+    async def test(crowd):
+        crowd.settings, crowd.network.dial_seconds = NodeSettings(), partial(rng.choice, (0.1, 0.1, 1, 3))
+        await crowd.grow(count)
+        for number, node in crowd.nodes.items():
+            node.add(Greeter(crowd.overlays[number]))
+            crowd.stack.callback(asyncio.create_task(chat(node, crowd.overlays[number])).cancel)
+        for _ in range(5):
+            side = rng.sample(range(count), count // 2)
+            pairs = [(id_of(a), id_of(b)) for a in side for b in range(count) if b not in side]
+            for change in (crowd.network.partition, crowd.network.heal):
+                for pair in pairs:
+                    change(*pair)
+                await asyncio.sleep(8)
+            for number, node in crowd.nodes.items():
+                assert not node.violations
+                assert all(map(node.at, crowd.overlays[number].seats))
+
+    with_crowd(test)
+
+
+def test_only_a_record_without_a_seat_makes_a_message_a_violation():
+    async def test(crowd):
+        await crowd.grow(2)
+        node, other = crowd.nodes.values()
+        node.add(greeter := Greeter(crowd.overlays[0]))
+        node.members.forget([other.id])  # as before the greeting on a new link
+        await other.peer(node.id).tell(Hello())
+        await asyncio.sleep(0.1)
+        assert (greeter.heard, node.violations) == ([], 0)
+        await other.members.announce(run="another")
+        await asyncio.sleep(0.1)
+        await other.peer(node.id).tell(Hello())
+        await asyncio.sleep(0.1)
+        assert (greeter.heard, node.violations) == ([], 1)
 
     with_crowd(test)

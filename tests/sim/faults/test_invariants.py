@@ -45,8 +45,8 @@ def trial(name: str) -> Trial:
 
 def beyond_the_common(algorithm: Algorithm, *settings: Any) -> set[str]:
     found = set(checked(algorithm, *settings))
-    assert {"I3", "I7", "I8", "I11"} <= found <= set(CHECKERS)
-    return found - {"I3", "I7", "I8", "I11"}
+    assert {"I3", "I7", "I8", "I11", "I16"} <= found <= set(CHECKERS)
+    return found - {"I3", "I7", "I8", "I11", "I16"}
 
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(20, marks=pytest.mark.full)])

@@ -10,6 +10,8 @@ from p2pfl.app.course.config import TopologySpec
 from p2pfl.app.simulation.fault_trial import Trial, settled_memory
 from p2pfl.errors import ConfigError
 from p2pfl.node.access.guard import AccessGuard, SiteRemoved
+from p2pfl.node.overlay.overlay import Overlay
+from p2pfl.node.peer import require_seat
 from p2pfl.sim.faults.invariants import checked, checked_when_open
 from p2pfl.sim.faults.turnover import Arrival, Departure, Expulsion
 from p2pfl.sim.report import Departed
@@ -46,6 +48,12 @@ def test_i13_sees_a_node_that_ignores_a_removal(monkeypatch):
     monkeypatch.setattr(AccessGuard, "_end", lambda self, why: None)
     violations, _ = trial_of("dpsgd").violations(0, [Expulsion(2.0, 2.0, 3)])
     assert {each.invariant for each in violations} == {"I13"}
+
+
+def test_i16_sees_a_node_that_accuses_a_newcomer(monkeypatch):
+    monkeypatch.setattr(Overlay, "seat_of", lambda self, peer: require_seat(peer, *range(6)))
+    violations, _ = trial_of("dpsgd").violations(0, [Arrival(1.5, 1.5, 6)])
+    assert any(each.invariant == "I16" and "accuses seat 6" in str(each) for each in violations)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -135,7 +134,7 @@ class Node:
         self.violations = 0  # by peers, of the protocol
         self.given_addresses: tuple[str, ...] = ()  # from `advertise` or `listen`, without those that links showed
         self._introductions = self._introducer()
-        self._own_addresses = None if self._introductions is None else OwnAddresses(self)
+        self._own_addresses = None if self._introductions is None else OwnAddresses(self, self.dialler)
         self.add(self.members, self.relay, *filter(None, [self._introductions, self._own_addresses]), *roles)
 
     @property
@@ -231,13 +230,10 @@ class Node:
                     log.info("this node listens on one version of IP only: %s", error)
         listening = tuple(dict.fromkeys(address for listener in self._listeners for address in listener.addresses))
         self.given_addresses = self._advertise or listening
-        wildcards = [] if self._advertise else self._wildcards
-        # a name in a certificate needs no proof
-        unproven = {str(replace(bound, host=socket.gethostname())) for bound in wildcards if not bound.tls}
-        if certain := tuple(each for each in self.given_addresses if each not in unproven):
-            await self.members.announce(addresses=certain)
-        if self._own_addresses is not None and self.given_addresses:
-            self._own_addresses.listening(certain, wildcards)
+        if self.given_addresses and self._own_addresses is not None:
+            self._own_addresses.listening(self.given_addresses, () if self._advertise else self._wildcards)
+        elif self.given_addresses:
+            await self.members.announce(addresses=self.given_addresses)
         if listening:
             self.emit(Listening(listening))
 

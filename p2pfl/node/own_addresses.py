@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from p2pfl.errors import ConfigError, LinkError, RemoteError
@@ -19,13 +18,12 @@ from p2pfl.link.address import Address, parse_address
 from p2pfl.link.base import DialsBack, Link
 from p2pfl.link.tcp.endpoints import endpoints_of
 from p2pfl.link.tcp.interfaces import own_host
+from p2pfl.node.dialing import Dialler
 from p2pfl.node.peer import Peer
 from p2pfl.node.records import MAX_ADDRESSES, Member, Roster
+from p2pfl.node.services import Services
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
-
-if TYPE_CHECKING:
-    from p2pfl.node.node import Node
 
 __all__ = ["OwnAddresses", "TryAddresses", "Trying"]
 
@@ -49,16 +47,17 @@ class TryAddresses(Request[Trying], tag="node/try", reveals=Reveals.NODE):
 class OwnAddresses:
     """The role that lets peers try this node's addresses, and tries theirs."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, node: Services, dialler: Dialler) -> None:
+        self._node, self._dialler = node, dialler
         self._certain: tuple[str, ...] = ()
         self._wildcards: Sequence[Address] = ()
-        self._reached: dict[tuple[str, str], None] = {}  # peers with the address that each has reached, oldest first
+        self._reached: dict[tuple[str, str], str] = {}  # the address that was reached, by peer and version of IP
         self._tried: WeakSet[Link] = WeakSet()
 
-    def listening(self, certain: tuple[str, ...], wildcards: Sequence[Address]) -> None:
-        """Note the addresses that need no proof, and the ports that are open on all interfaces."""
-        self._certain, self._wildcards = certain, wildcards
+    def listening(self, given: tuple[str, ...], wildcards: Sequence[Address]) -> None:
+        """Note the node's addresses. `wildcards`: those of its ports that are open on all interfaces."""
+        unproven = {_by_name(bound) for bound in wildcards if not bound.tls}  # a certificate vouches for the name
+        self._certain, self._wildcards = tuple(each for each in given if each not in unproven), wildcards
         self._announce()
         for peer in self._node.peers:
             self.linked(peer)
@@ -69,15 +68,14 @@ class OwnAddresses:
             return
         for bound in self._wildcards:
             if bound.port == ends.local.port and (":" in bound.host) == (":" in ends.local.host):
-                name = replace(bound, host=socket.gethostname())  # it also serves peers on this host
-                shown = [] if ends.dialled.lower() == name.label.lower() else ends.leading_to(bound)
-                others = [each for each in self._reached if each[0] != link.remote]
-                own = [each for each in self._reached if each[0] == link.remote][-1:]  # for IPv4 and IPv6
-                self._reached = dict.fromkeys([*others, *own, (link.remote, (*shown, str(name))[0])][-_MAX_WITNESSES:])
+                is_named = ends.dialled.lower().startswith(f"{socket.gethostname().lower()}:")
+                shown = [] if is_named else ends.leading_to(bound)  # none for a peer on this host: the name serves it
+                self._reached[link.remote, bound.host] = shown[0] if shown else _by_name(bound)
+                self._reached = dict([*self._reached.items()][-_MAX_WITNESSES:])
                 self._announce()
 
     def _announce(self) -> None:
-        votes = Counter(address for _, address in reversed(self._reached))
+        votes = Counter(reversed(self._reached.values()))
         addresses = tuple(dict.fromkeys([*self._certain, *(each for each, _ in votes.most_common(_MAX_LEARNED))]))
         if set(addresses) != set(self._node.members.own.addresses):
             self._node.members.move(addresses)
@@ -89,7 +87,7 @@ class OwnAddresses:
             addresses = [*self._candidates(), *self._node.addresses]
         elif link.initiator and (ends := endpoints_of(link)) is not None:
             shown = [each for bound in self._wildcards for each in ends.leading_to(bound)]
-            named = self._node.given_addresses if self._wildcards and peer.here else ()
+            named = [_by_name(bound) for bound in self._wildcards if peer.here]
             addresses = [each for each in shown or named if each not in announced]
         else:
             return
@@ -117,7 +115,11 @@ class OwnAddresses:
 
     async def _try(self, link: Link, addresses: list[str]) -> None:
         if link.relay:
-            await self._node.dialler.race(addresses, link.remote)
+            await self._dialler.race(addresses, link.remote)
         elif isinstance(transport := self._node.transport, DialsBack):
             with suppress(LinkError, ConfigError):  # the usual outcome behind a router
                 await transport.dial_back(link, parse_address(addresses[0]).port)
+
+
+def _by_name(bound: Address) -> str:
+    return str(replace(bound, host=socket.gethostname()))

@@ -203,7 +203,7 @@ class Traits:
     requires: tuple[Requirement, ...] = ()
     """Requirements for a course file that are not in compatibility.TABLE, because only this algorithm has them."""
     invariants: tuple[str, ...] | None = None
-    """Those of docs/faults.md that hold besides I3, I7, I8 and I11. None: the default of the declaring function."""
+    """Those of docs/faults.md that hold besides I3, I7, I8, I11 and I16. None: the declaring function's default."""
 
 
 @formerly(part="party_model")

@@ -164,7 +164,7 @@ class Internet:
 
     def node(self, seat: int, router: str = "", env: dict[str, str] | None = None, **options: object) -> Remote:
         """Start a node on a new site. Seat 0 is the hub, and the others dial it."""
-        options |= {"seat": seat, **({"peers": HUB} if seat else {"listen": "0.0.0.0:7700"})}
+        options |= {"seat": seat, **({"peers": self.address(0)} if seat else {"listen": "0.0.0.0:7700"})}
         remote = Remote(
             self.python(self.site(seat, router), str(HERE / "program.py"), json.dumps(options), **env or {})
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -90,7 +91,7 @@ def test_hosts_with_unknown_names_need_no_relay(net: Internet) -> None:
     hub = net.node(0, settings={"relay": False})
     a, b = (net.node(seat, listen="0.0.0.0:7701") for seat in (1, 2))
     state = a.until(lambda state: state.got)
-    assert state.addresses == ["ws://198.18.1.2:7701/p2pfl/v1", "ws://nobody-knows.invalid:7701/p2pfl/v1"]
+    assert state.addresses == ["ws://198.18.1.2:7701/p2pfl/v1"], "the hub has called back there"
     hub.process.kill()
     nothing_is_lost(a, b)
 
@@ -123,3 +124,22 @@ def test_gossip_goes_on_when_the_first_host_leaves(
         second.wait_for("direct now")
     first.process.kill()
     second.wait_for('PeerLost(?>.*?"participants": ?2){10}')
+
+
+def test_an_address_behind_a_router_is_announced_once_a_peer_behind_it_has_reached_it(net: Internet) -> None:
+    hub, a = net.node(0), net.node(1, "symmetric", listen="0.0.0.0:7701")
+    hub.until(lambda state: state.addresses == ["ws://198.18.0.2:7700/p2pfl/v1"])
+    assert a.state().addresses == ["ws://nobody-knows.invalid:7701/p2pfl/v1"]  # as long as its record has none
+    b = Remote(net.python(net.behind(1, 2), str(HERE / "program.py"), json.dumps({"seat": 2, "peers": HUB})))
+    a.until(lambda state: state.routes == ["direct"] and state.addresses == ["ws://10.0.1.2:7701/p2pfl/v1"])
+    hub.process.kill()
+    nothing_is_lost(a, b)
+
+
+def test_a_node_on_all_interfaces_is_reached_over_ipv6() -> None:
+    with ExitStack() as stack:
+        net = Internet(stack, ipv6=True)
+        net.node(0, settings={"relay": False})
+        a, b = net.node(1, listen="0.0.0.0:7701"), net.node(2, "keeps ports")
+        assert a.until(lambda state: state.got).addresses == ["ws://[2001:db8:1::2]:7701/p2pfl/v1"]
+        nothing_is_lost(a, b)

@@ -6,6 +6,7 @@ than that waits here for a slow end. A node that sends more breaks the protocol.
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -88,15 +89,18 @@ class Route:
         """The peer at the other end."""
         return self.ends[peer is self.ends[0]]
 
-    def carry(self, source: Peer, cargo: Cargo) -> None:
-        """Forward a message. Raises RemoteProtocolError if the sender has exceeded its window."""
+    def carry(self, source: Peer, cargo: Cargo, pause: Callable[[int], float] | None = None) -> None:
+        """Forward a message. Raises RemoteProtocolError if the sender has exceeded its window.
+
+        `pause`: gives the seconds for which a message of this size must wait.
+        """
         if not self.open:
             return
         outlet = self._outlets[self.other(source)]
         if outlet.under_way >= self._window:
             self.end(source, CloseCode.PROTOCOL)
             raise RemoteProtocolError(f"a tunnel's window of {self._window} bytes was exceeded")
-        outlet.put(replace(cargo, onward=True))
+        outlet.put(replace(cargo, onward=True), pause)
 
     def make_room(self, source: Peer, size: int) -> None:
         """Let the other end send more, because `source` has read `size` bytes.
@@ -136,6 +140,7 @@ class _Outlet:
 
     __slots__ = (
         "_code",
+        "_held",
         "_left",
         "_node",
         "_number",
@@ -154,15 +159,26 @@ class _Outlet:
         self._number = number
         self._left = left
         self._queue: deque[Cargo] = deque()
+        self._held: deque[Cargo] = deque()  # messages that wait because of their sender's rate
         self._room = 0  # additional bytes that this end may send, and does not know of yet
         self._code: int | None = None  # set when the tunnel has ended
         self._told = False  # whether this end knows that the tunnel has ended
         self._waiting = False  # for permission to send
 
-    def put(self, cargo: Cargo) -> None:
+    def put(self, cargo: Cargo, pause: Callable[[int], float] | None) -> None:
         self.under_way += cost(cargo.data.buffers[0])
-        self._queue.append(cargo)
+        if pause is not None and not self._held:
+            self._node.spawn(self._release(pause))
+        (self._queue if pause is None else self._held).append(cargo)
         self._flush()
+
+    async def _release(self, pause: Callable[[int], float]) -> None:
+        """Let the held messages go one by one, so that the tunnels of one sender take turns."""
+        while self._held and self._code is None:
+            await asyncio.sleep(pause(cost(self._held[0].data.buffers[0])))
+            if self._code is None:
+                self._queue.append(self._held.popleft())
+                self._flush()
 
     def make_room(self, size: int) -> None:
         self._room += size

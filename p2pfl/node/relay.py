@@ -8,25 +8,30 @@
 
 Cargo is sent as statements that are handled as soon as they arrive. So it starts no task, and takes no place from a
 course's requests. The handshake and the records are those of any other link, so the relay sees only sizes.
+
+A dedicated relay is not a member of the network. Its links have a key of their own, and carry only relay messages.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import random
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
-from p2pfl.errors import LinkError, LinkTruncated, P2pflError, PeerUnreachable, RemoteError
-from p2pfl.link.base import CloseCode, DialsHearsay, Homebound, Link, Tunnelling, error_of_close
+from p2pfl.errors import LinkError, LinkTruncated, P2pflError, PeerUnreachable, RemoteError, RemoteProtocolError
+from p2pfl.link.base import CloseCode, DialsHearsay, Homebound, Link, Transport, Tunnelling, error_of_close
 from p2pfl.link.tunnel import MAX_CARRIED, MAX_WINDOW, TunnelSocket
 from p2pfl.link.ways import through, way
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import PeerRefused
+from p2pfl.node.flow.streams import Sender
 from p2pfl.node.forwarding import Cargo, RoomMade, Route, TunnelEnded, straight, wrapped
-from p2pfl.wire.codec import Incoming, encode, unpack
+from p2pfl.wire.codec import Body, Incoming, encode, unpack
 from p2pfl.wire.frame import OversizeError
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.packet import Packet
@@ -40,6 +45,7 @@ if TYPE_CHECKING:
 __all__ = ["OfferTunnel", "OpenTunnel", "Relay", "RelayDispatch", "Tunnel", "TunnelAnswer"]
 
 MAX_RELAYS = 5  # tried one after the other
+_BURST_SECONDS = 0.1  # of a peer's rate, which it may use at once
 _CLOSE_SECONDS = 1.0  # time to tell the relay that a tunnel has ended
 
 
@@ -79,6 +85,21 @@ class RelayDispatch(Dispatch):
     Tunnel messages have a size limit of their own, and need no agreed tensors.
     """
 
+    is_confined: Callable[[str], bool] = staticmethod(lambda peer_id: False)  # whether it may send only relay messages
+
+    def run_now(self, peer: Sender, content: Incoming) -> bool:
+        """See Dispatch."""
+        return not self._trespasses(peer, content) and super().run_now(peer, content)
+
+    async def run(self, peer: Sender, content: Incoming, *, asked: bool) -> Body | None:
+        """See Dispatch."""
+        if self._trespasses(peer, content):
+            raise RemoteProtocolError(f"{content.tag[:40]!r} is not allowed on the link of a dedicated relay")
+        return await super().run(peer, content, asked=asked)
+
+    def _trespasses(self, peer: Sender, content: Incoming) -> bool:
+        return self.is_confined(peer.id) and not content.tag.startswith("relay/")
+
     def admit(self, head: bytes, sizes: tuple[int, ...]) -> bool | None:
         """See Dispatch."""
         if unpack(Packet(head))[2].tag != Cargo.tag:
@@ -96,6 +117,8 @@ class Relay:
     """The role that relays tunnels for peers, and makes and accepts links through relays. Every node has it."""
 
     addresses: tuple[str, ...] = ()  # needed because a Listener has addresses
+    doors: Mapping[str, Transport] = {}  # the transport for each address of a dedicated relay
+    outsiders: frozenset[str] = frozenset()  # the ids that have answered there
 
     def __init__(self, node: Services) -> None:
         self.routes: dict[int, Route] = {}  # relayed tunnels, by number
@@ -103,6 +126,7 @@ class Relay:
         self._node = node
         self._numbers = itertools.count(1)
         self._closed = False
+        self._due: dict[str, float] = {}  # the time until which each peer has used up its rate
 
     @cached_property
     def _rng(self) -> random.Random:
@@ -111,18 +135,23 @@ class Relay:
 
     # -- to reach others -------------------------------------------------------------------------------------------
 
+    @property
+    def dedicated(self) -> list[Peer]:
+        """The dedicated relays that are linked now."""
+        return [peer for peer_id in sorted(self.outsiders) if (peer := self._node.peer(peer_id)).connected]
+
     def ways(self, peer_id: str) -> list[str]:
         """Relayed addresses of a peer, one for each direct peer that may be linked to it.
 
-        Peers that listen come first, because others connect to them. The list is empty if the transport does not
-        support tunnels.
+        Dedicated relays come first, then peers that listen, because others connect to them. The list is empty if the
+        transport does not support tunnels.
         """
-        if not isinstance(self._node.transport, Tunnelling):
+        if not isinstance(self._node.transport, Tunnelling) or peer_id in self.outsiders:
             return []
         linked = [peer for peer in self._node.peers if peer.id != peer_id and _is_straight(peer)]
         self._rng.shuffle(linked)
         linked.sort(key=self._only_dials)
-        return [way(peer.id, peer_id) for peer in linked[:MAX_RELAYS]]
+        return [way(peer.id, peer_id) for peer in (*self.dedicated, *linked)[:MAX_RELAYS]]
 
     def places(self, member: Member) -> list[str]:
         """The addresses in a peer's record at which it may be dialled directly."""
@@ -140,6 +169,10 @@ class Relay:
         `heard`: the address came from a peer, not from the user.
         """
         node = self._node
+        if address in self.doors and not heard:
+            link = await self.doors[address].dial(address)  # a relay has a new id at each start
+            self.outsiders |= {link.remote}
+            return link
         ends = through(address)
         if ends is None:
             if heard and isinstance(node.transport, DialsHearsay):
@@ -229,7 +262,7 @@ class Relay:
 
     def _why_not_carry(self, peer: Peer, target: Peer | None) -> str:
         settings = self._node.settings
-        if self._closed or not settings.relay:
+        if self._closed or not settings.relay or peer.id in self.outsiders:
             return "it does not relay"
         if target is None or target is peer:
             return "it is not linked to the other end"
@@ -257,7 +290,8 @@ class Relay:
         """Handle a tunnel message, for this node or to be forwarded. Ignored if the tunnel has ended."""
         if not cargo.onward:
             if (route := self._route(cargo.tunnel, peer)) is not None:
-                route.carry(peer, cargo)
+                is_limited = math.isfinite(self._node.settings.relayed_bytes_per_second)
+                route.carry(peer, cargo, partial(self._pause, peer.id) if is_limited else None)
         elif (socket := self.ends.get((peer.id, cargo.tunnel))) is not None:
             socket.arrived(cargo.number, cargo.data.buffers[0])
 
@@ -279,6 +313,12 @@ class Relay:
         elif (socket := self.ends.pop((peer.id, ended.tunnel), None)) is not None:
             socket.ended(error_of_close(ended.code))
 
+    def _pause(self, peer_id: str, size: int) -> float:
+        """Charge bytes to a peer's rate. Gives the seconds for which they must wait."""
+        now, rate = asyncio.get_running_loop().time(), self._node.settings.relayed_bytes_per_second
+        self._due[peer_id] = max(self._due.get(peer_id, -math.inf), now - _BURST_SECONDS) + size / rate
+        return self._due[peer_id] - now
+
     def _route(self, number: int, peer: Peer) -> Route | None:
         route = self.routes.get(number)
         return route if route is not None and peer in route.ends else None
@@ -287,6 +327,7 @@ class Relay:
 
     def lost(self, peer: Peer, reason: str) -> None:
         """End all tunnels from, to and through a peer that is no longer linked."""
+        self._due.pop(peer.id, None)
         for route in [route for route in self.routes.values() if peer in route.ends]:
             route.end(peer, CloseCode.GONE)
         for key in [key for key in self.ends if key[0] == peer.id]:
@@ -321,7 +362,7 @@ class Relay:
 
     def _linked(self, peer_id: str) -> Peer | None:
         """The peer with this id, if it is linked. Nothing is stored for other ids, because peers may send any."""
-        return next((peer for peer in self._node.peers if peer.id == peer_id), None)
+        return next((peer for peer in (*self._node.peers, *self.dedicated) if peer.id == peer_id), None)
 
     @property
     def _only_here(self) -> str:

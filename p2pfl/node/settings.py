@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from p2pfl.errors import require
@@ -33,6 +34,7 @@ class NodeSettings:
     tunnels_per_peer: int = 32
     # unread bytes in each direction of a relayed tunnel, which limits the memory for a slow reader
     tunnel_bytes: int = 1 << 20
+    relayed_bytes_per_second: float = math.inf  # from one peer, over all its tunnels
     tunnel_seconds: float = 5.0  # timeout for opening a tunnel
     hole_punching: bool = True  # whether to try direct links through NAT, which shows peers this host's outside address
     # longest interval of attempts to replace a relayed link by a direct one

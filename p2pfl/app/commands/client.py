@@ -62,7 +62,7 @@ class ClientOptions:
         require(bool(self.fit or flower), missing)
         require(not (flower and (self.fit or self.score)), "--flower is a whole client; leave out --fit and --score")
         alone = "--peers is missing; give the address of a node of the course that you want to join"
-        require(bool(self.node.peers), alone)
+        require(bool(self.node.peers) or self.node.finds_peers, alone)
 
 
 def client_command(arguments: list[str]) -> int:

@@ -17,8 +17,8 @@ __all__ = ["hub_command", "hub_preset", "join_command", "join_preset"]
 
 _COURSE = "course.toml"
 _HOST_HELP = HelpPage(
-    "listen advertise name data.source without-data course.rounds course.privacy topology.n topology.open policy fresh "
-    "over verbose json",
+    "listen advertise relay name data.source without-data course.rounds course.privacy topology.n topology.open policy "
+    "fresh over verbose json",
     "p2pfl host [COURSE.toml]",
     f"Start the hub of a course: wait for the other sites, and show how they join. The course file is {_COURSE} by "
     "default. The same command resumes after an interruption.",
@@ -27,8 +27,8 @@ _JOIN_HELP = HelpPage(
     "data.source data.label column data.drop data.missing name policy dry-run code fresh verbose json",
     "p2pfl join [INVITATION]",
     "Train with others, on your own data. The data stay on this host. The same command resumes after an interruption."
-    "\n\nINVITATION is the text that begins with p2pfl1 or p2pfl8, a file with it, or - for standard input; by "
-    "default the one that you used last in this folder.",
+    "\n\nINVITATION is the text that begins with p2pfl1, p2pfl8 or p2pfl9, a file with it, or - for standard input; "
+    "by default the one that you used last in this folder.",
 )
 
 

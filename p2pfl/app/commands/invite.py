@@ -94,15 +94,16 @@ def invite_command(arguments: list[str]) -> int:
 
 def _shared(address: str, identity: Path | None) -> tuple[Invitation, str]:
     invitation, start = None if identity else offered(), ""
-    cards = [card for card in AccessFiles.cards(ACCESS) if card.shared and card.addresses]
+    cards = [card for card in AccessFiles.cards(ACCESS) if card.shared and (card.addresses or card.relays)]
     has_run = any(card.identity == str(HUB_IDENTITY) or not HUB_IDENTITY.exists() for card in cards)
     if invitation is None and (identity or has_run):
         card = choose_card(identity)
         key, _ = network_secret(Path(card.network_key) if card.network_key else None)
         if key is None or isinstance(key, HandshakeKeys):
             raise ConfigError("this node lacks the network key, which a shared invitation contains; add --name")
-        require(bool(address or card.addresses), "this node does not listen; start it with --listen")
-        invitation = Invitation(_own_address(address, card.addresses), card.id, key, card.network)
+        require(bool(address or card.addresses or card.relays), "this node does not listen; start it with --listen")
+        place = _own_address(address, card.addresses, card.relays)
+        invitation = Invitation(place, card.id, key, card.network, relays=card.relays)
     elif invitation is None:  # the hub has not been started yet
         invitation, start = new_invitation(_own_address(address, ())), "; `p2pfl host` starts the hub"
     elif address:
@@ -114,18 +115,20 @@ def _personal(name: str, given: InviteOptions) -> tuple[Invitation, str]:
     expires = 0 if given.expires is None else _moment(given.expires)
     manager = Signatory(choose_card(given.identity, founds=True))
     card = manager.card
-    dials_only = card.digest and not card.addresses and not given.address
+    dials_only = card.digest and not (card.addresses or card.relays or given.address)
     lonely = dials_only and card.id in card.managers and not given.also  # others get the next error
     require(not lonely, "this node does not listen; start it with --listen, or name other nodes with --also")
-    address = "" if dials_only else _own_address(given.address, card.addresses)
+    address = "" if dials_only else _own_address(given.address, card.addresses, card.relays)
     invitation = manager.invite(name, expires, address, given.also)
     until = f", if it joins by {_shown(expires)}" if expires else ""
     start = "" if card.digest else "; `p2pfl host` starts the hub"
     return invitation, f"this line admits one site as {name} at {', '.join(invitation.addresses)}{until}{start}"
 
 
-def _own_address(given: str, listening: tuple[str, ...]) -> str:
-    """The address for an invitation: the `given` one, by default with the port that the node listens on."""
+def _own_address(given: str, listening: tuple[str, ...], relays: tuple[str, ...] = ()) -> str:
+    """The address for an invitation: the `given` one, by default with the port that the node listens on; or a relay."""
+    if relays and not given:
+        return relays[0]
     port = parse_address(listening[0]).port if listening else HUB_PORT
     if given:
         return given if "://" in given or ":" in given.rpartition("]")[2] else f"{given}:{port}"

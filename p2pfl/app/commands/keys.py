@@ -6,10 +6,13 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl.app.host.service.link_options import own_identity
+from p2pfl.app.host.service.invitation import RELAY_KEY, relay_key
+from p2pfl.app.host.service.link_options import network_secret, own_identity
+from p2pfl.app.host.service.network_access import hub_key
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.crypto.identity import Identity, NetworkKey
+from p2pfl.errors import ConfigError
 
 __all__ = ["id_command", "key_command"]
 
@@ -18,8 +21,11 @@ __all__ = ["id_command", "key_command"]
 class KeyOptions:
     """Make a network key. All hosts of the network need a copy of the file."""
 
-    file: Positional[Path]
+    file: Positional[Path | None] = None
     """The new key file; it must not exist yet."""
+    for_relay: bool = False
+    """Print the key for `p2pfl relay` instead, which does not admit to the course. It follows from the network key or
+    invitation in FILE; by default from the key of this folder's `p2pfl host`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +41,12 @@ class IdOptions:
 def key_command(arguments: list[str]) -> int:
     """Run `p2pfl key`. Returns the exit code; raises UserError."""
     options = parse(KeyOptions, arguments, "p2pfl key")
+    if options.for_relay:
+        key = network_secret(options.file)[0] or hub_key()
+        sys.stdout.write(f"{RELAY_KEY}{relay_key(key).secret.hex()}\n")
+        return 0
+    if options.file is None:
+        raise ConfigError("FILE is missing; name the new key file, such as network.key")
     NetworkKey.generate().save(options.file)
     sys.stdout.write(f"network key written to {options.file}; copy it to every host over a secure channel\n")
     return 0

@@ -220,7 +220,7 @@ class Founder:
         """Print how other nodes join."""
         addresses, script = self.node.given_addresses, config.model.name == OWN_MODEL
         lines = [f"others join with: {command}" for command in join_lines(self.node, self.options, script=script)]
-        if self.options.invite and addresses:
+        if self.options.invite and (addresses or self.options.relay):
             invitation = offer(self.options, self.node.id, addresses)
             lines = ["others join with the invitation that `p2pfl invite` prints in this folder"]
             if self.display.is_terminal:  # other output may be stored, and the invitation has the network's key

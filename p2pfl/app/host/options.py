@@ -216,13 +216,13 @@ def host_command(arguments: list[str], preset: Preset = NODE) -> tuple[NodeOptio
     node = NodeOptions(**read_policy(last_value("--policy", arguments)), **preset.values)
     if course is None:
         joining = parse(Joining, arguments, preset.program, Joining(node), preset.page)
-        if not joining.node.peers:
+        if not (joining.node.peers or joining.node.finds_peers):
             raise ConfigError("give --course FILE to start a course, or --peers ADDRESS to join one")
         return joining.node, None, replace(joining.data, start=joining.model.start, train=joining.train.given())
     program = f"{preset.program} --course {named}" if named else preset.program
     hosting = parse_course(Hosting, Path(course), arguments, program, preset.page, node=node)
     finds_port = hosting.config.shape.is_hubless and not hosting.node.dial_only
-    if not (hosting.node.listen or hosting.node.peers or finds_port):
+    if not (hosting.node.listen or hosting.node.peers or hosting.node.relay or finds_port):
         raise ConfigError(
             "this node has neither --listen nor --peers, so it could never connect; give one, such as --listen :7700"
         )

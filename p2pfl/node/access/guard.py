@@ -174,6 +174,8 @@ class AccessGuard:
     def turns_away(self, link: Link) -> bool:
         """Whether a new link is refused. If so, the other end is told why, and the link is closed."""
         node = self._node
+        if link.remote in node.relay.outsiders:  # a dedicated relay needs no invitation, because it gets nothing
+            return False
         if not (why := self._why_refused(link, None if link.initiator else self._now())):
             self._record(link)
             return False
@@ -205,7 +207,8 @@ class AccessGuard:
         signers = {*(each.remover for each in news.removals), *(each.voucher.inviter for each in news.admissions)}
         removals = [each for each in news.removals if self._can_judge(each)]
         self._missed |= removals != news.removals or not signers <= self.entries.managers
-        believed = self.is_new() and peer.id in self._node.dialler.answered.values()
+        met_at_relay = bool(self._node.relay.doors) and peer.id in self.entries.managers
+        believed = self.is_new() and (met_at_relay or peer.id in self._node.dialler.answered.values())
         self.learn([*removals, *news.admissions], peer)
         if self._node.id == self.entries.author:
             self._warn_of([each for each in news.removals if each.remover not in self.entries.in_office], peer)

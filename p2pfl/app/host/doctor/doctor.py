@@ -72,6 +72,8 @@ def doctor_command(arguments: list[str]) -> int:
     """Run the command. Returns 0 if all is well, 1 if there is a problem. Raises UserError."""
     if not {"--peers", "-h", "--help"} & {each.partition("=")[0] for each in arguments}:
         invitation = accepted_last()
+        relayed = "the invitation leads to a relay, and this command tests direct links; name a node with --peers"
+        require(invitation is None or invitation.address not in invitation.relays, relayed)
         arguments = [*(as_arguments(accept(invitation)) if invitation else ()), *arguments]
     options = parse(DoctorOptions, arguments, "p2pfl doctor")
     course = "" if options.course is None else _hash_of(options.course, options.code)

@@ -51,6 +51,7 @@ AnswerT = TypeVar("AnswerT", bound=Message)
 FoundT = TypeVar("FoundT")
 
 _HEAD_START_SECONDS = 3.0  # for the peers that the user has named, before others may offer the run that was begun
+_ANY = ("any member",)  # in place of addresses, for a node that finds its peers itself
 _JOINED = "joined"  # the journal entry with the course that this node has accepted
 
 
@@ -207,7 +208,8 @@ async def fetch_offer(
             access.check(course.hub, course.run, sender)
 
     over = [mark.run for mark in trials]
-    offered = await fetch_course(node, say, options.peers, known, drafts=drafts, over=over, check=check)
+    named = _ANY if options.finds_peers else options.peers
+    offered = await fetch_course(node, say, named, known, drafts=drafts, over=over, check=check)
     if offered.terms.is_flower_app != flower:
         raise ConfigError(
             "the hub runs a course of p2pfl, not a whole Flower app; join with p2pfl join, or p2pfl client --flower"
@@ -249,6 +251,7 @@ async def fetch_course(
         while True:
             looked = node.changes
             chosen = {peer for address, peer in node.dialler.answered.items() if named is None or address in named}
+            chosen |= {peer.id for peer in node.peers if named is _ANY}
             early = begun is not None and clock() < others_at
             for peer in sorted(node.peers, key=lambda peer: peer.id not in chosen):
                 if peer.id not in chosen and (begun is None or early):

@@ -54,6 +54,7 @@ class NodeCard:
     """See AccessGuard."""
     since: int = 0
     """The number of the author's run that it has entered last; one more if it has finished that run."""
+    relays: tuple[str, ...] = ()
 
     def access_list(self) -> AccessList:
         """An empty list for this node's network, with its managers."""

@@ -74,7 +74,21 @@ class IdentityShared(Trouble):
 
 
 class HostNode(Node):
-    """A node that notices when two processes link to it with one identity."""
+    """A node that notices when two processes link to it with one identity. Its roles never see a dedicated relay."""
+
+    @property
+    def peers(self) -> list[Peer]:
+        """See Node."""
+        return [peer for peer in super().peers if peer.id not in self.relay.outsiders]
+
+    def linked_to(self, peer: Peer, *, again: bool) -> None:
+        """See Node."""
+        if peer.id not in self.relay.outsiders:
+            super().linked_to(peer, again=again)
+
+    def lost(self, peer: Peer, reason: str) -> None:
+        """See Node."""
+        (self.relay if peer.id in self.relay.outsiders else super()).lost(peer, reason)
 
     def accept(self, link: Link) -> None:
         """Accept a link. If the peer is linked as another process, ask whether that one still runs."""

@@ -9,6 +9,8 @@ of the network key it has the two keys that the handshake derives from it, so it
 
 Both may have an ending: `0x0`, two bytes of length, `since`, `author` and a check sum. Releases up to 0.3.0 ignore it,
 like any text after an invitation.
+
+An invitation with relays has `p2pfl9`, two bytes of length, their addresses and a check sum in front of all that.
 """
 
 from __future__ import annotations
@@ -27,12 +29,16 @@ from p2pfl.errors import ConfigError, IdentityError, ImpossibleValue, require
 from p2pfl.link.address import parse_address
 from p2pfl.node.access.statements import Admission, Voucher
 
-__all__ = ["MAX_NAME_BYTES", "HandshakeKeys", "Invitation", "Personal", "admission_of", "is_invitation", "shared_key"]
+__all__ = [
+    "MAX_NAME_BYTES", "RELAY_KEY", "HandshakeKeys", "Invitation", "Personal", "admission_of", "is_invitation",
+    "relay_key", "shared_key",
+]  # fmt: skip
 
 MAX_NAME_BYTES = 50  # a node shows its invitation in handshakes, which have little room
+RELAY_KEY = "relay-"  # the start of its text, so that nobody gives a relay the network key by mistake
 _MAX_ADDRESSES = 5
 _START = re.compile(r"p2pfl([0189])")  # cannot occur within an invitation: base32 lacks these digits
-_VERSION, _PERSONAL = "1", "8"
+_VERSION, _PERSONAL, _RELAYED = "1", "8", "9"
 _ENDING = "0x0"
 _SINCE_BYTES = 5
 _ID_BYTES = 32
@@ -75,6 +81,11 @@ def shared_key(key: NetworkKey) -> Identity:
     return Identity(hashlib.blake2b(b"p2pfl shared invitation", digest_size=32, key=key.secret).digest())
 
 
+def relay_key(key: NetworkKey) -> NetworkKey:
+    """The key of the links to dedicated relays. Every member can derive it, and it reveals no other key."""
+    return NetworkKey(hashlib.blake2b(b"p2pfl relay", digest_size=32, key=key.psks[1]).digest())
+
+
 def admission_of(identity: Identity, key: NetworkKey, personal: Personal | None) -> Admission:
     """The proof that a node shows in its handshakes."""
     secret = shared_key(key) if personal is None else Identity(personal.seed)
@@ -98,10 +109,12 @@ class Invitation:
     """The number of the oldest run that it accepts; see `new_run`."""
     author: str = ""
     """The id of the course's author, in a shared invitation that another node has made."""
+    relays: tuple[str, ...] = ()
+    """The addresses of the network's dedicated relays. `address` may be one of them."""
 
     def __post_init__(self) -> None:
         """Raises ConfigError for an address that others cannot dial."""
-        for address in self.addresses:
+        for address in (*self.addresses, *self.relays):
             require(parse_address(address).port > 0, f"address {address!r} has port 0; name the port")
             require(len(address) < 256 or address is self.address, "an address of --also has over 255 characters")
         many = f"an invitation has room for {_MAX_ADDRESSES} addresses; name fewer with --also"
@@ -120,7 +133,8 @@ class Invitation:
     def text(self) -> str:
         """The invitation as one line, without a line feed."""
         ending = _framed(self.since.to_bytes(_SINCE_BYTES) + _decoded(self.author))
-        return f"{self._body}{_ENDING}{ending}" if self.since or self.author else self._body
+        start = f"p2pfl{_RELAYED}{_framed(' '.join(self.relays).encode())}" if self.relays else ""
+        return start + (f"{self._body}{_ENDING}{ending}" if self.since or self.author else self._body)
 
     @property
     def _body(self) -> str:
@@ -140,7 +154,10 @@ class Invitation:
         Raises ConfigError if there is none, or if it is incomplete or damaged. The message does not repeat the text.
         """
         version, letters = _letters(text)
-        content, rest = _content(letters, framed=version == _PERSONAL)
+        content, rest = _content(letters, framed=version != _VERSION)
+        if version == _RELAYED:
+            require(rest.startswith((f"p2pfl{_VERSION}", f"p2pfl{_PERSONAL}")), f"the invitation is damaged; {_MEND}")
+            return replace(cls.parse(rest), relays=tuple(content[2:].decode(errors="replace").split()))
         has_ending = rest and _ENDING.startswith(rest[: len(_ENDING)])
         ending = _content(rest[len(_ENDING) :], framed=True)[0][2:] if has_ending else b""
         since, author = int.from_bytes(ending[:_SINCE_BYTES]), _encoded(ending[_SINCE_BYTES:][:_ID_BYTES])
@@ -189,8 +206,8 @@ def _letters(text: str) -> tuple[str, str]:
     bare = _bare(text)
     start = _START.search(bare)
     if start is None:
-        raise ConfigError("this is not an invitation; copy the whole line that begins with p2pfl1 or p2pfl8")
-    require(start[1] in (_VERSION, _PERSONAL), "a newer p2pfl has made this invitation; install the same version here")
+        raise ConfigError("this is not an invitation; copy the whole line that begins with p2pfl1, p2pfl8 or p2pfl9")
+    require(start[1] != "0", "a newer p2pfl has made this invitation; install the same version here")
     return start[1], bare[start.end() :]
 
 

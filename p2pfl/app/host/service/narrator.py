@@ -39,7 +39,7 @@ _LINE_SECONDS = 1.0  # between the lines of two rounds in an endless course
 
 
 class Narrator:
-    """An observer of a node. `facts` returns those of its course. `stored`: its addresses from before a restart."""
+    """An observer of a node. `facts` returns those of its course. `stored`: addresses that may be dead for good."""
 
     def __init__(self, node: Node, display: Display, facts: Callable[[], CourseFacts], stored: Collection[str]) -> None:
         self._node, self._display, self._facts, self._stored = node, display, facts, stored

@@ -17,7 +17,7 @@ from typing import Any
 
 from p2pfl.app.host.service.access_files import ACCESS, AccessFiles
 from p2pfl.app.host.service.invitation import Invitation, is_invitation, shared_key
-from p2pfl.app.host.service.link_options import IdentityOptions
+from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.crypto.keyfile import read_secret, write_secret
 from p2pfl.errors import ConfigError, IdentityError, require
@@ -77,7 +77,7 @@ def find_invitation(given: str) -> Invitation:
             with Path(given).open("rb") as file:
                 return Invitation.parse(decode_text(file.read(_MAX_BYTES), "replace"))
     brief = len(given) <= _MAX_SHOWN  # a longer text may be a secret that has lost its beginning
-    sentence = f"{given!r} is neither a file nor an invitation; an invitation begins with p2pfl1 or p2pfl8"
+    sentence = f"{given!r} is neither a file nor an invitation; an invitation begins with p2pfl1, p2pfl8 or p2pfl9"
     require(not brief or is_invitation(given), sentence)
     return Invitation.parse(given)
 
@@ -134,11 +134,12 @@ def new_invitation(address: str) -> Invitation:
     return Invitation(address, Identity.load_or_create(HUB_IDENTITY).peer_id, hub_key())
 
 
-def offer(options: IdentityOptions, hub: str, addresses: Sequence[str]) -> Invitation:
+def offer(options: ProcessOptions, hub: str, addresses: Sequence[str]) -> Invitation:
     """Make the invitation of a running hub, and store it for `p2pfl invite`. Raises UserError."""
     assert options.network_key is not None, "NodeOptions requires it"
     key = NetworkKey.load(options.network_key)
-    invitation = up_to_date(Invitation(address_for_others(addresses[0]), hub, key, options.network))
+    address = options.relay[0] if options.relay and not options.advertise else address_for_others(addresses[0])
+    invitation = up_to_date(Invitation(address, hub, key, options.network, relays=options.relay))
     write_secret(_OFFERED, f"{invitation.text}\n".encode(), "invitation", replace=True)
     return invitation
 
@@ -154,7 +155,7 @@ def up_to_date(shared: Invitation) -> Invitation:
 def directions(invitation: Invitation, options: Sequence[str], command: str = "p2pfl join") -> list[str]:
     """Lines for a terminal that tell how others join. `options`: those that they need besides the invitation."""
     lines = ["others join with the following line. Whoever has it can join, so send it in a safe way."]
-    if is_loopback(parse_address(invitation.address).host):
+    if is_loopback(parse_address(invitation.address).host) and not invitation.relays:
         lines = ["this node listens on this host only. Others join here with the following line."]
     return [*lines, f"{command} {shlex.join((invitation.text, *options))}"]
 

@@ -28,6 +28,8 @@ async def open_port(node: Node, options: ProcessOptions, journal: Journal, say: 
     """
     if node.addresses:
         return
+    if options.dial_only and options.relays:
+        return
     if options.dial_only:
         say(f"note: this node does not listen, because of --dial-only; {_ONLY_DIALS}")
         return
@@ -60,6 +62,10 @@ def join_lines(node: Node, options: ProcessOptions, *, script: bool) -> list[str
     addresses = options.advertise or tuple(map(by_ip_address, node.given_addresses))
     if script:
         return [f"p2pfl.join({address!r}, model)" for address in addresses]
+    if options.is_invited and options.relays:
+        return ["p2pfl join INVITATION  # `p2pfl invite` prints one"]
+    if options.relay:
+        return [f"python -m p2pfl.node --relay {' '.join(options.relay)}{options.for_others(node.id)}"]
     if options.is_invited:
         source = "# `p2pfl invite` prints one"
         return [f"p2pfl join INVITATION --peers {address_for_others(address)}  {source}" for address in addresses]

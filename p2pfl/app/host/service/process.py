@@ -24,6 +24,7 @@ from p2pfl.app.host.service.link_options import make_transport
 from p2pfl.app.host.service.logs import Patience, StderrLog
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
+from p2pfl.app.host.service.rendezvous import meet_members
 from p2pfl.app.host.service.site_access import ELECTIONS, SiteAccess
 from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.host.service.version_info import own_software
@@ -58,9 +59,10 @@ class NodeProcess:
 
         Raises UserError for addresses, keys, trust policies and certificates that cannot work.
         """
-        for address in (*options.listen, *options.advertise, *options.peers):
+        relays = options.relays
+        for address in (*options.listen, *options.advertise, *options.peers, *relays):
             parse_address(address)  # the node would dial an invalid address for ever
-        for address in options.peers:
+        for address in (*options.peers, *relays):
             proxy_for(parse_address(address))  # the same for an invalid proxy
         for address in options.advertise:
             check_advertised(address, name="--advertise")
@@ -77,7 +79,7 @@ class NodeProcess:
             self.node = HostNode(
                 transport=transport,
                 listen=[_with_host(address) for address in options.listen],
-                peers=options.peers,
+                peers=[address for address in options.peers if address not in relays],
                 name=options.name,
                 advertise=options.advertise,
                 # quick redials, because a whole round may wait for one link
@@ -87,7 +89,7 @@ class NodeProcess:
             self.node.dispatch.private = (Exception,)
             self.probed = Probed(self.node, own_software())
             self.node.add(self._twins, self.probed)
-            self._access = SiteAccess(self.node, options)
+            self._access = SiteAccess(self.node, options, relays)
             held.callback(self._access.close)
             self._monitor = Monitor(self.node, options.monitor, options.runs, proxied=_proxied(options))
             self.board = self._monitor.board
@@ -102,7 +104,7 @@ class NodeProcess:
     async def up(self) -> AsyncIterator[Node]:
         """Run the node during the block. Raises PeersLost in the block after too long without any peer."""
         with self._held, self.display, showing_long_rounds(self.display), self.node.events() as events:
-            stored = self._remembered.keys() - set(self._options.peers)
+            stored = self._remembered.keys() - set(self._options.peers) | set(self._options.relays)
             narrator = Narrator(self.node, self.display, lambda: self.board.tracker.facts, stored)
             self.node.observe(narrator)
             watching = asyncio.create_task(self._watch(events))
@@ -131,7 +133,8 @@ class NodeProcess:
         """End a block if the node is alone for too long, has a twin, or is removed from the course."""
         alone = partial(isolated, node, self._options.patience_seconds, resuming=bool(self._remembered))
         dialled = partial(self._twins.dialled, node, self._options.peers)
-        return interrupted_by(alone, self._twins.proven, dialled, self._access.watch)
+        meeting = partial(meet_members, node, self._options, lambda: self._access.run)
+        return interrupted_by(alone, self._twins.proven, dialled, self._access.watch, meeting)
 
     async def _watch(self, events: Any) -> None:
         patience = Patience()

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from p2pfl.app.host.service.link_options import IdentityOptions
+from p2pfl.app.host.service.link_options import IdentityOptions, network_secret
 from p2pfl.app.host.service.logs import LogOptions
 from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers
 from p2pfl.app.status.token_file import MonitorOptions
@@ -36,6 +36,9 @@ class ProcessOptions(IdentityOptions):
     address."""
     peers: tuple[str, ...] = ()
     """Addresses of nodes to connect to, such as hub:7700. One is enough: it tells this node about the others."""
+    relay: tuple[str, ...] = field(default=(), kw_only=True)
+    """Addresses at which `p2pfl relay` runs. Nodes find and reach each other there, so none needs a public address.
+    This node's invitations name them. A node also uses those of its own invitation."""
     name: str = ""
     """Name of this node. A topology file can reserve a seat for a name."""
     seat: int | None = None
@@ -65,7 +68,19 @@ class ProcessOptions(IdentityOptions):
         sentence = f"--patience-seconds is {self.patience_seconds}; it must not be negative"
         require(self.patience_seconds >= 0, sentence)
         require(not (self.dial_only and self.listen), "--dial-only and --listen exclude each other; omit one of them")
+        require(bool(self.network_key or not self.relay), "--relay needs a network key; add --network-key FILE")
         check_trackers(self.track)
+
+    @property
+    def relays(self) -> tuple[str, ...]:
+        """The addresses of --relay, and those in this node's invitation. Raises UserError."""
+        invitation = network_secret(self.network_key)[1]
+        return tuple(dict.fromkeys((*self.relay, *(invitation.relays if invitation else ()))))
+
+    @property
+    def finds_peers(self) -> bool:
+        """Whether this node finds others without --peers."""
+        return bool(self.relays)
 
 
 @dataclass(frozen=True, slots=True)

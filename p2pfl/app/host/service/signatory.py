@@ -83,7 +83,7 @@ class Signatory:
         personal = Personal(voucher, seed, card.shared, card.author, tuple(others), bool(address))
         invitation = Invitation(first, card.id, HandshakeKeys(*key.psks), card.network, personal, since=card.since)
         self._store([Admission(voucher)])
-        return invitation
+        return replace(invitation, relays=card.relays)
 
     def is_valid(self, voucher: Voucher) -> bool:
         """Whether an invitation admits a site, or still can."""

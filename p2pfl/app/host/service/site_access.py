@@ -94,7 +94,7 @@ def _why_outdated(link: Link) -> str:
 class SiteAccess:
     """The guard of a node on a host, with its files. It adds itself and the guard to the node."""
 
-    def __init__(self, node: Node, options: IdentityOptions) -> None:
+    def __init__(self, node: Node, options: IdentityOptions, relays: tuple[str, ...] = ()) -> None:
         key, invitation = network_secret(options.network_key)
         personal = self._personal = None if invitation is None else invitation.personal
         shared = personal.shared if personal else shared_key(key).peer_id if key else ""
@@ -105,9 +105,8 @@ class SiteAccess:
         if invitation is not None:
             self._author = personal.author if personal else invitation.author or invitation.hub
             card = replace(card, author=self._author, managers=(invitation.hub,))
-        self._card = replace(
-            next(stored, card), identity=str(options.identity or ""), network_key=str(options.network_key or "")
-        )
+        card = replace(next(stored, card), relays=relays)
+        self._card = replace(card, identity=str(options.identity or ""), network_key=str(options.network_key or ""))
         self._node, self._options, entries = node, options, self._card.access_list()
         self._files = AccessFiles(folder, entries.scope)
         entries.witness(self._files.read())
@@ -120,7 +119,7 @@ class SiteAccess:
         self._allow = None if options.allow_file is None else AllowList(options.allow, file=options.allow_file)
         self._looks: deque[frozenset[str]] = deque(maxlen=_STEADY_LOOKS)
         self._allowed = self._card.allowed
-        self._since, self._run = self._card.since, ""
+        self._since, self.run = self._card.since, ""  # `run` is empty until the node has a course
         self._looked = False  # whether the node has run
         self._admits = False  # whether newcomers need no other node than this one
         self._trouble = ""
@@ -146,7 +145,7 @@ class SiteAccess:
         if self._personal and author != self._node.id:
             self._check_author(author)
         self._has_course = self._looked = True
-        self._since, self._run, self._admits = _number_of(run), run, shape.is_hubless
+        self._since, self.run, self._admits = _number_of(run), run, shape.is_hubless
         if shape.settings.is_elected:
             self._guard.objection = _why_outdated
         self._guard.entries.appoint(author, managers)
@@ -158,7 +157,7 @@ class SiteAccess:
 
     def finish(self) -> None:
         """Note that the run is over, so that later invitations do not accept it."""
-        self._since += bool(self._run)
+        self._since += bool(self.run)
 
     async def watch(self) -> NotAdmitted:
         """Follow the folder and the allow file, until this site is barred."""
@@ -236,7 +235,8 @@ class SiteAccess:
         known = self._guard.entries
         try:
             self._files.write(entries)
-            if card != self._card and (known or card.addresses or len(card.managers) > 1 or card.id in card.managers):
+            invites = card.addresses or card.relays or card.id in card.managers
+            if card != self._card and (known or invites or len(card.managers) > 1):
                 changed = (card.managers, card.since) != (self._card.managers, self._card.since)
                 self._files.leave(card, durable=bool(entries) or changed)
         except OSError as error:

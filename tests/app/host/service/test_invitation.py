@@ -94,7 +94,7 @@ def test_a_part_is_refused(length: int) -> None:
     [
         ("", "this is not an invitation"),
         ("hub.example:7700", "this is not an invitation"),
-        (ONE.text.replace("p2pfl1", "p2pfl9"), "a newer p2pfl has made this invitation"),
+        (ONE.text.replace("p2pfl1", "p2pfl0"), "a newer p2pfl has made this invitation"),
         (ONE.text[:50] + ("a" if ONE.text[50] != "a" else "b") + ONE.text[51:], "the invitation is damaged"),
         (ONE.text[:50] + "1" + ONE.text[51:], "the invitation is damaged"),
     ],

@@ -27,6 +27,7 @@ from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.pooled_statistics import DataOffers
 from p2pfl.app.host.joining.seat_register import SeatRegister
 from p2pfl.app.host.joining.seats import SeatAllocator
+from p2pfl.app.host.relay_command import ContactBook
 from p2pfl.app.host.service.duplicate_identity import TwinGuard
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.source_files import SourceServer
@@ -87,6 +88,7 @@ OF_EVERY_HOST = (
     DiskReports,
     CourseServer,
 )
+OF_A_RELAY = (ContactBook,)
 OF_THE_HUB = (SeatAllocator, SeatRegister, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {
@@ -414,7 +416,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST or OF_THE_HUB."""
     plain = [prepare(from_mapping(tables_of(name))) for name in ALGORITHMS]
     protected = [setup for name in ("fedavg", "dpsgd", *VARIANTS) for setup in setups(name)]
-    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP}
+    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_RELAY}
     covered = handlers({*roles, *(role for setup in (*plain, *protected) for role in roles_of(setup))})
     assert {handler.__qualname__ for handler in handlers(package_classes()).keys() - covered} == set()
 

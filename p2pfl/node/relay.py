@@ -223,7 +223,8 @@ class Relay:
             return "it accepts links from its own host only"
         if source is not None and _is_straight(source):
             return "it has a direct link to you already"
-        if sum(relay == peer.id for relay, _ in self.ends) >= self._node.settings.tunnels_per_peer:
+        most = self._node.settings.tunnels if peer.id in self.outsiders else self._node.settings.tunnels_per_peer
+        if sum(relay == peer.id for relay, _ in self.ends) >= most:
             return "it has too many tunnels"
         if not 0 < offer.window <= MAX_WINDOW or (peer.id, offer.tunnel) in self.ends:
             return "the offered tunnel is invalid"

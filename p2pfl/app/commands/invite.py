@@ -25,7 +25,7 @@ from p2pfl.app.host.service.signatory import Signatory, choose_card
 from p2pfl.app.terminal.options import Positional, Repeated
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
-from p2pfl.link.address import parse_address
+from p2pfl.link.address import Address, parse_address
 from p2pfl.link.tcp.interfaces import own_host
 from p2pfl.node.access.statements import Removal
 
@@ -136,7 +136,7 @@ def _own_address(given: str, listening: tuple[str, ...], relays: tuple[str, ...]
         return address_for_others(listening[0])
     host = own_host()
     require(bool(host), "this host has no address in a network; give one with --address")
-    return f"{host}:{port}"
+    return Address(host, port).label
 
 
 def _moment(text: str) -> int:

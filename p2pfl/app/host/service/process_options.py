@@ -39,6 +39,8 @@ class ProcessOptions(IdentityOptions):
     relay: tuple[str, ...] = field(default=(), kw_only=True)
     """Addresses at which `p2pfl relay` runs. Nodes find and reach each other there, so none needs a public address.
     This node's invitations name them. A node also uses those of its own invitation."""
+    discover: bool = field(default=False, kw_only=True)
+    """Find the nodes of this LAN that have the same key and this option, by multicast DNS."""
     name: str = ""
     """Name of this node. A topology file can reserve a seat for a name."""
     seat: int | None = None
@@ -68,7 +70,8 @@ class ProcessOptions(IdentityOptions):
         sentence = f"--patience-seconds is {self.patience_seconds}; it must not be negative"
         require(self.patience_seconds >= 0, sentence)
         require(not (self.dial_only and self.listen), "--dial-only and --listen exclude each other; omit one of them")
-        require(bool(self.network_key or not self.relay), "--relay needs a network key; add --network-key FILE")
+        for name, is_given in (("relay", self.relay), ("discover", self.discover)):
+            require(bool(self.network_key or not is_given), f"--{name} needs a network key; add --network-key FILE")
         check_trackers(self.track)
 
     @property
@@ -80,7 +83,7 @@ class ProcessOptions(IdentityOptions):
     @property
     def finds_peers(self) -> bool:
         """Whether this node finds others without --peers."""
-        return bool(self.relays)
+        return self.discover or bool(self.relays)
 
 
 @dataclass(frozen=True, slots=True)

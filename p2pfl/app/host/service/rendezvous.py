@@ -1,21 +1,24 @@
-"""Keeps a host's links to dedicated relays, and finds the other members of its network there."""
+"""Keeps a host's links to dedicated relays, and finds the other members of its network there or on the LAN."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+import random
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack, aclosing, suppress
+from typing import TYPE_CHECKING
 
 from p2pfl.app.host.service.invitation import relay_key
 from p2pfl.app.host.service.link_options import network_secret
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.crypto.identity import Identity, NetworkKey, is_peer_id
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.errors import LinkError, RemoteError
+from p2pfl.errors import ConfigError, LinkError, RemoteError, UserError, needs_package
+from p2pfl.link.address import parse_address
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.trust import NetworkKeyTrust
 from p2pfl.link.tunnel import MAX_CARRIED
-from p2pfl.link.ways import way
+from p2pfl.link.ways import through, way
 from p2pfl.link.web.tls import TlsSettings
 from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.dialing import Dialler
@@ -23,6 +26,9 @@ from p2pfl.node.events import PeerUnreached
 from p2pfl.node.node import Node
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
+
+if TYPE_CHECKING:
+    from p2pfl.app.host.service.discovery import Discovery
 
 __all__ = ["CONTACTS", "Contacts", "FindContacts", "meet_members", "relay_transport"]
 
@@ -48,43 +54,65 @@ def relay_transport(identity: Identity, key: NetworkKey, tls: TlsSettings | None
     return WebSocketTransport(identity, trust=NetworkKeyTrust(), network_key=key, tls=tls, limits=limits)
 
 
-async def meet_members(node: Node, options: ProcessOptions, run: Callable[[], str]) -> None:
-    """Stay linked to the relays, and dial the members there while no node of this one's `run` is linked."""
-    if not options.finds_peers:
-        return
+async def meet_members(node: Node, options: ProcessOptions, run: Callable[[], str]) -> UserError | None:
+    """Stay linked to the relays, and dial members there or on the LAN while no node of this one's `run` is linked.
+
+    Returns an error if --discover cannot work; see `interrupted_by`.
+    """
     (key, invitation), signer = network_secret(options.network_key), node.transport.signer
-    assert key is not None and isinstance(signer, IdentitySigner), "ProcessOptions requires a key"
+    if key is None or not isinstance(signer, IdentitySigner) or not options.finds_peers:
+        return None
     node.relay.doors = dict.fromkeys(options.relays, relay_transport(signer.identity, relay_key(key), options.tls))
     node.dispatch.is_confined = lambda peer_id: peer_id in node.relay.outsiders
-    dialler = Dialler(node)  # an overlay pauses the node's own
-    for address in node.relay.doors:
-        dialler.want_address(address)
-    try:
+    async with AsyncExitStack() as held:
+        try:
+            lan = await held.enter_async_context(aclosing(_discovery(key))) if options.discover else None
+        except UserError as error:
+            return error
+        held.callback((dialler := Dialler(node, anyone=True)).cancel)  # an overlay pauses the node's own
+        for address in node.relay.doors:
+            dialler.want_address(address)
+        met: dict[str, str] = {}
         while True:
-            runs = {known.run for peer in node.peers if (known := node.members.get(peer.id)) and known.run}
-            if run() not in runs:
+            if lan is not None and node.given_addresses:
+                given = (*options.listen, *node.given_addresses)
+                await lan.announce(next(port for each in given if (port := parse_address(each).port)))
+            if run() not in {known.run for peer in node.peers if (known := node.members.get(peer.id)) and known.run}:
+                near = list(lan.found.values()) if lan else []
+                near = random.sample(near, min(len(near), CONTACTS))
                 async with asyncio.TaskGroup() as group:
-                    for peer_id, address in (await _contacts(node, invitation.hub if invitation else "")).items():
-                        group.create_task(_dial(node, address, peer_id))
+                    for address in (*near, *await _contacts(node, invitation.hub if invitation else "")):
+                        group.create_task(_dial(node, address, met))
             await asyncio.sleep(_PAUSE_SECONDS)
-    finally:
-        dialler.cancel()
 
 
-async def _contacts(node: Node, wanted: str) -> dict[str, str]:
-    """The members that the relays name and that are not linked, each with its relayed address."""
-    found = {}
-    for relay in node.relay.dedicated:
+def _discovery(key: NetworkKey) -> Discovery:
+    with needs_package("--discover", "zeroconf>=0.154,<0.155"):
+        from p2pfl.app.host.service.discovery import Discovery  # noqa: PLC0415 - needs the extra
+    try:
+        return Discovery(key)
+    except (OSError, RuntimeError) as error:
+        raise ConfigError(f"--discover cannot use multicast DNS here ({error}); name a node with --peers") from error
+
+
+async def _contacts(node: Node, wanted: str) -> Iterable[str]:
+    """One relayed address for each member that the relays name."""
+    found, relays = dict[str, str](), node.relay.dedicated
+    for relay in random.sample(relays, len(relays)):  # the last one counts, and it may be full
         with suppress(LinkError, RemoteError, TimeoutError):  # the next turn asks again
             async with asyncio.timeout(node.settings.tunnel_seconds):
                 ids = (await relay.ask(FindContacts(wanted))).ids[:CONTACTS]
-            found |= {each: way(relay.id, each) for each in ids if is_peer_id(each) and each != node.id}
-    return {each: found[each] for each in found.keys() - {peer.id for peer in node.peers}}
+            found |= {each: way(relay.id, each) for each in ids if is_peer_id(each)}
+    return found.values()
 
 
-async def _dial(node: Node, address: str, expect: str) -> None:
+async def _dial(node: Node, address: str, met: dict[str, str]) -> None:
+    """Dial once, unless the node there is linked or removed. `met`: the ids that have answered at addresses."""
+    there = ends[1] if (ends := through(address)) else met.get(address, "")
+    if any(peer.id == there for peer in node.peers) or (node.guard is not None and node.guard.bars(there)):
+        return
     try:
-        if node.guard is None or not node.guard.bars(expect):
-            node.accept(await node.relay.dial(address, expect, heard=True))
+        node.accept(link := await node.relay.dial(address, heard=True))
+        met[address] = link.remote
     except LinkError as error:
         node.emit(PeerUnreached(address, str(error), _PAUSE_SECONDS))

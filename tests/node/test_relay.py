@@ -76,6 +76,16 @@ async def test_two_that_only_dial_out_meet_through_a_third() -> None:
         assert not log.of(PeerUnreached)
 
 
+async def test_a_relay_limits_the_rate_of_each_sender() -> None:
+    network, clock = MemoryNetwork(), asyncio.get_running_loop().time
+    (carrying := hub(network)).settings = replace(QUIET, relayed_bytes_per_second=1e6)
+    async with apart(network, carrying, y=(Scales(),)) as (x, _):
+        (peer,) = await x.meet([2])
+        began = clock()
+        assert (await peer.ask(marked(20_000_000))).bytes == 20_000_000
+        assert 19.8 < clock() - began < 21
+
+
 async def test_the_smaller_id_dials_and_one_link_is_made_where_both_want_it() -> None:
     network = MemoryNetwork()
     carrying = hub(network)

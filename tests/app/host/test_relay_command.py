@@ -141,13 +141,16 @@ async def test_a_relay_admits_only_members() -> None:
 
 
 async def test_a_relay_limits_the_tunnels_of_a_peer() -> None:
-    async with relay(tunnels_per_peer=1) as middle, author(*middle.addresses) as (hub, invitation):
-        async with host("one", **accept(invitation))[1].up() as one:
-            await one.linked()
-            async with host("two", **accept(invitation))[1].up() as two:
-                await until(lambda: two.relay.dedicated and len(middle.peers) == 3)
-                with pytest.raises(PeerUnreachable, match="too many tunnels"):
-                    await two.relay.dial(way(middle.id, hub.id))
+    async with (
+        relay(tunnels_per_peer=1) as middle,
+        author(*middle.addresses) as (hub, invitation),
+        host("one", **accept(invitation))[1].up() as one,
+    ):
+        await one.linked()
+        async with host("two", **accept(invitation))[1].up() as two:
+            await until(lambda: two.relay.dedicated and len(middle.peers) == 3)
+            with pytest.raises(PeerUnreachable, match="too many tunnels"):
+                await two.relay.dial(way(middle.id, hub.id))
 
 
 async def test_invitations_name_the_relays_and_a_removed_site_is_told(capsys: pytest.CaptureFixture[str]) -> None:

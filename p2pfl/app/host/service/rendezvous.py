@@ -69,7 +69,7 @@ async def meet_members(node: Node, options: ProcessOptions, run: Callable[[], st
             lan = await held.enter_async_context(aclosing(_discovery(key))) if options.discover else None
         except UserError as error:
             return error
-        held.callback((dialler := Dialler(node, anyone=True)).cancel)  # an overlay pauses the node's own
+        held.callback((dialler := Dialler(node)).cancel)  # an overlay pauses the node's own
         for address in node.relay.doors:
             dialler.want_address(address)
         met: dict[str, str] = {}

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import ImpossibleValue, LinkClosed, LinkError, RemoteProtocolError
@@ -74,6 +75,8 @@ def straight(peer: Peer) -> Connection:
 class Route:
     """One tunnel that this node relays. It counts until both ends know that it has ended, or are lost."""
 
+    pause: Callable[[str, int], float] | None = None  # the seconds for which so many bytes from this id must wait
+
     def __init__(
         self, node: Services, number: int, ends: tuple[Peer, Peer], window: int, forget: Callable[[int], object]
     ) -> None:
@@ -89,18 +92,15 @@ class Route:
         """The peer at the other end."""
         return self.ends[peer is self.ends[0]]
 
-    def carry(self, source: Peer, cargo: Cargo, pause: Callable[[int], float] | None = None) -> None:
-        """Forward a message. Raises RemoteProtocolError if the sender has exceeded its window.
-
-        `pause`: gives the seconds for which a message of this size must wait.
-        """
+    def carry(self, source: Peer, cargo: Cargo) -> None:
+        """Forward a message. Raises RemoteProtocolError if the sender has exceeded its window."""
         if not self.open:
             return
         outlet = self._outlets[self.other(source)]
         if outlet.under_way >= self._window:
             self.end(source, CloseCode.PROTOCOL)
             raise RemoteProtocolError(f"a tunnel's window of {self._window} bytes was exceeded")
-        outlet.put(replace(cargo, onward=True), pause)
+        outlet.put(replace(cargo, onward=True), self.pause and partial(self.pause, source.id))
 
     def make_room(self, source: Peer, size: int) -> None:
         """Let the other end send more, because `source` has read `size` bytes.

@@ -20,7 +20,7 @@ import math
 import random
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import LinkError, LinkTruncated, P2pflError, PeerUnreachable, RemoteError, RemoteProtocolError
@@ -250,6 +250,7 @@ class Relay:
         number, window = next(self._numbers), self._node.settings.tunnel_bytes
         near = peer.here and target.here
         route = Route(self._node, number, (peer, target), window, lambda number: self.routes.pop(number, None))
+        route.pause = self._pause if math.isfinite(self._node.settings.relayed_bytes_per_second) else None
         self.routes[number] = route  # it counts while the other end is asked
         try:
             refusal = await self._offer(OfferTunnel(number, window, peer.id, near), target)
@@ -291,8 +292,7 @@ class Relay:
         """Handle a tunnel message, for this node or to be forwarded. Ignored if the tunnel has ended."""
         if not cargo.onward:
             if (route := self._route(cargo.tunnel, peer)) is not None:
-                is_limited = math.isfinite(self._node.settings.relayed_bytes_per_second)
-                route.carry(peer, cargo, partial(self._pause, peer.id) if is_limited else None)
+                route.carry(peer, cargo)
         elif (socket := self.ends.get((peer.id, cargo.tunnel))) is not None:
             socket.arrived(cargo.number, cargo.data.buffers[0])
 

@@ -64,7 +64,7 @@ async def until(holds: Callable[[], object]) -> None:
             await asyncio.sleep(0.02)
 
 
-def host(name: str, **options: Any) -> tuple[ProcessOptions, NodeProcess]:
+def host(name: str, /, **options: Any) -> tuple[ProcessOptions, NodeProcess]:
     given = ProcessOptions(**{"identity": Path(f"{name}.key"), "network_key": HUB_KEY, "json": True, **options})
     return given, NodeProcess(given)
 
@@ -109,7 +109,8 @@ async def test_members_meet_again_when_their_relay_has_restarted() -> None:
 
 async def test_a_relay_cannot_act_as_a_member() -> None:
     async with relay() as middle, author(*middle.addresses, listen=(":0",)) as (hub, _):
-        (member,) = await middle.linked()
+        await until(lambda: middle.peers)
+        (member,) = middle.peers
         with pytest.raises(RemoteError, match="dedicated relay"):
             await member.ask(FetchCourse())
         await member.tell(Roster([Member(middle.id, seat=1, run=RUN).signed(middle.transport.signer)]))
@@ -122,12 +123,12 @@ async def test_a_relay_cannot_act_as_a_member() -> None:
 async def test_the_key_of_a_relay_opens_no_tunnel_to_a_member() -> None:
     transport = relay_transport(Identity.generate(), relay_key(hub_key()))
     async with relay() as middle, author(*middle.addresses) as (hub, _):
-        await middle.linked()
+        await until(lambda: middle.peers)
         stranger = Node(transport=transport)
         stranger.linked_to = lambda peer, again: None
         async with stranger:
             stranger.accept(await transport.dial(middle.addresses[0]))
-            await middle.linked(2)
+            await until(lambda: len(middle.peers) == 2)
             with pytest.raises(HandshakeFailed):
                 await stranger.relay.dial(way(middle.id, hub.id))
         assert not hub.peers

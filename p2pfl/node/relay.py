@@ -85,7 +85,7 @@ class RelayDispatch(Dispatch):
     Tunnel messages have a size limit of their own, and need no agreed tensors.
     """
 
-    is_confined: Callable[[str], bool] = staticmethod(lambda peer_id: False)  # whether it may send only relay messages
+    is_confined: Callable[[str], bool] | None = None  # whether the peer with an id may send only relay messages
 
     def run_now(self, peer: Sender, content: Incoming) -> bool:
         """See Dispatch."""
@@ -98,7 +98,7 @@ class RelayDispatch(Dispatch):
         return await super().run(peer, content, asked=asked)
 
     def _trespasses(self, peer: Sender, content: Incoming) -> bool:
-        return self.is_confined(peer.id) and not content.tag.startswith("relay/")
+        return self.is_confined is not None and self.is_confined(peer.id) and not content.tag.startswith("relay/")
 
     def admit(self, head: bytes, sizes: tuple[int, ...]) -> bool | None:
         """See Dispatch."""
@@ -118,7 +118,7 @@ class Relay:
 
     addresses: tuple[str, ...] = ()  # needed because a Listener has addresses
     doors: Mapping[str, Transport] = {}  # the transport for each address of a dedicated relay
-    outsiders: frozenset[str] = frozenset()  # the ids that have answered there
+    outsiders: tuple[str, ...] = ()  # the ids that have answered there
 
     def __init__(self, node: Services) -> None:
         self.routes: dict[int, Route] = {}  # relayed tunnels, by number
@@ -138,7 +138,7 @@ class Relay:
     @property
     def dedicated(self) -> list[Peer]:
         """The dedicated relays that are linked now."""
-        return [peer for peer_id in sorted(self.outsiders) if (peer := self._node.peer(peer_id)).connected]
+        return [peer for peer_id in self.outsiders if (peer := self._node.peer(peer_id)).connected]
 
     def ways(self, peer_id: str) -> list[str]:
         """Relayed addresses of a peer, one for each direct peer that may be linked to it.
@@ -171,7 +171,7 @@ class Relay:
         node = self._node
         if address in self.doors and not heard:
             link = await self.doors[address].dial(address)  # a relay has a new id at each start
-            self.outsiders |= {link.remote}
+            self.outsiders = tuple(dict.fromkeys((*self.outsiders, link.remote)))
             return link
         ends = through(address)
         if ends is None:

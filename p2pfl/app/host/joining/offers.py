@@ -208,7 +208,7 @@ async def fetch_offer(
             access.check(course.hub, course.run, sender)
 
     over = [mark.run for mark in trials]
-    named = _ANY if options.finds_peers else options.peers
+    named = _ANY if options.discover or node.relay.doors else options.peers
     offered = await fetch_course(node, say, named, known, drafts=drafts, over=over, check=check)
     if offered.terms.is_flower_app != flower:
         raise ConfigError(

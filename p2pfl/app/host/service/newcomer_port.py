@@ -28,7 +28,7 @@ async def open_port(node: Node, options: ProcessOptions, journal: Journal, say: 
     """
     if node.addresses:
         return
-    if options.dial_only and options.relays:
+    if options.dial_only and node.relay.doors:
         return
     if options.dial_only:
         say(f"note: this node does not listen, because of --dial-only; {_ONLY_DIALS}")
@@ -62,7 +62,7 @@ def join_lines(node: Node, options: ProcessOptions, *, script: bool) -> list[str
     addresses = options.advertise or tuple(map(by_ip_address, node.given_addresses))
     if script:
         return [f"p2pfl.join({address!r}, model)" for address in addresses]
-    if options.is_invited and options.relays:
+    if node.relay.doors and options.is_invited:
         return ["p2pfl join INVITATION  # `p2pfl invite` prints one"]
     if options.relay:
         return [f"python -m p2pfl.node --relay {' '.join(options.relay)}{options.for_others(node.id)}"]

@@ -24,7 +24,7 @@ from p2pfl.app.host.service.link_options import make_transport
 from p2pfl.app.host.service.logs import Patience, StderrLog
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
-from p2pfl.app.host.service.rendezvous import meet_members
+from p2pfl.app.host.service.rendezvous import Rendezvous
 from p2pfl.app.host.service.site_access import ELECTIONS, SiteAccess
 from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.host.service.version_info import own_software
@@ -91,6 +91,7 @@ class NodeProcess:
             self.node.add(self._twins, self.probed)
             self._access = SiteAccess(self.node, options, relays)
             held.callback(self._access.close)
+            self._rendezvous = Rendezvous(self.node, options) if options.finds_peers else None
             self._monitor = Monitor(self.node, options.monitor, options.runs, proxied=_proxied(options))
             self.board = self._monitor.board
             transport.pages = self._monitor.pages
@@ -104,7 +105,7 @@ class NodeProcess:
     async def up(self) -> AsyncIterator[Node]:
         """Run the node during the block. Raises PeersLost in the block after too long without any peer."""
         with self._held, self.display, showing_long_rounds(self.display), self.node.events() as events:
-            stored = self._remembered.keys() - set(self._options.peers) | set(self._options.relays)
+            stored = self._remembered.keys() - set(self._options.peers) | set(self.node.relay.doors)
             narrator = Narrator(self.node, self.display, lambda: self.board.tracker.facts, stored)
             self.node.observe(narrator)
             watching = asyncio.create_task(self._watch(events))
@@ -133,8 +134,8 @@ class NodeProcess:
         """End a block if the node is alone for too long, has a twin, or is removed from the course."""
         alone = partial(isolated, node, self._options.patience_seconds, resuming=bool(self._remembered))
         dialled = partial(self._twins.dialled, node, self._options.peers)
-        meeting = partial(meet_members, node, self._options, lambda: self._access.run)
-        return interrupted_by(alone, self._twins.proven, dialled, self._access.watch, meeting)
+        meeting = [partial(self._rendezvous.watch, lambda: self._access.run)] if self._rendezvous else []
+        return interrupted_by(alone, self._twins.proven, dialled, self._access.watch, *meeting)
 
     async def _watch(self, events: Any) -> None:
         patience = Patience()

@@ -30,7 +30,7 @@ from p2pfl.wire.reveals import Reveals
 if TYPE_CHECKING:
     from p2pfl.app.host.service.discovery import Discovery
 
-__all__ = ["CONTACTS", "Contacts", "FindContacts", "meet_members", "relay_transport"]
+__all__ = ["CONTACTS", "Contacts", "FindContacts", "Rendezvous", "relay_transport"]
 
 CONTACTS = 3  # members that a node dials at once, so that nodes which start together form one group
 _PAUSE_SECONDS = 2.0
@@ -54,36 +54,64 @@ def relay_transport(identity: Identity, key: NetworkKey, tls: TlsSettings | None
     return WebSocketTransport(identity, trust=NetworkKeyTrust(), network_key=key, tls=tls, limits=limits)
 
 
-async def meet_members(node: Node, options: ProcessOptions, run: Callable[[], str]) -> UserError | None:
-    """Stay linked to the relays, and dial members there or on the LAN while no node of this one's `run` is linked.
+class Rendezvous:
+    """Finds the peers of a node that has --relay, --discover, or an invitation with relays."""
 
-    Returns an error if --discover cannot work; see `interrupted_by`.
-    """
-    (key, invitation), signer = network_secret(options.network_key), node.transport.signer
-    if key is None or not isinstance(signer, IdentitySigner) or not options.finds_peers:
-        return None
-    node.relay.doors = dict.fromkeys(options.relays, relay_transport(signer.identity, relay_key(key), options.tls))
-    node.dispatch.is_confined = lambda peer_id: peer_id in node.relay.outsiders
-    async with AsyncExitStack() as held:
+    def __init__(self, node: Node, options: ProcessOptions) -> None:
+        (key, invitation), signer = network_secret(options.network_key), node.transport.signer
+        assert key is not None and isinstance(signer, IdentitySigner), "ProcessOptions requires a key"
+        node.relay.doors = dict.fromkeys(options.relays, relay_transport(signer.identity, relay_key(key), options.tls))
+        node.dispatch.is_confined = lambda peer_id: peer_id in node.relay.outsiders
+        self._node, self._options, self._key = node, options, key
+        self._inviter = invitation.hub if invitation else ""
+        self._met: dict[str, str] = {}  # the id that has answered at each address
+
+    async def watch(self, run: Callable[[], str]) -> UserError:
+        """Stay linked to the relays, and dial other nodes while none of this one's `run` is linked.
+
+        Returns only if --discover cannot work; see `interrupted_by`.
+        """
+        node, options = self._node, self._options
+        async with AsyncExitStack() as held:
+            try:
+                lan = await held.enter_async_context(aclosing(_discovery(self._key))) if options.discover else None
+            except UserError as error:
+                return error
+            held.callback((dialler := Dialler(node)).cancel)  # an overlay pauses the node's own
+            for address in node.relay.doors:
+                dialler.want_address(address)
+            while True:
+                if lan is not None and node.given_addresses:
+                    given = (*options.listen, *node.given_addresses)
+                    await lan.announce(next(port for each in given if (port := parse_address(each).port)))
+                records = filter(None, (node.members.get(peer.id) for peer in node.peers))
+                if not any(run() == each.run != "" for each in records):
+                    near = list(lan.found.values()) if lan else []
+                    async with asyncio.TaskGroup() as group:
+                        for address in (*random.sample(near, min(len(near), CONTACTS)), *await self._contacts()):
+                            group.create_task(self._dial(address))
+                await asyncio.sleep(_PAUSE_SECONDS)
+
+    async def _contacts(self) -> Iterable[str]:
+        """One relayed address for each node that the relays name."""
+        found, relays = dict[str, str](), self._node.relay.dedicated
+        for relay in random.sample(relays, len(relays)):  # the last one counts, and it may be full
+            with suppress(LinkError, RemoteError, TimeoutError):  # the next turn asks again
+                async with asyncio.timeout(self._node.settings.tunnel_seconds):
+                    ids = (await relay.ask(FindContacts(self._inviter))).ids[:CONTACTS]
+                found |= {each: way(relay.id, each) for each in ids if is_peer_id(each)}
+        return found.values()
+
+    async def _dial(self, address: str) -> None:
+        """Dial once, unless the node there is linked or removed."""
+        node, there = self._node, ends[1] if (ends := through(address)) else self._met.get(address, "")
+        if any(peer.id == there for peer in node.peers) or (node.guard is not None and node.guard.bars(there)):
+            return
         try:
-            lan = await held.enter_async_context(aclosing(_discovery(key))) if options.discover else None
-        except UserError as error:
-            return error
-        held.callback((dialler := Dialler(node)).cancel)  # an overlay pauses the node's own
-        for address in node.relay.doors:
-            dialler.want_address(address)
-        met: dict[str, str] = {}
-        while True:
-            if lan is not None and node.given_addresses:
-                given = (*options.listen, *node.given_addresses)
-                await lan.announce(next(port for each in given if (port := parse_address(each).port)))
-            if run() not in {known.run for peer in node.peers if (known := node.members.get(peer.id)) and known.run}:
-                near = list(lan.found.values()) if lan else []
-                near = random.sample(near, min(len(near), CONTACTS))
-                async with asyncio.TaskGroup() as group:
-                    for address in (*near, *await _contacts(node, invitation.hub if invitation else "")):
-                        group.create_task(_dial(node, address, met))
-            await asyncio.sleep(_PAUSE_SECONDS)
+            node.accept(link := await node.relay.dial(address, heard=True))
+            self._met[address] = link.remote
+        except LinkError as error:
+            node.emit(PeerUnreached(address, str(error), _PAUSE_SECONDS))
 
 
 def _discovery(key: NetworkKey) -> Discovery:
@@ -93,26 +121,3 @@ def _discovery(key: NetworkKey) -> Discovery:
         return Discovery(key)
     except (OSError, RuntimeError) as error:
         raise ConfigError(f"--discover cannot use multicast DNS here ({error}); name a node with --peers") from error
-
-
-async def _contacts(node: Node, wanted: str) -> Iterable[str]:
-    """One relayed address for each member that the relays name."""
-    found, relays = dict[str, str](), node.relay.dedicated
-    for relay in random.sample(relays, len(relays)):  # the last one counts, and it may be full
-        with suppress(LinkError, RemoteError, TimeoutError):  # the next turn asks again
-            async with asyncio.timeout(node.settings.tunnel_seconds):
-                ids = (await relay.ask(FindContacts(wanted))).ids[:CONTACTS]
-            found |= {each: way(relay.id, each) for each in ids if is_peer_id(each)}
-    return found.values()
-
-
-async def _dial(node: Node, address: str, met: dict[str, str]) -> None:
-    """Dial once, unless the node there is linked or removed. `met`: the ids that have answered at addresses."""
-    there = ends[1] if (ends := through(address)) else met.get(address, "")
-    if any(peer.id == there for peer in node.peers) or (node.guard is not None and node.guard.bars(there)):
-        return
-    try:
-        node.accept(link := await node.relay.dial(address, heard=True))
-        met[address] = link.remote
-    except LinkError as error:
-        node.emit(PeerUnreached(address, str(error), _PAUSE_SECONDS))

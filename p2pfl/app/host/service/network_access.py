@@ -13,17 +13,19 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.host.service.access_files import ACCESS, AccessFiles
 from p2pfl.app.host.service.invitation import Invitation, is_invitation, shared_key
-from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.crypto.keyfile import read_secret, write_secret
 from p2pfl.errors import ConfigError, IdentityError, require
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.interfaces import own_host
 from p2pfl.text import decode_text
+
+if TYPE_CHECKING:
+    from p2pfl.app.host.service.process_options import ProcessOptions  # which loads numpy
 
 __all__ = [
     "HUB_IDENTITY", "HUB_KEY", "HUB_PORT", "accept", "accepted_last", "address_for_others", "as_arguments",

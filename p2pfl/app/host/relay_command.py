@@ -70,6 +70,7 @@ class RelayNode(Node):
         transport = relay_transport(Identity.generate(), options.secret())
         super().__init__(ContactBook(), transport=transport, listen=options.listen, settings=limits)
         self.dispatch.is_confined = lambda peer_id: True
+        self.members.bind(self.notify_change, lambda ids, source: None)  # its peers take no records from it
 
     def linked_to(self, peer: Peer, *, again: bool) -> None:
         """See Node."""

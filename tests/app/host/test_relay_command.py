@@ -88,9 +88,11 @@ async def test_a_site_gets_the_course_although_one_relay_is_dead_and_the_other_l
         process.node.dispatch.tap = told = Tags(live.id.__eq__)
         async with process.up() as site:
             assert (await fetch_offer(site, options, print, None)).run == RUN
+            live.members.move(("relay.example:7700",))  # as when it learns an address
+            await site.peer(hub.id).ask(FetchCourse())
             assert [peer.id for peer in site.peers] == [hub.id]
             assert site.peer(hub.id).connection().link.relay == live.id
-            assert told and all(tag.startswith("relay/") for tag in told)
+            assert told and not site.violations and all(tag.startswith("relay/") for tag in told)
             assert [member.id for member in live.members] == [live.id]
             assert [peer.connection().link.remote_caps for peer in live.peers] == [{}, {}]
 

@@ -9,6 +9,7 @@ import asyncio
 import atexit
 import logging
 import threading
+import time
 from collections.abc import Mapping
 from concurrent.futures import Future
 from contextlib import suppress
@@ -26,6 +27,7 @@ from p2pfl.errors import RunReplaced
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.node.events import Event, PeerJoined, PeerLost, RoundAsked, RoundEnded
 
 __all__ = ["ClientThread", "EvaluationRequest", "Item", "TrainingRequest"]
 
@@ -62,10 +64,13 @@ Item = JoinedCourse | TrainingRequest | EvaluationRequest | RunFolder | Exceptio
 
 
 class ClientThread:
-    """A client on its own thread. All methods are called by the user's thread."""
+    """A client on its own thread. The user's thread calls its methods, except those of an Observer."""
 
     def __init__(self, options: SiteOptions, weights: OwnWeights, script: Script, *, evaluates: bool) -> None:
         """`weights`: the user's model, which must fit the course; `evaluates`: whether it takes part in evaluations."""
+        self.neighbors: tuple[str, ...] = ()
+        self.mixed_at: float | None = None
+        """For both, see `TrainingNode`. The client's thread sets them."""
         self._options = options
         self._weights = weights
         self._script = script
@@ -144,6 +149,8 @@ class ClientThread:
                 client = ArrayClient(
                     self._options, self._fit, score, check=self._check, entered=self._enter, script=self._script
                 )
+                self._node = client.node
+                self._node.observe(self)
                 item: Item = await client.run()
             except RunReplaced as replaced:
                 log.warning("%s; this client joins the new run", replaced)
@@ -153,6 +160,17 @@ class ClientThread:
                 item = error
             self._items.put_nowait(item)
             return
+
+    def push(self, event: Event) -> None:
+        """Observe the node, on the client's thread."""
+        if isinstance(event, (PeerJoined, PeerLost, RoundEnded, RoundAsked)):
+            self.neighbors = tuple(sorted(peer.name for peer in self._node.peers if peer.seat is not None))
+        if isinstance(event, RoundAsked) or (isinstance(event, RoundEnded) and event.participants > 1):
+            self.mixed_at = time.time()
+
+    def finish(self) -> None:
+        """The node has stopped."""
+        self.neighbors = ()
 
     def _enter(self, entry: JoinedCourse) -> None:
         self._files.append(entry.folder)

@@ -68,6 +68,16 @@ class TrainingNode(Generic[ModuleT]):
         self._outcome: Future[None] | None = None
         self._stopping = Future[None]()
 
+    @property
+    def neighbors(self) -> tuple[str, ...]:
+        """The names of the nodes of the course that this one is linked to now."""
+        return self._rounds._client.neighbors
+
+    @property
+    def mixed_at(self) -> float | None:
+        """The `time.time()` at which it last mixed with another node, or got a server's model. None if it has not."""
+        return self._rounds._client.mixed_at
+
     async def __aenter__(self) -> Self:
         """Load the newest model, and begin to train. It does not wait for peers. Raises ConfigError."""
         require(self._outcome is None, "a TrainingNode starts only once; create a new one for each start")

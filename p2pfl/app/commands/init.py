@@ -118,6 +118,7 @@ _MANAGERS = (
     'managers = ["what `p2pfl id` prints there"]'
 )
 _ENDLESS = Decision("course.endless", True, "Train until the nodes are stopped, and read new data as they arrive.")
+_PACED = Decision("course.round_seconds", 5.0, "Begin a round at most this often, so that the nodes rest in between.")
 _ASKED_FOR = ("course.name", _ENDLESS.field, _ELECTED.field)  # so they stay, whatever an algorithm refuses
 _NEED_AN_END = ("course.rounds", "course.finish", "metrics.pooled")
 _TASK = Decision("data.task", "regression", "The labels are numbers, so the model predicts a number.")
@@ -248,7 +249,7 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
     settings |= {each.field: each for each in proposed if each.field in known or not each.field.startswith("course.")}
     if options.endless:
         settings = {name: each for name, each in settings.items() if name not in _NEED_AN_END}
-        settings[_ENDLESS.field] = _ENDLESS
+        settings |= {each.field: each for each in (_ENDLESS, _PACED)}
     if options.open:
         settings = _opened(settings)
     if len(files) > 1:

@@ -254,6 +254,11 @@ class NeighbourRounds:
         self._liars = liars
         self.by_majority = False
         """Whether most neighbours suffice for `is_beyond`, because a group that is behind would hold up all others."""
+        self.surplus = 0
+        """The rounds that this node has run beyond the group's round, in a minority that was cut off.
+
+        Messages carry the group's round. All else counts on, because a round's noise and record must never be reused.
+        """
         self._rounds: dict[int, int] = {}  # by seat: the round of the last message
 
     def note(self, seat: int, round: int) -> None:
@@ -266,11 +271,20 @@ class NeighbourRounds:
 
     def reached(self, seat: int, round: int) -> bool:
         """Whether a neighbour has reached this round. It then sends nothing more for earlier rounds."""
-        return self._rounds.get(seat, -1) >= round
+        return self._rounds.get(seat, -1) >= round - self.surplus
 
     def anybody_beyond(self, round: int) -> bool:
         """A quick check whether `is_beyond` can be true for any neighbour."""
-        return max(self._rounds.values(), default=-1) > round + _FEW_ROUNDS
+        return max(self._rounds.values(), default=-1) > round - self.surplus + _FEW_ROUNDS
+
+    def fall_back(self, seats: Collection[int], round: int) -> bool:
+        """Take the group's round if most nodes, counting this one, are far behind `round`. Returns whether it did."""
+        far = round - self.surplus - 2 * _FEW_ROUNDS  # a node that catches up may land a few rounds ahead
+        behind = sorted(self._rounds[seat] for seat in seats if self._rounds.get(seat, far) < far)
+        if len(behind) <= max(self._liars, (len(seats) + 1) // 2):
+            return False
+        self.surplus = round - behind[len(behind) // 2] - 1
+        return True
 
     def is_beyond(self, seats: Collection[int], round: int) -> bool:
         """Whether all these neighbours are so far ahead of this round that we should continue where they are.

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import torch
@@ -20,6 +20,7 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import CourseEnded, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.catch_up import CatchUp, Lead, NeighbourRounds, Pull, Pulled, WentOnAlone, links
 from p2pfl.rounds.gossip.settings import GossipSettings
@@ -152,7 +153,8 @@ class Gossiping:
         self._settings = settings
         self._fixed_neighbors = neighbors
         self._overlay: Overlay | None = None
-        self._waits_alone = True  # for a neighbour, in an open course
+        self._waits_alone = True  # for a neighbour, if it has none
+        self._clock = RoundClock(settings.round_seconds, settings.rejoin_seconds)
         self._stop = settings.rounds if stop is None else min(stop, settings.rounds)
         self._round = 0  # models of this round and of later ones are kept
         self._training = GossipTraining()
@@ -201,7 +203,9 @@ class Gossiping:
                 self._follow(lead)
             if self._round >= self._stop:
                 break
-            await self._turn(node)
+            if await self._turn(node) and (lead := await self._rejoin(node)) is not None:
+                self._clock.began = -math.inf  # no round has begun, so no pause is due
+                continue
             await run_round(node, self._round)
             lead = await self._behind(node)
         await self._part(node)
@@ -234,26 +238,45 @@ class Gossiping:
         if self._overlay is None:
             return self._counted(await self._catching_up(node).begin(self._neighbors), was_down=self._round > 0)
         await self._overlay.join(node, begun=self._round > 0)
-        with self._overlay.holding(seats := self._neighbors):
-            return await self._lead_of(node, seats)
+        return await self._rejoin(node)
 
-    async def _turn(self, node: Node) -> None:
-        """Let an overlay do its upkeep before a round. A node that has lost all neighbours waits a while for one."""
-        if self._overlay is None:
-            return
-        self._overlay.turn()
-        if self._waits_alone and not self._neighbors:
-            with node.waiting("a neighbour"), suppress(TimeoutError):
-                async with asyncio.timeout(self._settings.rejoin_seconds):
-                    while not self._neighbors:
+    async def _rejoin(self, node: Node) -> Lead | None:
+        """The state of the present neighbours, if they have gone on without this node."""
+        with nullcontext() if self._overlay is None else self._overlay.holding(self._neighbors):
+            return await self._lead_of(node, self._neighbors)
+
+    async def _turn(self, node: Node) -> bool:
+        """Wait until the next round may begin, and let an overlay do its upkeep. Returns whether the node was cut off.
+
+        A node without neighbours runs no rounds. It goes on alone only when the others have had twice the time that the
+        rest of the course needs, so never in an endless course.
+        """
+        if self._overlay is not None:
+            self._overlay.turn()
+        if waits := self._waits_alone and self._is_alone(node):
+            seconds = self._settings.rejoin_seconds + 2 * self._clock.usual * (self._settings.rounds - self._round)
+            with node.waiting("a neighbour; this node runs no rounds alone"), suppress(TimeoutError):
+                async with asyncio.timeout(None if self._settings.endless else seconds):
+                    while self._is_alone(node):
                         await node.change()
-            if not self._neighbors:
+            if self._is_alone(node):
                 node.emit(WentOnAlone(self._round + 1, ()))
-        self._waits_alone = bool(self._neighbors) and not self._ended
+        self._waits_alone = not self._is_alone(node) and not self._ended
+        await self._clock.tick()
+        return waits
+
+    def _is_alone(self, node: Node) -> bool:
+        """Whether the node must wait for a neighbour. In a closed course with an end, it runs its rounds anyway."""
+        if self._overlay is not None:
+            return not self._neighbors
+        return self._settings.endless and bool(self._neighbors) and not any(map(node.hears, self._neighbors))
 
     async def _lead_of(self, node: Node, seats: Collection[int]) -> Lead | None:
         """The state of these neighbours, if they are several rounds ahead."""
-        return self._counted(await self._catching_up(node).lead_of(seats))
+        if (lead := await self._catching_up(node).lead_of(seats)) is not None:
+            self._pace.surplus = min(self._pace.surplus, max(0, self._round - lead.round))
+            lead = replace(lead, round=lead.round + self._pace.surplus)
+        return self._counted(lead)
 
     def _counted(self, lead: Lead | None, *, was_down: bool = False) -> Lead | None:
         """Count the rounds that following a lead skips. A node that was down expects that others have gone on.
@@ -275,7 +298,8 @@ class Gossiping:
         return RoundsSkipped(self._skipped, rounds, confirmed=True) if 2 * self._skipped > rounds else None
 
     def _catching_up(self, node: Node) -> CatchUp:
-        return CatchUp(node, self._learner, self._settings, self._round, self._stop, self._public())
+        round = self._round - self._pace.surplus
+        return CatchUp(node, self._learner, self._settings, round, self._stop, self._public())
 
     def _neighbor(self, peer: Peer) -> int:
         """The seat of a message's sender. Raises RemoteProtocolError if it is no neighbour."""
@@ -364,7 +388,7 @@ class Gossiping:
 
     def _position(self) -> tuple[int, Tensor]:
         """The round and the model that a neighbour is told."""
-        return self._round, self._public()
+        return self._round - self._pace.surplus, self._public()
 
     @Pull.handler
     async def pull(self, request: Pull, peer: Peer) -> Pulled:

@@ -8,11 +8,13 @@ stays as it is, however the links change. Every other neighbour is told not to w
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
 from p2pfl.errors import ImpossibleValue
 from p2pfl.node.connection import Connection
+from p2pfl.node.events import Event
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.overlay import Overlay
 from p2pfl.node.peer import Peer
@@ -26,7 +28,7 @@ from p2pfl.rounds.seeds import seed_of
 from p2pfl.topology.graph import Topology
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["LinkedModel", "OpenMixer", "OpenRobustMixer"]
+__all__ = ["FellBack", "LinkedModel", "OpenMixer", "OpenRobustMixer"]
 
 _MAX_LINKS = 100
 _MAX_PROBE = 64  # the length of a probe, and the size of its numbers
@@ -43,6 +45,17 @@ class LinkedModel(Model, reveals=Reveals.OWN_MODEL):
             raise ImpossibleValue(f"links is {self.links}; it must lie in 1 to {_MAX_LINKS}")
         if len(self.probe) > _MAX_PROBE or not math.hypot(*self.probe) < _MAX_PROBE:
             raise ImpossibleValue("probe has too many numbers, or too large ones")
+
+
+@dataclass(frozen=True, slots=True)
+class FellBack(Event):
+    """The node was far ahead of most neighbours, and now mixes in their round. Rounds count from 1."""
+
+    round: int
+    theirs: int
+
+    def __str__(self) -> str:
+        return f"most neighbours are far behind round {self.round}; this node mixes with them in round {self.theirs}"
 
 
 class OpenMixer(Mixer):
@@ -74,6 +87,7 @@ class OpenMixer(Mixer):
     async def _ours(self, node: Node, round: int, shared: Tensor) -> Model:
         model = await super()._ours(node, round, shared)
         assert isinstance(model, Model), "open courses do not sign models"
+        round -= self._pace.surplus
         return LinkedModel(round, model.params, max(1, len(self._fixed.seats)), self._probe.numbers(round))
 
     async def _exchange(self, node: Node, round: int, shared: Tensor) -> dict[int, Tensor]:
@@ -83,20 +97,24 @@ class OpenMixer(Mixer):
         return heard
 
     async def _hear(self, node: Node, graph: Topology, box: dict[int, Mail], ours: Model | RoundsDone) -> None:
-        seats, round = self._fixed.seats, ours.round
+        seats, round = self._fixed.seats, self._round
         told: dict[int, Connection] = {}
         while True:
             looked = node.changes
+            if self._pace.fall_back(self._overlay.seats, round):
+                told, ours = {}, replace(ours, round=round - self._pace.surplus)
+                node.emit(FellBack(round + 1, ours.round + 1))
             before, told = told, links(node, {*seats, *self._overlay.seats})
             fresh = {seat: node.peer(link.link.remote) for seat, link in told.items() if link is not before.get(seat)}
             await node.tell_all([fresh[seat] for seat in seats if seat in fresh], ours)
             if others := [fresh[seat] for seat in sorted(fresh) if seat not in seats]:
-                await node.tell_all(others, RoundsDone(round))
+                await node.tell_all(others, RoundsDone(ours.round))
             self._awaited = {
                 seat for seat in seats if seat not in box and self._is_due(seat, round, audible=self._hears(node, seat))
             }
             if not self._awaited:
                 return
+            self._name_awaited()
             await node.change(looked)
 
     def _is_missed(self, node: Node, seat: int, round: int) -> bool:
@@ -115,8 +133,9 @@ class OpenMixer(Mixer):
     def linked_model(self, message: LinkedModel, peer: Peer) -> None:
         seat = self._sender(message, peer)
         self._pace.note(seat, message.round)
-        if message.round >= self._round and self._take(message.round, seat, self._read(message)):
-            self._extras[message.round, seat] = message.links, message.probe
+        round = message.round + self._pace.surplus
+        if round >= self._round and self._take(round, seat, self._read(message)):
+            self._extras[round, seat] = message.links, message.probe
 
 
 class OpenRobustMixer(OpenMixer, RobustMixer):

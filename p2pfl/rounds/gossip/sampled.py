@@ -212,6 +212,8 @@ class Sampled(Gossiping, ABC):
         self._spawn(self._train(node, round, params, position))
 
     async def _train(self, node: Node, round: int, params: Tensor, position: int) -> None:
+        if self._settings.round_seconds:  # few nodes see the start of the round before, so the whole time is waited
+            await asyncio.sleep(self._settings.round_seconds)
         node.emit(RoundStarted(round + 1, 1))
         fitted = await self._training.fit(node, self._learner, params, round)
         trained = params if fitted is None else fitted.params

@@ -36,6 +36,8 @@ class GossipSettings:
     """The number of rounds. Each node trains and averages once per round."""
     endless: bool = field(default=False, kw_only=True)
     """Train until the node is stopped, and read new data as they arrive. `rounds` then has no effect."""
+    round_seconds: float = bounded(0.0, least=0, kw_only=True)
+    """The least time from the start of one round to the start of the next; 0: no pause."""
     evaluate_every: int = bounded(1, least=1)
     """Evaluate after every so many rounds."""
     evaluate: str = one_of("test", "clients", "both", "none")
@@ -167,8 +169,8 @@ class MixingSettings(GossipSettings):
     """The settings of all algorithms in which nodes train and mix in rounds."""
 
     deadline_seconds: float = bounded(0.0, least=0)
-    """The time after training to wait for models. The round then mixes those that have arrived; 0: wait for all linked
-    nodes.
+    """The time after training to wait for models. The round then mixes those that have arrived. 0: ten times the
+    longest recent round, and at least five minutes. `round_seconds` is added, since neighbours pause at other times.
     """
     private: tuple[str, ...] = ()
     """Tensors of the model that never leave a node, as patterns of their names, such as `["head.*"]`. Each node's model

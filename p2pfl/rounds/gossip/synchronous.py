@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from torch import Tensor
@@ -17,6 +16,7 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import Cause, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.rounds.clock import hang_up
 from p2pfl.rounds.gossip.catch_up import Lead, links
 from p2pfl.rounds.gossip.equivocation_monitor import EquivocationMonitor
 from p2pfl.rounds.gossip.node import RoundsDone, finite_models
@@ -33,6 +33,7 @@ from p2pfl.wire.tensor import Tensors
 __all__ = ["Mail", "Mixer", "Model", "SignedModel"]
 
 _ROUNDS_AHEAD = 64  # models of neighbours that are further ahead are dropped
+_NAMED = 8  # a wait names at most so many neighbours
 Mail = Tensor | Tensors  # a huge model stays encoded until its round mixes it
 
 
@@ -92,6 +93,7 @@ class Mixer(Stepping):
         self._met: dict[int, Connection] = {}
         self._circle: _Circle | None = None  # of the current round
         self._awaited: set[int] = set()  # neighbours whose models the current round still waits for
+        self._reword: Callable[[str], None] | None = None  # the description of this wait, while it lasts
         self._mailbox: defaultdict[int, dict[int, Mail]] = defaultdict(dict)  # round -> seat -> model
         self._checking: list[tuple[int, int]] = []  # (round, seat) of received models that are being checked
 
@@ -121,10 +123,7 @@ class Mixer(Stepping):
         """Send our model to this round's neighbours, and return their models, by seat."""
         graph, box = self._graph(round), self._mailbox[round]
         ours = await self._ours(node, round, shared)
-        deadline = self._settings.deadline_seconds
-        with node.waiting(f"the models of round {round + 1}"), suppress(TimeoutError):
-            async with asyncio.timeout(deadline) if deadline else nullcontext():
-                await self._hear(node, graph, box, ours)
+        await self._hear_in_time(node, graph, box, ours)
         del self._mailbox[round]
         self._round = round + 1
         convicts = () if self._watch is None else self._watch.convicts
@@ -146,6 +145,27 @@ class Mixer(Stepping):
             except RemoteProtocolError as error:
                 node.emit(UpdateMissing.because(round + 1, f"seat {seat}", error))
         return heard
+
+    async def _hear_in_time(self, node: Node, graph: Topology, box: dict[int, Mail], ours: Model | RoundsDone) -> None:
+        """`_hear`, until the course's deadline or the default one."""
+        seconds = self._settings.deadline_seconds or self._clock.deadline
+        try:
+            with node.waiting(f"the models of round {self._round + 1}") as self._reword:
+                async with asyncio.timeout(seconds and seconds + self._settings.round_seconds):
+                    await self._hear(node, graph, box, ours)
+        except TimeoutError:
+            if not self._settings.deadline_seconds:
+                hang_up(map(node.at, sorted(self._awaited)))
+        else:
+            self._clock.note(asyncio.get_running_loop().time() - self._clock.began)
+        finally:
+            self._reword = None
+
+    def _name_awaited(self) -> None:
+        """Say whose models the round waits for, once they are few."""
+        if self._reword is not None and 0 < len(self._awaited) <= _NAMED:
+            seats = ", ".join(f"seat {seat}" for seat in sorted(self._awaited))
+            self._reword(f"the models of round {self._round + 1} from {seats}")
 
     async def _ours(self, node: Node, round: int, shared: Tensor) -> Model | RoundsDone:
         """The message that we send in this round: our model, unless we must not sign it."""
@@ -180,6 +200,7 @@ class Mixer(Stepping):
             }
             if not self._awaited:
                 return
+            self._name_awaited()
             await node.change(looked)  # neighbours may have come or gone while we were sending
             if not self._awaited and node.changes == looked + 1:
                 return  # the last model arrived, and nothing else has changed
@@ -274,6 +295,7 @@ class Mixer(Stepping):
             self._mailbox[round][seat] = vector
         if seat in self._awaited and self._node is not None:
             self._awaited.discard(seat)
+            self._name_awaited()
             if not self._awaited:  # waking the node for every single model would cost as much as the mixing
                 self._node.notify_change()
         return stored

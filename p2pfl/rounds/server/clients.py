@@ -21,6 +21,7 @@ from p2pfl.node.replies import Asking, Calls, Replies
 from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
+from p2pfl.rounds.clock import RoundClock, hang_up
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import Evaluate, Finish, Score, Update, number
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
@@ -104,6 +105,7 @@ class Clients:
         self.known_model: tuple[Tensors, Tensors] | None = None
         """A model that all clients can derive themselves, and the name that is sent in its place."""
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
+        self._clock = RoundClock(rejoin_seconds=rules.rejoin_seconds)
 
     def state(self) -> RoleState:
         """An adaptive deadline, and the clients of an open course. A restarted server gives them time to return."""
@@ -304,11 +306,13 @@ class Clients:
                 if first is not None:
                     unread = replies
                     came, unread = await first(), None
+                    self._hurry(limit, came, enough)
                 async for peer, reply in replies:
                     if await use(peer, reply) and (came := came + 1) >= enough:
                         if not self.rules.grace_seconds:
                             break
                         _shorten(limit, self.rules.grace_seconds)
+                    self._hurry(limit, came, enough)
         if unread is not None:
             node.emit(UpdateMissing(round + 1, node.name, LATE, "late"))
             async for peer, reply in unread:
@@ -317,7 +321,20 @@ class Clients:
             self.missed(node, round, peer, failure, clock() - began)
         outrun = () if self._too_few(came, enough) else asking.waiting  # too short a deadline is not their fault
         self._outrun(node, round, outrun, clock() - began, late=came < enough)
+        self._time(asking.waiting if came < enough else (), clock() - began)
         return limit.expired()
+
+    def _time(self, late: Collection[Peer], seconds: float) -> None:
+        """Let the default deadline follow a round that was on time, or give up the clients that have missed it."""
+        if late and not self.rules.deadline_seconds:
+            hang_up(_by_seat(late))
+        elif not self.strategy.needs_all:
+            self._clock.note(seconds)
+
+    def _hurry(self, limit: asyncio.Timeout, came: int, wanted: int) -> None:
+        """Start the default deadline once half of the answers are there. If all clients are slow, none is late."""
+        if limit.when() is None and wanted <= 2 * came < 2 * wanted and (seconds := self._clock.deadline):
+            _shorten(limit, seconds)
 
     def patience(self, node: Node) -> float:
         """Seconds to wait for a client that is cut off; 0 for those on demand, which do not return by themselves."""
@@ -415,10 +432,11 @@ class Clients:
             scores.take(self.learner.seat, score if self.rules.robust.plain else _once(score))
 
     async def _score(self, node: Node, clients: Cohort, request: Evaluate, scores: ClientScores) -> None:
-        asking = await self.asking(node, clients, request)
+        asking, came = await self.asking(node, clients, request), 0
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.rules.deadline_seconds or None), asking as replies:
+            async with asyncio.timeout(self.rules.deadline_seconds or None) as limit, asking as replies:
                 async for peer, score in replies:
+                    self._hurry(limit, came := came + 1, len(clients))
                     if score.rating.num_examples > self.rules.most_examples:
                         claimed, most = score.rating.num_examples, self.rules.most_examples
                         reason = f"its score claims {claimed} examples; course.most_examples is {most}"
@@ -429,6 +447,8 @@ class Clients:
             node.emit(UpdateMissing.because(request.round + 1, peer.name, error))
         for peer in _by_seat(asking.waiting):
             node.emit(UpdateMissing(request.round + 1, peer.name, LATE, "late"))
+        if not self.rules.deadline_seconds:
+            hang_up(_by_seat(asking.waiting))
 
 
 def seat_of(peer: Peer) -> int:

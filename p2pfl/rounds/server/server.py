@@ -13,6 +13,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import RoleState, as_tensor, below, prefixed
+from p2pfl.rounds.clock import RoundClock
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Finish, Train, number
@@ -124,7 +125,9 @@ class Leader(ABC):
         if not self._round and (settings.keep == "best" or settings.patience or settings.target):
             self._goal.check_direction(self._learner.metrics.own)  # a run that has begun keeps its direction
         await self._round_model()
+        clock = RoundClock(settings.round_seconds)
         while not self._reason and self._round < self._stop:
+            await clock.tick()
             await self._run_round(node, self._round)
         return self._reason
 

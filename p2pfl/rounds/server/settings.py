@@ -27,6 +27,8 @@ class FedAvgSettings:
     """The maximum number of rounds."""
     endless: bool = field(default=False, kw_only=True)
     """Train until the node is stopped, and read new data as they arrive. `rounds` then has no effect."""
+    round_seconds: float = bounded(0.0, least=0, kw_only=True)
+    """The least time from the start of one round to the start of the next; 0: no pause."""
     fraction: float = bounded(1.0, above=0, most=1)
     """The share of the clients that takes part in a round, the cohort."""
     sampler: str = "uniform"
@@ -49,7 +51,9 @@ class FedAvgSettings:
     quorum: float = bounded(1.0, above=0, most=1)
     """The share of the cohort whose updates are enough. The other requests of the round are then cancelled."""
     deadline_seconds: float = bounded(0.0, least=0)
-    """Each training and each evaluation ends after this time, with what has arrived; 0: no deadline."""
+    """Each training and each evaluation ends after this time, with what has arrived. 0: once half of the clients have
+    answered, the others have ten times the longest recent round, and at least five minutes.
+    """
     deadline: str = one_of("fixed", "adaptive", kw_only=True, repr=False)
     """`fixed`, or `adaptive`: begin with `deadline_seconds`, double it and repeat a round that has fewer updates than
     `min_clients` and the quorum, and shorten it after five good rounds.

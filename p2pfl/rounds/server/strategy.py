@@ -17,7 +17,7 @@ Both halves can have a state. It is saved with the round or with the update, and
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, runtime_checkable
 
 import torch
@@ -76,6 +76,8 @@ class Strategy:
     """Whether an update is a difference to the received model, and not a model itself."""
     comparable: bool = True
     """Whether all clients send the same kind of update, so that their similarity can be measured."""
+    needs_all: bool = field(default=False, kw_only=True)
+    """Whether the server must get every update that a client has made, so that rounds have no default deadline."""
     decoded: Callable[[Tensor], Tensor] = lambda received: received
     """Restores the vector that the server's half has broadcast, if it was compressed."""
     parts_of: Callable[[int], Payload] | None = None

@@ -51,6 +51,7 @@ class Streamer(Gossiping):
         if self._round < self._stop:
             fitted = None
             while await self._ready(node):
+                await self._clock.tick()
                 fitted = await self._training.attempt(node, self._round, self._train(node, self._round))
                 self._round += 1
                 if self._round < self._stop:

@@ -89,9 +89,14 @@ async def test_an_application_joins_an_open_course_whose_author_has_gone(tmp_pat
                 async with asyncio.timeout(0.02):
                     await node.finished()
 
+    began = time.time()
+    assert (node("idle", hub, 0).neighbors, node("idle", hub, 0).mixed_at) == ((), None)
     async with asyncio.timeout(60), node("b", hub, -7, listen=second) as member:
         async with node("a", None, 0, course=file, listen=hub):
             await reaches(member, 5)
+            assert len(member.neighbors) == 1 and began < member.mixed_at <= time.time()
+        while member.neighbors:  # noqa: ASYNC110 - another thread sets it
+            await asyncio.sleep(0.01)
         async with node("c", second, -1000) as late:
             await reaches(late, member.round + 10)
     assert late.model.bias.item() == pytest.approx(late.round, abs=3), "it has the model of the course, not its own"

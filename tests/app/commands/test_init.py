@@ -214,6 +214,7 @@ def test_an_endless_course_runs_with_the_printed_command(
     (here / "people.csv").write_text(PEOPLE)
     assert main(["init", "--data", "people.csv", "--algorithm", algorithm, "--open", "--endless"]) == 0
     assert prepare(load_config("course.toml")).is_endless
+    assert load_config("course.toml").course.round_seconds == 5
     command = next(line for line in capsys.readouterr().out.splitlines() if "p2pfl simulate" in line)
     assert main([*command.partition("#")[0].split()[1:-1], "1"]) == 0
 

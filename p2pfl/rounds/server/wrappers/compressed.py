@@ -369,6 +369,7 @@ def compressed(strategy: Strategy, learner: Learner, spec: CompressSpec, tally: 
         strategy,
         down=halves.down,
         up=halves.up,
+        needs_all=halves.incremental,
         decoded=halves.received,
         central=lambda: _Sender(strategy.central(), halves),
         local=lambda: _Replier(strategy.local(), halves),

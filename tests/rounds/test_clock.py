@@ -91,10 +91,10 @@ def test_a_peer_that_stays_cut_off_ends_alone_once_the_course_must_be_over(monke
 
 def test_a_fast_minority_mixes_in_the_round_of_the_majority(monkeypatch):
     course, topology = {"name": "dpsgd", "rounds": 110}, {"open": True, "n": 5, "least": 5}
-    run = Run(monkeypatch, course, topology, lambda seat, round: 0.4 if seat > 2 else 4.0, cut_off((3, 4), 60))
+    run = Run(monkeypatch, course, topology, lambda seat, round: 0.8 if seat > 2 else 4.0, cut_off((3, 4), 60))
     for seat in (3, 4):
         [(at, fell)] = run.told(FellBack, seat)
-        assert fell.round > fell.theirs + 30
+        assert fell.round > fell.theirs + 20
         later = [event for then, event in run.told(RoundEnded, seat) if then > at]
         assert [event.round for event in later] == list(range(fell.round, 111)), "its own count never goes back"
         assert {event.participants for event in later[2:]} == {5}

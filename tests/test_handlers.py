@@ -27,7 +27,7 @@ from p2pfl.app.host.joining.offers import CourseServer
 from p2pfl.app.host.joining.pooled_statistics import DataOffers
 from p2pfl.app.host.joining.seat_register import SeatRegister
 from p2pfl.app.host.joining.seats import SeatAllocator
-from p2pfl.app.host.relay_command import ContactBook
+from p2pfl.app.host.relay_command import RelayNode
 from p2pfl.app.host.service.duplicate_identity import TwinGuard
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.source_files import SourceServer
@@ -88,7 +88,7 @@ OF_EVERY_HOST = (
     DiskReports,
     CourseServer,
 )
-OF_A_RELAY = (ContactBook,)
+OF_A_RELAY = (RelayNode,)
 OF_THE_HUB = (SeatAllocator, SeatRegister, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {

@@ -59,7 +59,7 @@ class RelayOptions:
 
 
 class RelayNode(Node):
-    """A dedicated relay. It keeps no records of its peers, and stores nothing."""
+    """A dedicated relay, and its only role. It keeps no records of its peers, and stores nothing."""
 
     def __init__(self, options: RelayOptions) -> None:
         limits = NodeSettings(
@@ -68,7 +68,7 @@ class RelayNode(Node):
             relayed_bytes_per_second=options.megabits * 1e6 / 8,
         )
         transport = relay_transport(Identity.generate(), options.secret())
-        super().__init__(ContactBook(), transport=transport, listen=options.listen, settings=limits)
+        super().__init__(self, transport=transport, listen=options.listen, settings=limits)
         self.dispatch.is_confined = lambda peer_id: True
         self.members.bind(self.notify_change, lambda ids, source: None)  # its peers take no records from it
 
@@ -78,13 +78,10 @@ class RelayNode(Node):
         if not again:
             self.emit(PeerJoined(peer.id))
 
-
-class ContactBook:
-    """The role that tells the peers of a dedicated relay about each other."""
-
     @FindContacts.handler
     async def find(self, request: FindContacts, peer: Peer) -> Contacts:
-        ids = [other.id for other in peer.node.peers if other is not peer]
+        """Tell a peer about others."""
+        ids = [other.id for other in self.peers if other is not peer]
         return Contacts([request.wanted] if request.wanted in ids else random.sample(ids, min(len(ids), CONTACTS)))
 
 

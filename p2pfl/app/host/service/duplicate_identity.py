@@ -88,7 +88,7 @@ class HostNode(Node):
 
     def lost(self, peer: Peer, reason: str) -> None:
         """See Node."""
-        (self.relay if peer.id in self.relay.outsiders else super()).lost(peer, reason)
+        (self.relay.lost if peer.id in self.relay.outsiders else super().lost)(peer, reason)
 
     def accept(self, link: Link) -> None:
         """Accept a link. If the peer is linked as another process, ask whether that one still runs."""

@@ -57,12 +57,13 @@ def options(arguments: list[str]) -> list[str]:
 
 
 EXAMPLE = "examples/digits.toml"  # stands for the files that the README makes up
+AS_HUB = ("--course", EXAMPLE, "--listen", ":1", "--network-key", "network.key")
 PARSERS: dict[str, Callable[[list[str]], object]] = {
     "simulate": lambda arguments: parse_options(SimulateOptions, arguments, "p2pfl simulate"),
     "tune": lambda arguments: parse_options(TuneOptions, arguments, "p2pfl tune"),
     "audit": lambda arguments: parse_options(AuditOptions, arguments, "p2pfl audit"),
     "node": host_command,
-    "host": lambda arguments: host_command(["--course", EXAMPLE, "--listen", ":1", *options(arguments)]),
+    "host": lambda arguments: host_command([*AS_HUB, *options(arguments)]),
     "join": lambda arguments: host_command(["--peers", ":1", *options(arguments)]),
     "client": lambda arguments: parse(ClientOptions, arguments, "p2pfl client"),
     "flower": lambda arguments: parse(declared(f"flower {arguments[0]}")[1], options(arguments), "p2pfl flower"),

@@ -61,7 +61,7 @@ class OneRelayOnly(Trouble):
 def only_relay(node: Services) -> str:
     """The id of the peer on which all links of a node depend, if it relays some of them; otherwise empty."""
     links = [peer.connection().link for peer in node.peers]
-    direct = {link.relay or link.remote for link in links}
+    direct = {link.relay or link.remote for link in links} | {relay.id for relay in node.relay.dedicated}
     return direct.pop() if len(direct) == 1 and any(link.relay for link in links) else ""
 
 

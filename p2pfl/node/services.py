@@ -20,6 +20,8 @@ __all__ = ["Guard", "Routes", "Services"]
 class Routes(Protocol):
     """Makes links to peers, directly or through relays; see Relay."""
 
+    @property
+    def dedicated(self) -> list[Peer]: ...
     def ways(self, peer_id: str) -> list[str]:
         """Relayed addresses of a peer."""
 

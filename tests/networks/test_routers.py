@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -98,6 +99,8 @@ def test_six_peers_behind_four_routers_outlive_a_relay(
             peer.wait_for('"round": ?[1-9]')
         relays[0].kill()
         peers[3].wait_for("all your links depend on one node")  # alone behind a symmetric NAT, it has no direct link
+        status = net.run(hosts[3], f"cd {peers[3].home}; HOME=$PWD {sys.executable} -m p2pfl status")
+        assert "All your links depend on one node" in status
         healed = seconds_until_three(count, peers)
         Path("hold").unlink()
         for peer in peers:

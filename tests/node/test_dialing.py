@@ -17,6 +17,7 @@ from p2pfl.node.membership import Member
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
 from tests.node.kit import QUIET, SETTLED, Gated, Log, Ping, linked, make, steps, until
+from tests.node.tunnelling import apart, carrier, hub
 
 
 class Fixed(random.Random):
@@ -373,3 +374,17 @@ async def test_whoever_was_dialled_leaves_it_to_the_other_end() -> None:
         a.want([1])
         await asyncio.sleep(1000)
         assert network._dials == 1
+
+
+async def test_a_slow_address_loses_to_a_relay_and_replaces_it_later() -> None:
+    network = MemoryNetwork()
+    relay = hub(network)
+    async with apart(network, relay) as (x, y):
+        await y.listen(y.id)
+        await until(lambda: x.members.at(2).addresses)
+        network.dial_seconds = lambda: 8.0
+        async with asyncio.timeout(1):
+            assert not await x.dialler.reach(y.id)
+        assert carrier(x, y) == relay.id
+        await asyncio.sleep(8)
+        assert carrier(x, y) is carrier(y, x) is None

@@ -15,9 +15,11 @@ from p2pfl.link.tcp.endpoints import Endpoints
 from p2pfl.link.tunnel import TunnelSocket
 from p2pfl.node import introductions
 from p2pfl.node.forwarding import wrapped
-from p2pfl.node.introductions import Introductions, MeetPeer
-from tests.node.kit import Gated, Load
-from tests.node.tunnelling import apart, carrier, hub
+from p2pfl.node.introductions import Introductions, MeetPeer, OneRelayOnly, only_relay
+from p2pfl.node.own_addresses import OwnAddresses, TryAddresses
+from p2pfl.node.settings import NodeSettings
+from tests.node.kit import Gated, Load, Log
+from tests.node.tunnelling import BACKUP, apart, carrier, hub
 
 ENDS = Endpoints(Address("10.0.0.2", 7700), Address("192.0.2.9", 5))
 FORBIDDEN = ["127.0.0.1:1", "[::ffff:127.0.0.1]:1", "169.254.0.1:1", "0.0.0.0:1", "224.0.0.1:1", "a.invalid:1", "1", ""]
@@ -70,3 +72,31 @@ async def test_a_slow_transfer_survives_the_hand_over(monkeypatch: pytest.Monkey
         assert carrier(x, y) is None
         assert not relay.relay.routes
         await listener.close()
+
+
+async def test_a_node_says_once_that_all_its_links_depend_on_one_node() -> None:
+    network = MemoryNetwork()
+    relay = hub(network)
+    async with apart(network, relay, settings=NodeSettings(hole_punching=False)) as (x, _):
+        log = Log(x)
+        assert not only_relay(x), "one link alone, as that of a client, is no news"
+        (peer,) = await x.meet([2])
+        Introductions(x, SimpleNamespace()).linked(peer)
+        await asyncio.sleep(60)
+        assert log.of(OneRelayOnly) == [OneRelayOnly(relay.id)]
+        async with hub(network, BACKUP, seat=3):
+            await x.dialler.race([BACKUP.peer_id], BACKUP.peer_id)
+            assert not only_relay(x)
+
+
+async def test_a_peer_gets_one_call_back_for_each_link_and_only_at_its_own_host() -> None:
+    network = MemoryNetwork()
+    relay = hub(network)
+    relay.add(OwnAddresses(relay, relay.dialler))
+    relay.transport.dial_back, relay.transport.dial = AsyncMock(), AsyncMock()
+    async with apart(network, relay) as (x, _):
+        for port in (7701, 7702):
+            await x.peer(relay.id).ask(TryAddresses([f"192.0.2.1:{port}"]))
+        await asyncio.sleep(1)
+        relay.transport.dial_back.assert_awaited_once_with(relay.peer(x.id).connection().link, 7701)
+        relay.transport.dial.assert_not_called()

@@ -25,6 +25,7 @@ from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.session import SessionLimits
+from tests.node.tunnelling import HUB, X, Y, carrier, hub, place
 
 QUIET = NodeSettings(SessionLimits(silence_seconds=math.inf), report_seconds=math.inf)
 DEGREE = 4
@@ -259,3 +260,17 @@ def test_only_a_record_without_a_seat_makes_a_message_a_violation():
         assert (greeter.heard, node.violations) == ([], 1)
 
     with_crowd(test)
+
+
+async def test_nodes_whose_addresses_lead_nowhere_become_neighbours_through_a_relay():
+    network, overlays = MemoryNetwork(), [Overlay(DEGREE, 3) for _ in range(3)]
+    a = hub(network, HUB, overlays[0])
+    b, c = (
+        place(network, identity, overlays[seat], seat=seat, peers=a.id, advertise="nowhere")
+        for seat, identity in enumerate((X, Y), 1)
+    )
+    async with a, b, c:
+        await asyncio.gather(*(overlay.join(node) for overlay, node in zip(overlays, (a, b, c), strict=True)))
+        await asyncio.sleep(20)
+        assert [overlay.seats for overlay in overlays] == [(1, 2), (0, 2), (0, 1)]
+        assert carrier(b, c) == a.id

@@ -269,8 +269,9 @@ async def test_nodes_whose_addresses_lead_nowhere_become_neighbours_through_a_re
         place(network, identity, overlays[seat], seat=seat, peers=a.id, advertise="nowhere")
         for seat, identity in enumerate((X, Y), 1)
     )
-    async with a, b, c:
-        await asyncio.gather(*(overlay.join(node) for overlay, node in zip(overlays, (a, b, c), strict=True)))
+    async with a, b, c, asyncio.TaskGroup() as group:
+        for overlay, node in zip(overlays, (a, b, c), strict=True):
+            group.create_task(overlay.join(node))
         await asyncio.sleep(20)
         assert [overlay.seats for overlay in overlays] == [(1, 2), (0, 2), (0, 1)]
         assert carrier(b, c) == a.id

@@ -37,6 +37,8 @@ class NodeKeywords(TypedDict, total=False):
     dial_only: bool
     advertise: str | Sequence[str]
     hole_punching: bool
+    relay: str | Sequence[str]
+    discover: bool
     name: str
     seat: int | None
     patience_seconds: float

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from dataclasses import replace
@@ -71,6 +72,7 @@ class AsyncGossip(OwnPace, ABC):
     async def _start_round(self, node: Node, round: int) -> None:
         self._start(node, round)
         await self._run_round(node, round)
+        self._clock.note(asyncio.get_running_loop().time() - self._clock.began)
 
     @abstractmethod
     async def _run_round(self, node: Node, round: int) -> None:

@@ -283,6 +283,15 @@ class CourseEnded(Event):
 
     rounds: int
     reason: str
+    idle: int = field(default=0, kw_only=True, repr=False)
+    """The rounds that brought nothing from other nodes, if they are more than a quarter. `reason` then warns of it."""
+
+    @classmethod
+    def after(cls, rounds: int, early: str, idle: int, what: str) -> Self:
+        """The end of a course in which `what` happened in `idle` rounds. `early`: the reason for an early stop."""
+        if 4 * idle <= rounds:
+            return cls(rounds, early or f"all {rounds} rounds are done")
+        return cls(rounds, f"{what} in {idle} of {rounds} rounds" + f"; {early}" * bool(early), idle=idle)
 
     def __str__(self) -> str:
         return f"the course ended after round {self.rounds}: {self.reason}"

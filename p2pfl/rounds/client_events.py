@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from p2pfl.node.events import Event
 
-__all__ = ["CaughtUp", "ClientJoined", "ClientLeft"]
+__all__ = ["CaughtUp", "ClientJoined", "ClientLeft", "StoppedEarly"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +18,16 @@ class ClientJoined(Event):
 
     def __str__(self) -> str:
         return f"{self.peer} takes part, in seat {self.seat}"
+
+
+@dataclass(frozen=True, slots=True)
+class StoppedEarly(Event):
+    """A node in gossip runs no more than these rounds, although its neighbours may."""
+
+    rounds: int
+
+    def __str__(self) -> str:
+        return f"stops early, after round {self.rounds}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, including, only
 from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG
 
-__all__ = ["CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED"]
+__all__ = ["CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "WITHOUT_GOAL"]
 
 CHECKPOINTS = "--checkpoint-every"
 VARIED = "[nodes] with data or model"
@@ -28,6 +28,9 @@ _DP_SGD = {**_EXAMPLE, "privacy.mode": only("ldp")}
 _BY_CLIENTS = only("clients", "both")
 _NOT_BY_CLIENTS = only("server", "none")
 _SERVER, _GOSSIP = {"algorithm.server": SET}, {"algorithm.server": UNSET}
+_NEVER_STOPS = {"course.patience": only(0), "course.target": only(0), "course.target_accuracy": only(0)}
+WITHOUT_GOAL = {"course.keep": only("last"), **_NEVER_STOPS}
+"""The needs of a course in which no metric chooses the final model or the last round."""
 _OPEN_SERVER = {"topology.open": SET, **_SERVER}
 _ENDLESS = {"course.endless": SET}
 _ELECTS = {"course.coordinator": only("elect")}
@@ -81,11 +84,7 @@ TABLE = (
     ),
     Requirement({"course.ask": including("speed")}, {"train.function": UNSET}, "the speed is measured on one batch"),
     # A course without an end
-    Requirement(
-        _ENDLESS,
-        {"course.patience": only(0), "course.target": only(0), "course.target_accuracy": only(0)},
-        "this setting would end the course",
-    ),
+    Requirement(_ENDLESS, _NEVER_STOPS, "this setting would end the course"),
     Requirement(
         _ENDLESS,
         {
@@ -334,8 +333,21 @@ TABLE = (
         "only the plain tier clips each example, and it needs exact norms",
     ),
     Requirement(
+        {"privacy": SET, **_GOSSIP},
+        WITHOUT_GOAL,
+        "a node's examples would choose its model or its last round, without noise",
+        unless={
+            "partition.scheme": Values(lambda scheme: scheme != "own", "a shared data set"),
+            "course.evaluate": only("test"),
+            "course.best_by": Values(lambda name: name != "train_loss", "a metric of the test examples"),
+        },
+    ),
+    Requirement(
+        {"course.personal": only("ditto"), **_GOSSIP}, {"course.keep": only("last")}, "a node has two models at a time"
+    ),
+    Requirement(
         {**_EXAMPLE, **_GOSSIP},
-        {"course.evaluate": only("test", "none"), "course.finish": only("own")},
+        {"course.evaluate": only("test", "none")},
         "a node would measure models on its examples without noise",
     ),
     Requirement(

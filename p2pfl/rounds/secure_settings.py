@@ -145,8 +145,8 @@ class HoodSpec:
     """The number of nodes that may combine their sums without finding out a model; 1: each node has only its own."""
     window: int = bounded(5, least=1)
     """The sums of this many consecutive rounds must not reveal a model, even if nobody trains in between. If this or
-    `colluders` is more than 1, a node gets a sum only while all of its neighbours are linked. 1 checks each round
-    separately, which protects less.
+    `colluders` is more than 1, sums pause for so many rounds when a node of a full graph goes or returns; on other
+    graphs they need all neighbours. 1 checks each round separately, which protects less.
     """
     packed: bool = False
     """Whether an entry is sent with only the bits that the sum needs, instead of 32: `bits`, and 2 more for up to four

@@ -11,7 +11,7 @@ from p2pfl.learn.evaluation.fairness import summaries
 from p2pfl.learn.specs import CLIENT, MetricsSpec
 from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.node.events import CourseEnded, Event, RoundEnded, RoundStarted, Trouble, UpdateMissing
-from p2pfl.rounds.client_events import CaughtUp
+from p2pfl.rounds.client_events import CaughtUp, StoppedEarly
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.sim.network import Network
@@ -72,7 +72,10 @@ class Recorder:
     reason: str = ""
     missing: int = 0  # the number of missing updates
     skipped: int = 0  # the number of rounds that all honest nodes have skipped
+    warning: str = ""  # the reason, if it warns of rounds that brought nothing from others
     _open: defaultdict[int, dict[int, RoundEnded]] = field(default_factory=lambda: defaultdict(dict))  # by seat
+    _stopped: dict[int, int] = field(default_factory=dict)  # by seat, the last round of nodes that have stopped early
+    _told_of: tuple[int, int] = (0, 0)  # the idle rounds and all rounds of the node that `reason` is of
     _final: dict[int, dict[str, float]] = field(default_factory=dict)  # the metrics of final models, by seat
 
     def __call__(self, seconds: float, seat: int, event: Event) -> None:
@@ -80,11 +83,12 @@ class Recorder:
             case RoundEnded(round) if self.expected == 1 and self.rounds and round <= self.rounds[-1].round:
                 pass  # a second server led the same round before it heard of the first
             case RoundEnded():
-                parts = self._open[event.round]
-                parts[seat] = event
-                if len(parts) == self.expected:
-                    del self._open[event.round]
-                    self._close(seconds, parts)
+                self._open[event.round][seat] = event
+                self._close_whole(seconds, [event.round])
+            case StoppedEarly(rounds):
+                self._stopped[seat] = rounds
+                self.told(seconds, seat, event)
+                self._close_whole(seconds, sorted(self._open))
             case CaughtUp(behind, round) if self.expected > 1:
                 self.told(seconds, seat, event)
                 for skipped in range(behind, round):
@@ -94,8 +98,8 @@ class Recorder:
             case UpdateMissing():
                 self.missing += 1
                 self.told(seconds, seat, event)
-            case CourseEnded(_, reason):
-                self.reason = reason
+            case CourseEnded():
+                self._note_end(seat, event)
                 self.told(seconds, seat, event)
             case _:
                 self.told(seconds, seat, event)
@@ -107,6 +111,18 @@ class Recorder:
             by_seat = {seat: RoundEnded(last.round, 1, metrics) for seat, metrics in self._final.items()}
             measured = FinalModelMeasured(self._metrics(seconds, by_seat))
             self.rounds[-1] = replace(last, metrics=measured.replacing(last.metrics))
+
+    def _note_end(self, seat: int, event: CourseEnded) -> None:
+        """Keep the reason of the honest node that was alone longest, or else of the one that ran longest."""
+        if (self.expected == 1 or seat not in self.attackers) and (event.idle, event.rounds) >= self._told_of:
+            self.reason, self.warning = event.reason, event.reason * bool(event.idle)
+            self._told_of = event.idle, event.rounds
+
+    def _close_whole(self, seconds: float, rounds: Iterable[int]) -> None:
+        """Close those of these rounds that all nodes have ended, except nodes that stopped before."""
+        for round in rounds:
+            if len(self._open[round]) + sum(last < round for last in self._stopped.values()) == self.expected:
+                self._close(seconds, self._open.pop(round))
 
     def _close(self, seconds: float, by_seat: dict[int, RoundEnded]) -> None:
         participants = sum(part.participants for part in by_seat.values())
@@ -162,9 +178,9 @@ class OpenRecorder(Recorder):
                 return
             case RoundStarted(round) | CaughtUp(_, round):
                 self._move(seconds, seat, round)
-            case Departed() | CourseEnded():
+            case Departed() | CourseEnded() | StoppedEarly():
                 self._move(seconds, seat, None)
-        if isinstance(event, CaughtUp):
+        if isinstance(event, CaughtUp | StoppedEarly):
             self.told(seconds, seat, event)
         else:
             Recorder.__call__(self, seconds, seat, event)

@@ -31,6 +31,7 @@ MORE: dict[str, dict[str, Any]] = {
     "median": {"course": {"robust": {"rule": "median"}}},
     "secagg": {"course": {"privacy": "secagg"}},
     "median among peers": {"course": {"name": "dpsgd", "robust": {"rule": "median"}}},
+    "agreeing": {"course": {"name": "dpsgd", "finish": "agree"}},
     "sums among peers": {"course": {"name": "dpsgd", "privacy": "secagg-hood"}, "topology": {"family": "full"}},
 }
 
@@ -72,6 +73,15 @@ def test_examples_act_only_through_their_clipped_gradients(name: str) -> None:
     assert not any("train_loss" in done.metrics for done in one.rounds)
 
 
+def test_a_robust_agreement_measures_no_model_on_the_examples(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def forbidden(*arguments: object) -> None:
+        pytest.fail("a model was measured")
+
+    monkeypatch.setattr("p2pfl.rounds.learner.Learner.evaluate", forbidden)
+    course = {"name": "dpsgd", "finish": "agree", "evaluate": "none", "robust": {"rule": "median"}}
+    assert not simulate(setup_of(course=course, topology={"family": "full"})).own
+
+
 def test_a_course_learns_within_its_epsilon() -> None:
     setup = setup_of(
         course={"rounds": 10},
@@ -107,7 +117,7 @@ async def test_each_training_is_charged_and_has_noise_of_its_own() -> None:
         ("model.name", {"model": {"name": "own"}}),
         ("course.evaluate", {"course": {"evaluate": "clients"}}),
         ("course.evaluate", {"course": {"name": "choco", "evaluate": "clients"}}),
-        ("course.finish", {"course": {"name": "dpsgd", "finish": "agree"}}),
+        ("course.keep", {"course": {"name": "dpsgd", "keep": "best", "best_by": "train_loss"}}),
         ("course.finetune_epochs", {"course": {"finetune_epochs": 1}}),
         ("data.standardise", {"data": {"standardise": True}}),
         ("attack.radius", {"attack": {"name": "backdoor", "seats": [1], "radius": 1.0}}),

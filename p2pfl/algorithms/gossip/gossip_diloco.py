@@ -37,6 +37,7 @@ from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
+from p2pfl.rounds.compatibility_table import WITHOUT_GOAL
 from p2pfl.rounds.gossip.assemble import OWN_FORMAT, WITH_FEEDBACK, connected, everybody, gossip_algorithm
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -158,6 +159,7 @@ _NEEDS = {
     "nodes that stream share one model, and wait for nobody": {
         "course.private": UNSET,
         "course.deadline_seconds": UNSET,
+        **WITHOUT_GOAL,
     },
     "each node that streams keeps the changes of all others": {"topology.open": UNSET},
     "nodes that stream must compute the same bits": {

@@ -69,7 +69,7 @@ _SHOWN = (UpdateMissing, ModelRefused, NotAgreed, IdsDiffer, ColumnsRefused, Col
 """Events that are printed for every seat."""
 _MAX_NAMED = 5  # failed seats to list by number, and warnings of one kind to print
 _MAX_BYTES = 1 << 28  # of the seats' own models that a run folder has
-_SHOWN_OF_FIRST = (CourseEnded, ModelAgreed, RowsMatched)
+_SHOWN_OF_FIRST = (ModelAgreed, RowsMatched)
 """Events that are equal for all seats, and printed for seat 0 only or, with an elected server, for the first."""
 _HELP = HelpPage(
     "course.name course.rounds topology.family topology.n data.source data.label partition.scheme model.name "
@@ -187,6 +187,7 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None) -> int:
                 display.line(f"to resume from the last checkpoint: {command_line('simulate', folder.path, '--resume')}")
             raise
         outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
+        display.line(str(CourseEnded(outcome.end.standing.round, outcome.reason)))
         seconds = time.perf_counter() - started
         results: dict[str, Any] = report_entries(setup, outcome, seconds) | device_usage(compute, seconds)
         if profile is not None:

@@ -216,9 +216,11 @@ def _divergence(setup: Setup, ran: RunResult) -> str:
 
 
 def _bare_notes(setup: Setup, code: OwnCode | None) -> list[str]:
-    """A note if a script gets no rounds, or if a server would test the model, but has nothing to test it with."""
+    """A note if a script gets no rounds or no weight, or if a server has nothing to test the model with."""
     if code is not None and not setup.shards:
         return ["this seat only aggregates, so your code does not train here; see course.server_trains"]
+    if code is not None and setup.config.shape.flow == "peers":
+        return ["peers count equally in gossip, whatever their num_examples; to weight by it, use course.name 'fedavg'"]
     idle = not setup.shards and code is None and setup.config.shape.settings.evaluate == "server"
     return ["this node has no data, so the model is tested nowhere; set course.evaluate to 'clients'"] if idle else []
 

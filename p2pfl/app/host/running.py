@@ -27,7 +27,7 @@ from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import command_line
 from p2pfl.learn.arrays import ArrayLayout, Floats, vector_hash
-from p2pfl.node.events import Event, RoundEnded
+from p2pfl.node.events import CourseEnded, Event, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_metrics import ClientsEvaluated
@@ -57,6 +57,7 @@ class RunResult:
     statistics: NodeStatistics
     rounds: int = 0  # the last one that has ended on this node
     losses: LossHistory = field(default_factory=LossHistory)
+    warning: str = ""  # if many rounds brought nothing from other nodes
 
 
 async def run_roles(
@@ -143,6 +144,7 @@ def report_result(kept: OpenRun, display: Display, ran: RunResult, found: Mappin
         "metrics": ran.metrics,
         "seconds": ran.seconds,
         **found,
+        **({"warning": ran.warning} if ran.warning else {}),
         **asdict(ran.statistics),
     }
     kept.folder.report(results)
@@ -185,12 +187,14 @@ class _Recording:
     metrics: dict[str, float] = field(default_factory=dict)
     rounds: int = 0
     follows: bool = False
+    warning: str = ""
     losses: LossHistory = field(default_factory=LossHistory)
 
     def result(self, began: float) -> RunResult:
         """The results so far. `began`: on the monotonic clock."""
         rounds = self.rounds or max((row["round"] for row in self.folder.earlier), default=0)
-        return RunResult(self.metrics, time.monotonic() - began, self.node.statistics(), rounds, self.losses)
+        seconds = time.monotonic() - began
+        return RunResult(self.metrics, seconds, self.node.statistics(), rounds, self.losses, self.warning)
 
     def push(self, event: Event) -> None:
         self.losses.notice(event)
@@ -198,6 +202,8 @@ class _Recording:
             self.follows = event.seat != self.node.seat
         if isinstance(event, RoundCommitted) and self.follows and event.certificate and event.round > self.rounds:
             self.node.emit(RoundEnded(event.round, len(event.certificate.contributions), {}))
+        if isinstance(event, CourseEnded) and event.idle:
+            self.warning = event.reason
         if isinstance(event, ClientsEvaluated):
             self.folder.clients(event.round, event.clients)
         if isinstance(event, FinalModelMeasured):

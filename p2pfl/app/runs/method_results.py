@@ -140,13 +140,14 @@ def print_outcome(display: Display, report: Mapping[str, Any], metrics: Mapping[
     """Print what a run has made, on a host or in a simulation, from its report.json and its last metrics."""
     print_result(display, report)
     print_verdict(display, report)
-    keeps_best = CourseShape(object_of(folder / "course.json")).settings.keep == "best"
+    shape = CourseShape(object_of(folder / "course.json"))
+    keeps_best = shape.settings.keep == "best" and shape.flow != "peers"  # peers measure their final models
     what = "last round" if keeps_best else "result"
     if shown := measured(metrics):
         display.line(f"{what}: {shown}{'; the final model is that of the best round' * keeps_best}")
     for line in measured_by_group(metrics):
         display.line(f"{what} of {line}")
-    if why := report.get("hashes_differ"):
+    if (why := report.get("hashes_differ")) and "warning" not in report:
         display.line(f"note: {why}")
     display.line(f"{outcome_line(report)}  trace {report['trace']}" if "trace" in report else outcome_line(report))
     if "stopped_after" in report:

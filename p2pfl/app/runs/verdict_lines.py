@@ -21,7 +21,10 @@ def verdict_lines(report: Mapping[str, Any], entry: str = "verdict") -> list[str
     """The sentences of the verdict in a report.json; none if the run has not ended, or is of an older release."""
     verdict = report.get(entry)
     lines = verdict.get("lines") if isinstance(verdict, Mapping) else None
-    return [str(line) for line in lines] if isinstance(lines, list) else []
+    found = [str(line) for line in lines] if isinstance(lines, list) else []
+    if entry == "verdict" and (warning := report.get("warning")):
+        found.append(f"{WARNING}{warning}; log.txt says what was missing, and why")
+    return found
 
 
 def verdict_value(report: Mapping[str, Any]) -> tuple[str, float | None]:

@@ -59,6 +59,8 @@ class Outcome:
     """The result of a method on tables, such as `statistics`, as a JSON object. `params` is then empty."""
     skipped: int = 0
     """The number of rounds that all honest nodes have skipped. If these are most, the run has failed."""
+    warning: str = ""
+    """A sentence if more than a quarter of the rounds brought a node nothing from the others."""
 
     @property
     def skipped_most(self) -> bool:
@@ -132,8 +134,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     stretch, rounds, skipped = _Stretch(setup, training, ended, told, learned, made), list[Round](), 0
     while True:
         recorder, vectors, reached = stretch.run(reached)
-        rounds += recorder.rounds
-        skipped += recorder.skipped
+        rounds, skipped = rounds + recorder.rounds, skipped + recorder.skipped
         if recorder.reason or reached.standing.round >= setup.config.course.rounds:
             break
         saved(reached)
@@ -160,6 +161,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         end=reached,
         result="" if setup.algorithm.has_model else str(reached.roles[0][0]["result"]),
         skipped=skipped,
+        warning=recorder.warning,
     )
 
 
@@ -203,6 +205,8 @@ class _Stretch:
 
         run_virtual(world.run(observe), before.seconds)
         recorder.conclude(clock[0])
+        if expected > 1 and 0 < before.every == len(recorder.rounds) < setup.config.course.rounds - before.round:
+            recorder.reason = ""  # some nodes have stopped early, but others may only pause
         by_seat = {number: seat.roles for number, seat in world.seats.items()}
         if balance is not None:
             balance.end(before.round + len(recorder.rounds))

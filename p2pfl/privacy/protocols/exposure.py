@@ -27,7 +27,7 @@ import numpy.typing as npt
 
 from p2pfl.errors import require
 
-__all__ = ["Exposure", "View", "audit", "mixed", "refuse_exposure", "sums", "view"]
+__all__ = ["Exposure", "View", "audit", "mixed", "refuse_exposure", "sums", "view", "without"]
 
 Weights = npt.NDArray[np.float64]
 """Mixing weights (n, n): row i has the weights with which node i mixes all vectors."""
@@ -87,6 +87,13 @@ def mixed(rounds: Sequence[Weights]) -> list[Weights]:
         since = weights @ since
         found.append(since)
     return found
+
+
+def without(weights: Weights, absent: Collection[int]) -> Weights:
+    """The weights among the other nodes, each of which gives the weights of absent ones to its own vector."""
+    there = [node for node in range(len(weights)) if node not in absent]
+    left = weights[np.ix_(there, there)]
+    return np.asarray(left + np.diag(1 - left.sum(axis=1)))
 
 
 def audit(plan: Sequence[Weights], colluding: int, rounds: int = 1) -> Exposure | None:

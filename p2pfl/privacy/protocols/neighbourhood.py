@@ -10,13 +10,15 @@ Learning", 2024, https://arxiv.org/abs/2405.07708, without sparsification.
 Masks are never revealed. So if a neighbour on the list drops out, the sum is lost: the node keeps its own model in this
 round, and its row of the mixing matrix still sums to one. The same vectors must not be summed a second time.
 exposure.py checks, before a course begins, what several sums reveal together. A list without one of the neighbours
-would lead to other sums than those that were checked, so it is rejected wherever sums are combined.
+would lead to other sums than those that were checked, so it is rejected wherever sums are combined, unless
+`Absences` allows it.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import msgspec
 
@@ -30,7 +32,7 @@ from p2pfl.privacy.protocols.unanimous import Party
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionStage, SessionTerms
 from p2pfl.privacy.thresholds import Resilience
 
-__all__ = ["Neighbour", "neighbourhood_session"]
+__all__ = ["Absences", "Neighbour", "neighbourhood_session"]
 
 
 def neighbourhood_session(
@@ -47,6 +49,29 @@ def neighbourhood_session(
     nobody = Resilience(0.0, 0.0, active=False)  # no neighbour may drop out, and nobody has shares of another's keys
     agreed = SessionTerms(encoding, nobody, len(weights), 0, schema)
     return AggregationSession(run, round, nonce, hashlib.sha256(purpose).hexdigest(), agreed)
+
+
+@dataclass(frozen=True, slots=True)
+class Absences:
+    """The seats that are left out of the sums to which one node adds, on a graph in which all are neighbours.
+
+    Sums with and without a node differ by its model. So the list changes only after a whole window without any sum,
+    and no window has both kinds. Each node enforces this for itself: it is in every sum of the others.
+    """
+
+    absent: tuple[int, ...] = ()
+    first: int = 0
+    """The first round that may have sums with this list."""
+    last: int = -1
+    """The last round in which this node has added to a sum."""
+
+    def adding(self, absent: tuple[int, ...], round: int, window: int) -> Absences:
+        """The absences after a sum of this round without the seats in `absent`. Raises AggregationAborted."""
+        first = self.first if absent == self.absent else self.last + window + 1
+        if round < first:
+            change = "lacks some neighbours of the receiver" if absent else "has neighbours that have returned"
+            raise AggregationAborted(f"the list {change}; to reveal no model, sums pause until round {first + 1}")
+        return replace(self, absent=absent, first=first, last=max(self.last, round))
 
 
 class Neighbour(Party):

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from p2pfl.errors import CourseError, JournalError, P2pflError, RemoteProtocolError
 from p2pfl.journal.certificate import Certificate
-from p2pfl.node.events import CourseEnded, RoundEnded
+from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waiting import missing_seats
@@ -190,7 +190,7 @@ class Candidate:
             self._client.params = self.common
             await self._client.conclude(Finish(self.rounds, served))
         self._reason = last.reason
-        node.emit(CourseEnded(self.rounds, self._reason))
+        node.emit(last.ending())
 
     async def _follow(self, node: Node, looked: int) -> None:
         """Wait for a change. If too few peers are there for a sum, say so, since the leader waits for them too."""

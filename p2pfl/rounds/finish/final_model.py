@@ -30,6 +30,7 @@ class FinalModel:
         self._settings = settings
         self._learner = context.learner
         self._gossip = gossip
+        self._reads_examples = not context.privacy.per_example
         self._final: Tensor | None = None
         patterns = CommonSettings(settings).private
         private = private_of(model, settings.name, patterns) if patterns else frozenset()
@@ -44,7 +45,8 @@ class FinalModel:
 
     async def make(self, node: Node) -> None:
         """Make and measure the final model after the last round: agree first, and then make it personal."""
-        settings, gossip, params = self._settings, self._gossip, self._gossip.params
+        settings, gossip = self._settings, self._gossip
+        params = gossip.kept if isinstance(gossip, Stepping) else gossip.params
         if self.agreeing is not None:
             params = self._shared.put(params, await self.agreeing.agree(node, self._shared.take(params), self._loss))
         personal, last = gossip.personal if isinstance(gossip, Stepping) else None, settings.rounds - 1
@@ -53,6 +55,8 @@ class FinalModel:
 
     async def _loss(self, shared: Tensor) -> float:
         """The loss of a model with these shared tensors on the examples that this node trains on; NaN if unknown."""
+        if not self._reads_examples:  # with DP-SGD, only training may read them
+            return math.nan
         learner = self._learner.at(self._settings.rounds - 1)
         metrics = await learner.figures(self._shared.put(self._gossip.params, shared), learner.training_shard)
         return metrics.get("loss", math.nan)

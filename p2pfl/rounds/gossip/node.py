@@ -136,6 +136,8 @@ class Gossiping:
     """Whether neighbours may still need its answers after its last round. It then stays until they have
     finished, too.
     """
+    _when_alone = "trained alone"
+    """Words for a round that brought nothing from the neighbours."""
     finale: Callable[[Node], Awaitable[None]] | None = None
     """Makes the final model after the last round; see rounds/finish."""
 
@@ -163,6 +165,8 @@ class Gossiping:
         self._ended: set[int] = set()  # neighbours that have finished
         self._skipped = 0  # rounds that it has left out to catch up
         self._unconfirmed = 0  # rounds in which, for all it knows, nobody has trained
+        self._alone = 0  # rounds that brought nothing from the neighbours
+        self._stopped = ""  # the reason for an early stop
         self._set_up()
 
     def _set_up(self) -> None:
@@ -335,7 +339,7 @@ class Gossiping:
                         await greeted.wait()
             with node.waiting("neighbours that have not finished"):
                 await self._outlast(node, needing)
-            if self.finale is not None and self._stop == self._settings.rounds:
+            if self.finale is not None and self._is_last_stop:
                 await self.finale(node)
             with node.waiting("the end of links that this node relays"), suppress(TimeoutError):
                 async with asyncio.timeout(patience):
@@ -376,11 +380,21 @@ class Gossiping:
         Raises CourseError if the training has always failed.
         """
         self._training.check()
-        if self._stop == self._settings.rounds:
+        if self._is_last_stop:
             if (skipped := self.skipped_most) is not None:
                 node.emit(skipped)
-            is_done = skipped is None or skipped.confirmed
-            node.emit(CourseEnded(self._stop, f"all {self._stop} rounds are done" if is_done else str(skipped)))
+            alone = f"seat {self._learner.seat} {self._when_alone}"
+            ended = CourseEnded.after(self._stop, self._stopped, self._alone, alone)
+            node.emit(ended if skipped is None or skipped.confirmed else CourseEnded(self._stop, str(skipped)))
+
+    @property
+    def _is_last_stop(self) -> bool:
+        """Whether the course ends at `_stop`, and does not only pause."""
+        return bool(self._stopped) or self._stop == self._settings.rounds
+
+    def _count_if_cut_off(self, node: Node) -> None:
+        """Count a round as one alone if no neighbour is heard. At its own pace, a node expects no model in a round."""
+        self._alone += bool(self._neighbors or self._overlay) and not any(map(node.hears, self._neighbors))
 
     def _public(self) -> Tensor:
         """The model that is sent to a neighbour that is late."""

@@ -239,6 +239,7 @@ class OwnPace(Gossiping):
         if not self._finished:
             self._first_began = self._first_began if self._begun else self._began
             self._begun += 1
+            self._count_if_cut_off(node)
             node.emit(RoundStarted(round + 1, 1))
 
     async def _repeats(self, node: Node, round: int) -> bool:
@@ -315,7 +316,7 @@ class OwnPace(Gossiping):
 
     def state(self) -> RoleState:
         """The state to remember between rounds, or between repetitions of the last one."""
-        return {"params": self.params, "round": self._round, "repeats": self._training.repeats}
+        return {"params": self.params, "round": self._round, "repeats": self._training.repeats, "alone": self._alone}
 
     def resume(self, state: RoleState) -> None:
         """Restore the last committed round, or a later repetition from the journal."""
@@ -326,7 +327,7 @@ class OwnPace(Gossiping):
     def _restore(self, state: RoleState) -> None:
         """Restore exactly this state, which may come from an older release."""
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
-        self._training.repeats = int(state.get("repeats", 0))
+        self._training.repeats, self._alone = int(state.get("repeats", 0)), int(state.get("alone", 0))
 
     # -- news of finished nodes ------------------------------------------------------------------------------------
 

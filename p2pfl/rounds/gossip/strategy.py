@@ -25,12 +25,16 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import Remembering, RoleState, as_tensor
+from p2pfl.rounds.client_events import StoppedEarly
+from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.node import Gossiping, consensus_distance, neighborhood
-from p2pfl.rounds.gossip.settings import GossipSettings
+from p2pfl.rounds.gossip.settings import GossipSettings, MixingSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.server.server import Best
+from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import diagnosed
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
@@ -58,7 +62,7 @@ class Adapt(Remembering):
 
     This is the mixing strategy of one node. Vectors are flat float32. Models have the shape (layout.numel,); sent and
     mixed vectors have the shape (parts.numel,). Do not write to any argument except `mixed`. The names of its state
-    must not be `params` or `round`: `resume` gets the state of the whole role.
+    must differ from those in `Stepping.state`, such as `params`: `resume` gets the state of the whole role.
     """
 
     apart = False
@@ -170,6 +174,8 @@ class Stepping(Gossiping, ABC):
         # for the last graph, which is often used again
         self._row: tuple[Topology | None, dict[int, float]] = (None, {})
         self._node: Node | None = None
+        self._goal = settings.aim if isinstance(settings, MixingSettings) else Goal()
+        self._best = Best(self._goal)
 
     @abstractmethod
     async def _mixture(self, node: Node, round: int, shared: Tensor) -> MixedModel:
@@ -185,16 +191,30 @@ class Stepping(Gossiping, ABC):
         """The model that the strategy trains for this node alone, if it has one."""
         return getattr(self._steps, "personal", None)
 
+    @property
+    def kept(self) -> Tensor:
+        """The model to end with, by `course.keep`."""
+        best = self._best.params if CommonSettings(self._settings).keep == "best" else None
+        return self.params if best is None else best
+
     async def run(self, node: Node) -> None:
+        if self._stopped:
+            node.emit(StoppedEarly(self._round))
+        elif self._settings.is_steered:
+            self._goal.check_direction(self._learner.metrics.own)
         self._node = node
         node.agree(self._learner.schema, *self._steps.parts.schemas)
         await self._run_rounds(node, self._run_round)
 
     def state(self) -> RoleState:
-        return {"params": self.params, "round": self._round, **self._steps.state()}
+        own: RoleState = {"params": self.params, "round": self._round, "alone": self._alone, "stopped": self._stopped}
+        return {**own, **self._best.state(), **self._steps.state()}
 
     def resume(self, state: RoleState) -> None:
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
+        self._alone = int(state.get("alone", 0))
+        self._best.resume(state)
+        self._stop_for(str(state.get("stopped", "")))
         self._steps.resume(state)
 
     def _public(self) -> Tensor:
@@ -208,7 +228,8 @@ class Stepping(Gossiping, ABC):
         shared = await offload(len(before), steps.give, before, trained)
         mix = self._rounded_mixture if steps.parts.halved and steps.averages else self._mixture
         mixture = await mix(node, round, shared)
-        heard = mixture.heard
+        heard, expected = mixture.heard, len(self._graph(round).senders(self._learner.seat))
+        self._alone += mixture.members == 1 and bool(expected or self._overlay)
         self.params = await offload(len(shared), steps.take, before, trained, mixture.params, heard)
         due = self._settings.is_due(self._learner.seat, round)
         distance = await offload(len(shared), steps.distance, shared, heard) if due else None
@@ -216,8 +237,26 @@ class Stepping(Gossiping, ABC):
         metrics |= mixture.metrics
         if due and self._settings.is_diagnosed:
             metrics |= await offload(len(shared), diagnosed, before, (shared, *heard.values()))
-        await self._durable.commit(node, self._round, self.state(), metrics, final=self._round == self._settings.rounds)
+        if self._settings.is_steered:
+            self._steer(metrics, due=due, is_deserted=bool(self._ended) and 2 * (mixture.members - 1) < expected)
+        final = bool(self._stopped) or self._round == self._settings.rounds
+        await self._durable.commit(node, self._round, self.state(), metrics, final=final)
         node.emit(RoundEnded(round + 1, mixture.members, metrics))
+        if self._stopped:
+            node.emit(StoppedEarly(self._round))
+
+    def _steer(self, metrics: Mapping[str, float], *, due: bool, is_deserted: bool) -> None:
+        """Note the best model, and stop if the goal is met, or if neighbours have ended and most models are missing."""
+        if due:
+            self._goal.check(metrics, self._learner.metrics.own)
+        self._best.note(self.params, metrics)
+        if self._round < self._settings.rounds:
+            self._stop_for(self._best.ended(metrics) or "its neighbours have stopped" * is_deserted)
+
+    def _stop_for(self, reason: str) -> None:
+        """Run no more rounds, if there is a reason."""
+        if reason:
+            self._stopped, self._stop = reason, self._round
 
     async def _rounded_mixture(self, node: Node, round: int, shared: Tensor) -> MixedModel:
         """Mix our vector as the neighbours get it, and keep its rounding error. So the mean of all models stays."""

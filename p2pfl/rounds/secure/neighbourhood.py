@@ -4,22 +4,27 @@ The protocol is that of privacy/protocols/neighbourhood.py. In each round, every
 to those of its neighbours. After training, a node asks its neighbours for keys, and they answer once they have trained,
 too. Then it asks for their masked models. So a session is short. A neighbour that is lost before the session is left
 out of the sum. If one is lost during the session, the receiver gets no sum in this round; nobody else is affected.
+
+If sums are combined, over rounds or by colluders, a missing neighbour could be solved for. Where all are neighbours,
+the others go on without it after a pause; see `Absences`. On other graphs they get no sum, and stop if that lasts.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 from torch import Tensor
 
 from p2pfl.crypto.drg import SEED_BYTES
-from p2pfl.errors import AggregationAborted, JournalError, LinkError, RemoteProtocolError
+from p2pfl.errors import AggregationAborted, ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError
 from p2pfl.learn.params import is_finite
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
@@ -27,13 +32,13 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sum_bits, unpack
-from p2pfl.privacy.protocols.exposure import refuse_exposure
-from p2pfl.privacy.protocols.neighbourhood import Neighbour, neighbourhood_session
+from p2pfl.privacy.protocols.exposure import refuse_exposure, without
+from p2pfl.privacy.protocols.neighbourhood import Absences, Neighbour, neighbourhood_session
 from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.protocols.unanimous import Collector
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.privacy.sum_record import SumRecord
-from p2pfl.rounds.algorithm import SeatContext
+from p2pfl.rounds.algorithm import RoleState, SeatContext
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
 from p2pfl.rounds.offload import offload
@@ -59,6 +64,7 @@ from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 __all__ = ["GiveMasked", "HoodSum", "JoinSum", "SummingMixer"]
 
 _NAME = "sums"  # the name under which the journal keeps which neighbour got our model in a sum, and in which round
+_ABSENCES = "absences"
 _NONCE_BYTES = 16
 _ROUNDS_KEPT = 2  # a neighbour that waits for us is at most one round behind
 
@@ -100,6 +106,8 @@ class _Pledge:
     round: int
     shared: Tensor
     weight: float
+    seats: Mapping[str, int]
+    """By id, the seats of the receiver's neighbours."""
 
 
 class SummingMixer(Stepping):
@@ -109,6 +117,7 @@ class SummingMixer(Stepping):
     """
 
     _stays = True  # neighbours may still ask for the last model
+    _when_alone = "got no sum and trained alone"
 
     def __init__(self, context: SeatContext, steps: Adapt) -> None:
         """Raises ConfigError if the sums would reveal models."""
@@ -131,6 +140,28 @@ class SummingMixer(Stepping):
         kept = None if context.journal is None else context.journal.intact(_NAME)
         self._gave = {int(seat): int(str(round)) for seat, round in (kept or {}).items()}
         """The last round in which each neighbour got our model in its sum, by seat. A restart does not change it."""
+        self._spec, graph = spec, context.topology.at(0)
+        is_full = context.topology.period == 1 and all(len(graph.senders(i)) == graph.n - 1 for i in range(graph.n))
+        self._regroups = self._whole and is_full  # whether sums go on without a missing neighbour
+        self._absences = Absences(last=max(self._gave.values(), default=-1))
+        self._refused_since: tuple[int, float] | None = None  # the round and the time from which no sum was safe
+        if context.journal is not None and (kept := context.journal.intact(_ABSENCES)) is not None:
+            self._recall(kept)
+
+    def state(self) -> RoleState:
+        return {**super().state(), _ABSENCES: msgspec.json.encode(self._absences).decode()}
+
+    def resume(self, state: RoleState) -> None:
+        super().resume(state)
+        self._recall(state)
+
+    def _recall(self, state: Mapping[str, object]) -> None:
+        """Take stored absences, unless ours are newer. Older releases stored none, and left nobody out."""
+        stored = Absences(last=self._round - 1)
+        if _ABSENCES in state:
+            stored = msgspec.json.decode(str(state[_ABSENCES]), type=Absences)
+        newest = max(self._absences, stored, key=lambda each: each.first)
+        self._absences = replace(newest, last=max(self._absences.last, stored.last))
 
     def _public(self) -> Tensor:
         return self._learner.model.initial
@@ -163,16 +194,44 @@ class SummingMixer(Stepping):
         node.agree(words_schema(session.terms.ring, collector.size))
         try:
             with node.waiting(f"the sum of round {round + 1}"):
-                missing = await self._enlist(node, collector)
-                if missing and self._whole:
-                    raise AggregationAborted("a neighbour is missing, and an unplanned sum could reveal models")
+                self._check_own(round, await self._enlist(node, collector))
                 return await self._add_up(node, collector)
         except (AggregationAborted, RemoteProtocolError) as error:
             node.emit(AggregationFailed(round + 1, str(error)))
             return HoodSum(torch.zeros(self._numel), frozenset(), 0.0)
 
-    async def _enlist(self, node: Node, collector: Collector) -> int:
-        """Collect keys from neighbours that have trained in time. Reports the others, and returns their number."""
+    def _check_own(self, round: int, absent: tuple[int, ...]) -> None:
+        """Raise AggregationAborted unless our sum may do without these seats.
+
+        Raises CourseError if no sum was safe for a quarter of the course, two windows and `course.rejoin_seconds`.
+        """
+        since, self._refused_since = self._refused_since, None
+        if len(absent) == len(self._schedule.at(round).senders(self._seat)):
+            raise AggregationAborted("no neighbour takes part")
+        if why := self._danger(absent):
+            now, settings = asyncio.get_running_loop().time(), self._settings
+            self._refused_since = first, began = since or (round, now)
+            lasts = round - first >= max(settings.rounds / 4, 2 * self._spec.window)
+            if lasts and now - began >= settings.rejoin_seconds:
+                raise CourseError(
+                    f"seat {self._seat} has got no sum since round {first + 1}: {why}; start the missing nodes again "
+                    "and repeat this command, or begin a course with topology.family 'full' and nodes to spare"
+                )
+            raise AggregationAborted(why)
+        if self._regroups:
+            self._absences.adding(absent, round, self._spec.window)
+
+    def _danger(self, absent: tuple[int, ...]) -> str:
+        """The reason why no pause makes sums without these seats safe; empty if there is none."""
+        if not absent or not self._whole:
+            return ""
+        schedule: Any = self._schedule  # see check_sums
+        if self._regroups and _hides(schedule, absent, self._spec.colluders, self._spec.window):
+            return ""
+        return f"sums without seat {' and '.join(map(str, absent))} could reveal models"
+
+    async def _enlist(self, node: Node, collector: Collector) -> tuple[int, ...]:
+        """Collect keys from neighbours that have trained in time. Reports the others, and returns their seats."""
         round = collector.session.round
         senders = self._schedule.at(round).senders(self._seat)
         missing: dict[int, Exception] = dict.fromkeys(senders, LinkError("it is not linked"))
@@ -193,7 +252,7 @@ class SummingMixer(Stepping):
         missing |= {peers[peer]: TimeoutError() for peer in asking.waiting}
         for seat, reason in missing.items():
             node.emit(UpdateMissing.because(round + 1, f"seat {seat}", reason))
-        return len(missing)
+        return tuple(sorted(missing))
 
     async def _add_up(self, node: Node, collector: Collector) -> HoodSum:
         """Add up the models of all members.
@@ -251,10 +310,13 @@ class SummingMixer(Stepping):
         if shared is None or pledged or given or not is_finite(shared):
             return Keys(b"", "")
         self._record.begin(self._floors.sessions_per_hour)
-        members = {member.id for other in graph.senders(seat) if (member := node.members.at(other)) is not None}
+        members = {member.id: other for other in graph.senders(seat) if (member := node.members.at(other)) is not None}
         session = self._session(request.round, seat, peer.id, request.session)
-        party = Neighbour(session, signer_of(node), self._admitting(node), members, whole=self._whole)
-        self._pledged[seat] = _Pledge(party, request.round, shared, topology_weights(graph, seat)[self._seat])
+        party = Neighbour(
+            session, signer_of(node), self._admitting(node), members, whole=self._whole and not self._regroups
+        )
+        weight = topology_weights(graph, seat)[self._seat]
+        self._pledged[seat] = _Pledge(party, request.round, shared, weight, members)
         return Keys(party.advert.keys, party.advert.signature)
 
     @GiveMasked.handler
@@ -266,6 +328,8 @@ class SummingMixer(Stepping):
         party, node = pledge.party, peer.node
         try:
             party.join([AdvertisedKeys(*each) for each in request.adverts])
+            if self._regroups:
+                self._attend(seat, pledge)
             masks, binding = party.masks()
             words = await self._encoded(node, pledge)
             await unhurried(masking(words, masks, binding))
@@ -283,19 +347,30 @@ class SummingMixer(Stepping):
         finally:
             party.wipe()
 
+    def _attend(self, seat: int, pledge: _Pledge) -> None:
+        """Note the seats that a neighbour's list leaves out. Raises AggregationAborted unless that is safe."""
+        listed = {pledge.seats[peer] for peer in pledge.party.roster.peers}
+        absent = tuple(sorted(set(self._schedule.at(pledge.round).senders(seat)) - listed))
+        absences = self._absences.adding(absent, pledge.round, self._spec.window)
+        if why := self._danger(absent):
+            raise AggregationAborted(why)
+        self._absences = absences
+
     async def _give(self, seat: int, round: int) -> None:
         """Record that a neighbour gets our model in its sum of this round. Raises AggregationAborted if that fails."""
         self._gave[seat] = round
         if self._durable.journal is None:
             return
         try:
+            if self._absences.first:
+                await self._durable.journal.keep(_ABSENCES, {_ABSENCES: self.state()[_ABSENCES]})
             await self._durable.journal.keep(_NAME, {str(seat): round for seat, round in self._gave.items()})
         except JournalError as error:
             raise AggregationAborted(UNSAVED) from error
 
     async def _given(self, node: Node, round: int) -> Tensor | None:
         """The model that we contribute in a round, after training; None if we are in a later round."""
-        while round not in self._shown and round >= self._round:
+        while round not in self._shown and self._round <= round < self._stop:
             await node.change()
         return self._shown.get(round)
 
@@ -327,6 +402,16 @@ def check_sums(context: SeatContext) -> None:
     spec = context.settings.secagg
     schedule: Any = context.topology  # which is frozen, and so can be looked up
     _refuse_leaks(schedule, context.settings.rounds, spec.colluders, spec.window)
+
+
+@lru_cache(maxsize=64)
+def _hides(schedule: Schedule, absent: tuple[int, ...], colluders: int, window: int) -> bool:
+    """Whether the sums of a fixed graph without these seats pass the check that the whole graph has passed."""
+    try:
+        refuse_exposure([without(mixing_matrix(schedule.at(0)), absent)] * window, colluders, window)
+    except ConfigError:
+        return False
+    return True
 
 
 @lru_cache(maxsize=8)

@@ -101,6 +101,7 @@ class Leader(ABC):
         self._round = 0  # the next round
         self._stop = settings.rounds if stop is None else min(stop, settings.rounds)
         self._updates = 0
+        self._idle = 0  # rounds without an update
         self._reason = ""  # why the course is over, once it is
         self._settings = settings
         self._goal = settings.aim
@@ -181,6 +182,7 @@ class Leader(ABC):
         collected = await self._collect(node, round)
         await self._round_model()
         self._updates += collected.count
+        self._idle += not collected.count
         evaluated = await self._evaluate(node, round)
         loss = None if self._learner.tables.other_tasks else collected.loss  # a mean over tasks says nothing
         found = {"train_loss": loss, **collected.metrics, **self._central.figures(), **evaluated}
@@ -226,8 +228,14 @@ class Leader(ABC):
                 "when that is mended, begin again with --fresh"
             )
 
+    def ending(self) -> CourseEnded:
+        """The event for a course that is over."""
+        early = "" if self._reason == _all_done(self._round) else self._reason
+        return CourseEnded.after(self._round, early, self._idle, "no update was aggregated")
+
     def state(self) -> RoleState:
         counts: RoleState = {"round": self._round, "updates": self._updates, "ended": self._reason}
+        counts |= {"idle": self._idle} if self._idle else {}
         central = prefixed(CENTRAL, self._central.state())
         sampler = prefixed(_SAMPLER, self._clients.sampler.state())
         totals = prefixed(_TOTALS, self._totals.state())
@@ -237,7 +245,7 @@ class Leader(ABC):
 
     def resume(self, state: RoleState) -> None:
         self.params = as_tensor(state["params"])
-        self._round, self._updates = int(state["round"]), int(state["updates"])
+        self._round, self._updates, self._idle = int(state["round"]), int(state["updates"]), int(state.get("idle", 0))
         prolonged = state["ended"] == _all_done(self._round) and self._round < self._settings.rounds
         self._reason = "" if prolonged else str(state["ended"]) or self._ended()
         self._best.resume(state)
@@ -316,4 +324,4 @@ class Server(Leader):
         if not reason:
             return  # a pause
         self.require_updates()
-        node.emit(CourseEnded(self._round, reason))
+        node.emit(self.ending())

@@ -14,10 +14,11 @@ from torch import Tensor
 
 from p2pfl.algorithms.gossip.dpsgd import DPSGD
 from p2pfl.attacks.wiretap import Wiretap
-from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError
+from p2pfl.errors import AggregationAborted, ConfigError, CourseError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import AggregationFailed, CourseEnded, RoundEnded
 from p2pfl.node.peer import Peer
+from p2pfl.privacy.protocols.neighbourhood import Absences
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.durable import RoundStore
@@ -148,6 +149,53 @@ def test_three_others_are_the_least() -> None:
     assert missed(played) == {0, 1, 2}
 
 
+class Away(SummingMixer):
+    """Neither adds to a sum nor asks for one in these rounds."""
+
+    rounds = range(2, 100)
+
+    @JoinSum.handler
+    async def join(self, ask: JoinSum, peer: Peer) -> Keys:
+        return Keys(b"", "") if ask.round in self.rounds else await super().join(ask, peer)
+
+    async def _enlist(self, node, collector) -> tuple[int, ...]:
+        if collector.session.round in self.rounds:
+            return tuple(self._neighbors)
+        return await super()._enlist(node, collector)
+
+
+class Returns(Away):
+    rounds = range(2, 6)
+
+
+def test_the_others_go_on_after_a_window_without_sums_and_so_does_a_node_that_returns() -> None:
+    played = recast(summed(build("full", 5), HoodSpec(window=2), rounds=10), Returns, LOST).play()
+    for seat in range(4):
+        assert [each.participants for each in played.told(RoundEnded, seat)] == [5, 5, 1, 1, 4, 4, 1, 1, 5, 5]
+    (ended,) = played.told(CourseEnded, LOST)
+    assert ended.idle == 6 and "no sum" in ended.reason
+
+
+@pytest.mark.parametrize(
+    ("topology", "spec"),
+    [(build("full", 4), HoodSpec(window=2)), (build("full", 5), HoodSpec(colluders=3, window=1)), full(TORUS, FINE)],
+)
+def test_nodes_that_can_never_sum_safely_stop_with_the_cure(topology: object, spec: HoodSpec) -> None:
+    played = recast(summed(topology, spec, rounds=16, rejoin_seconds=0.0), Away, 3)
+    with pytest.raises(CourseError, match=r"without seat 3 .* topology\.family"):
+        played.play()
+
+
+def test_a_restart_does_not_shorten_the_pause() -> None:
+    played = recast(summed(build("full", 5), HoodSpec(window=2), rounds=5), Away, LOST).play()
+    resumed = role(topology=build("full", 5))
+    resumed.resume(played.world.seats[0].roles[0].state())
+    assert resumed._absences == Absences((LOST,), first=4, last=4)
+    for absent, round in (((), 6), ((LOST,), 3)):
+        with pytest.raises(AggregationAborted):
+            resumed._absences.adding(absent, round, 2)
+
+
 class Diverged(SummingMixer):
     async def _mixture(self, node, round: int, shared: Tensor):
         return await super()._mixture(node, round, shared if round != 1 else shared * float("nan"))
@@ -164,7 +212,7 @@ class Curious(SummingMixer):
 
     refused = 0
 
-    async def _enlist(self, node, collector) -> int:
+    async def _enlist(self, node, collector) -> tuple[int, ...]:
         missing = await super()._enlist(node, collector)
         again = JoinSum("another", collector.session.round)
         async with node.ask_all([node.at(seat) for seat in TORUS.neighbors(0)], again) as replies:

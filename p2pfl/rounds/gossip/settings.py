@@ -19,6 +19,7 @@ from p2pfl.rounds.endless import lift_rounds
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import number
 from p2pfl.rounds.secure_settings import HOOD, HoodSpec
+from p2pfl.rounds.stopping import BETTER, Goal
 
 __all__ = ["DefendedSettings", "DpsgdSettings", "GossipSettings", "MixingSettings"]
 
@@ -82,7 +83,12 @@ class GossipSettings:
     @property
     def has_finale(self) -> bool:
         """Whether a node makes its final model after the last round."""
-        return self.finish == "agree" or self.trains_personally
+        return self.finish == "agree" or self.trains_personally or self.is_steered
+
+    @property
+    def is_steered(self) -> bool:
+        """Whether a node's metrics choose its final model or its last round."""
+        return False
 
     def why_models_differ(self, *, common: bool) -> str:
         """A sentence for the end of a run, or nothing. `common`: whether the algorithm gives all nodes one model."""
@@ -176,6 +182,26 @@ class MixingSettings(GossipSettings):
     """Tensors of the model that never leave a node, as patterns of their names, such as `["head.*"]`. Each node's model
     is then also evaluated on its own examples: on those of partition.holdout, if there are any.
     """
+    patience: int = bounded(0, least=0, kw_only=True)
+    """A node stops after so many of its evaluations without improvement; 0: never."""
+    target_accuracy: float = bounded(0.0, least=0, kw_only=True)
+    """A node stops as soon as it reaches this accuracy; 0: never."""
+    target: float = field(default=0.0, kw_only=True)
+    """A node stops as soon as its metric `best_by` reaches this; 0: never."""
+    keep: str = one_of("last", "best", kw_only=True)
+    """The model that a node ends with, or brings to the agreement: that of its `last` round, or its `best`."""
+    best_by: str = field(default="", kw_only=True)
+    """The metric that `keep`, `patience` and `target` use. Empty: accuracy, or loss if there is no accuracy."""
+    best_is: str = one_of(*BETTER, default="auto", kw_only=True)
+    """Whether the `highest` or the `lowest` value is best; `auto`: as the name of the metric says."""
+
+    @property
+    def aim(self) -> Goal:
+        return Goal(self.best_by, self.best_is, self.patience, self.target, self.target_accuracy)
+
+    @property
+    def is_steered(self) -> bool:
+        return self.keep == "best" or any((self.patience, self.target, self.target_accuracy))
 
     @property
     def is_personal(self) -> bool:

@@ -127,6 +127,7 @@ class Streamer(Gossiping):
     async def _close(self, node: Node, arrived: int, fitted: FitResult | None) -> None:
         """End a round: measure and save the common model with the changes before the round `arrived`."""
         await self._advance(node, arrived)
+        self._count_if_cut_off(node)
         metrics = await self._settings.measure(self._learner, self.params, self._round - 1, fitted)
         await self._durable.commit(node, self._round, self.state(), metrics, final=self._round == self._settings.rounds)
         members = sum(each.round == arrived - 1 for each in self._exchange.common.applied)
@@ -167,7 +168,7 @@ class Streamer(Gossiping):
 
     def state(self) -> RoleState:
         common = self._exchange.common
-        model: RoleState = {"params": self.params, "round": self._round, "total": common.total}
+        model: RoleState = {"params": self.params, "round": self._round, "total": common.total, "alone": self._alone}
         return {**model, **self._exchange.log.state(common.applied), **self._work.state()}
 
     def resume(self, state: RoleState) -> None:
@@ -175,6 +176,7 @@ class Streamer(Gossiping):
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
         applied = exchange.log.resume(state)
         exchange.common = replace(exchange.common, total=total, statistics=self.params[len(total) :], applied=applied)
+        self._alone = int(state.get("alone", 0))
         self._work.resume(state)
 
     @Pull.handler

@@ -127,7 +127,7 @@ async def test_a_host_shows_the_steps_of_its_training(tmp_path: Path, capsys: py
 def test_a_round_of_very_many_clients_counts_their_replies(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clients, "AT_ONCE", 1)
+    monkeypatch.setattr(clients, "_AT_ONCE", 1)
     many = "--topology.n 201 --partition.scheme bootstrap --partition.examples-per-client 2 --course.evaluate clients"
     simulated(tmp_path, *many.split(), "--course.rounds", "1", "--train.optimizer", "sgd")
     lines = re.findall(r"round 1 after \d+ s: (\w+) (\d+) of 200$", capsys.readouterr().out, re.MULTILINE)

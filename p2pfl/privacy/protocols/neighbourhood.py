@@ -11,7 +11,7 @@ Masks are never revealed. So if a neighbour on the list drops out, the sum is lo
 round, and its row of the mixing matrix still sums to one. The same vectors must not be summed a second time.
 exposure.py checks, before a course begins, what several sums reveal together. A list without one of the neighbours
 would lead to other sums than those that were checked, so it is rejected wherever sums are combined, unless
-`Absences` allows it.
+`LeftOutSeats` allows it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from p2pfl.privacy.protocols.unanimous import Party
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, SessionStage, SessionTerms
 from p2pfl.privacy.thresholds import Resilience
 
-__all__ = ["Absences", "Neighbour", "neighbourhood_session"]
+__all__ = ["LeftOutSeats", "Neighbour", "neighbourhood_session"]
 
 
 def neighbourhood_session(
@@ -52,7 +52,7 @@ def neighbourhood_session(
 
 
 @dataclass(frozen=True, slots=True)
-class Absences:
+class LeftOutSeats:
     """The seats that are left out of the sums to which one node adds, on a graph in which all are neighbours.
 
     Sums with and without a node differ by its model. So the list changes only after a whole window without any sum,
@@ -65,8 +65,8 @@ class Absences:
     last: int = -1
     """The last round in which this node has added to a sum."""
 
-    def adding(self, absent: tuple[int, ...], round: int, window: int) -> Absences:
-        """The absences after a sum of this round without the seats in `absent`. Raises AggregationAborted."""
+    def adding(self, absent: tuple[int, ...], round: int, window: int) -> LeftOutSeats:
+        """The record after a sum of this round without the seats in `absent`. Raises AggregationAborted."""
         first = self.first if absent == self.absent else self.last + window + 1
         if round < first:
             change = "lacks some neighbours of the receiver" if absent else "has neighbours that have returned"

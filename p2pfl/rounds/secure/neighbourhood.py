@@ -6,7 +6,7 @@ too. Then it asks for their masked models. So a session is short. A neighbour th
 out of the sum. If one is lost during the session, the receiver gets no sum in this round; nobody else is affected.
 
 If sums are combined, over rounds or by colluders, a missing neighbour could be solved for. Where all are neighbours,
-the others go on without it after a pause; see `Absences`. On other graphs they get no sum, and stop if that lasts.
+the others go on without it after a pause; see `LeftOutSeats`. On other graphs they get no sum, and stop if that lasts.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from p2pfl.privacy.encoding import Encoding, Words
 from p2pfl.privacy.minimums import SiteMinimums
 from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sum_bits, unpack
 from p2pfl.privacy.protocols.exposure import refuse_exposure, without
-from p2pfl.privacy.protocols.neighbourhood import Absences, Neighbour, neighbourhood_session
+from p2pfl.privacy.protocols.neighbourhood import LeftOutSeats, Neighbour, neighbourhood_session
 from p2pfl.privacy.protocols.secagg_masks import masking
 from p2pfl.privacy.protocols.unanimous import Collector
 from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession
@@ -64,7 +64,7 @@ from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 __all__ = ["GiveMasked", "HoodSum", "JoinSum", "SummingMixer"]
 
 _NAME = "sums"  # the name under which the journal keeps which neighbour got our model in a sum, and in which round
-_ABSENCES = "absences"
+_LEFT_OUT = "left_out"
 _NONCE_BYTES = 16
 _ROUNDS_KEPT = 2  # a neighbour that waits for us is at most one round behind
 
@@ -143,25 +143,25 @@ class SummingMixer(Stepping):
         self._spec, graph = spec, context.topology.at(0)
         is_full = context.topology.period == 1 and all(len(graph.senders(i)) == graph.n - 1 for i in range(graph.n))
         self._regroups = self._whole and is_full  # whether sums go on without a missing neighbour
-        self._absences = Absences(last=max(self._gave.values(), default=-1))
+        self._left_out = LeftOutSeats(last=max(self._gave.values(), default=-1))
         self._refused_since: tuple[int, float] | None = None  # the round and the time from which no sum was safe
-        if context.journal is not None and (kept := context.journal.intact(_ABSENCES)) is not None:
+        if context.journal is not None and (kept := context.journal.intact(_LEFT_OUT)) is not None:
             self._recall(kept)
 
     def state(self) -> RoleState:
-        return {**super().state(), _ABSENCES: msgspec.json.encode(self._absences).decode()}
+        return {**super().state(), _LEFT_OUT: msgspec.json.encode(self._left_out).decode()}
 
     def resume(self, state: RoleState) -> None:
         super().resume(state)
         self._recall(state)
 
     def _recall(self, state: Mapping[str, object]) -> None:
-        """Take stored absences, unless ours are newer. Older releases stored none, and left nobody out."""
-        stored = Absences(last=self._round - 1)
-        if _ABSENCES in state:
-            stored = msgspec.json.decode(str(state[_ABSENCES]), type=Absences)
-        newest = max(self._absences, stored, key=lambda each: each.first)
-        self._absences = replace(newest, last=max(self._absences.last, stored.last))
+        """Take a stored record, unless ours is newer. Older releases stored none, and left nobody out."""
+        stored = LeftOutSeats(last=self._round - 1)
+        if _LEFT_OUT in state:
+            stored = msgspec.json.decode(str(state[_LEFT_OUT]), type=LeftOutSeats)
+        newest = max(self._left_out, stored, key=lambda each: each.first)
+        self._left_out = replace(newest, last=max(self._left_out.last, stored.last))
 
     def _public(self) -> Tensor:
         return self._learner.model.initial
@@ -219,7 +219,7 @@ class SummingMixer(Stepping):
                 )
             raise AggregationAborted(why)
         if self._regroups:
-            self._absences.adding(absent, round, self._spec.window)
+            self._left_out.adding(absent, round, self._spec.window)
 
     def _danger(self, absent: tuple[int, ...]) -> str:
         """The reason why no pause makes sums without these seats safe; empty if there is none."""
@@ -351,10 +351,10 @@ class SummingMixer(Stepping):
         """Note the seats that a neighbour's list leaves out. Raises AggregationAborted unless that is safe."""
         listed = {pledge.seats[peer] for peer in pledge.party.roster.peers}
         absent = tuple(sorted(set(self._schedule.at(pledge.round).senders(seat)) - listed))
-        absences = self._absences.adding(absent, pledge.round, self._spec.window)
+        left_out = self._left_out.adding(absent, pledge.round, self._spec.window)
         if why := self._danger(absent):
             raise AggregationAborted(why)
-        self._absences = absences
+        self._left_out = left_out
 
     async def _give(self, seat: int, round: int) -> None:
         """Record that a neighbour gets our model in its sum of this round. Raises AggregationAborted if that fails."""
@@ -362,8 +362,8 @@ class SummingMixer(Stepping):
         if self._durable.journal is None:
             return
         try:
-            if self._absences.first:
-                await self._durable.journal.keep(_ABSENCES, {_ABSENCES: self.state()[_ABSENCES]})
+            if self._left_out.first:
+                await self._durable.journal.keep(_LEFT_OUT, {_LEFT_OUT: self.state()[_LEFT_OUT]})
             await self._durable.journal.keep(_NAME, {str(seat): round for seat, round in self._gave.items()})
         except JournalError as error:
             raise AggregationAborted(UNSAVED) from error

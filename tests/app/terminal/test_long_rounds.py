@@ -23,7 +23,6 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training import pulse
-from p2pfl.rounds.server import clients
 
 COURSE = "[course]\nname = 'fedavg'\nrounds = 2\n[topology]\nn = 3\n[train]\noptimizer = 'Adam'\n"
 
@@ -127,7 +126,7 @@ async def test_a_host_shows_the_steps_of_its_training(tmp_path: Path, capsys: py
 def test_a_round_of_very_many_clients_counts_their_replies(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clients, "_AT_ONCE", 1)
+    monkeypatch.setattr("p2pfl.rounds.server.aggregation.AT_ONCE", 1)
     many = "--topology.n 201 --partition.scheme bootstrap --partition.examples-per-client 2 --course.evaluate clients"
     simulated(tmp_path, *many.split(), "--course.rounds", "1", "--train.optimizer", "sgd")
     lines = re.findall(r"round 1 after \d+ s: (\w+) (\d+) of 200$", capsys.readouterr().out, re.MULTILINE)

@@ -18,7 +18,7 @@ from p2pfl.errors import AggregationAborted, ConfigError, CourseError, RemotePro
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import AggregationFailed, CourseEnded, RoundEnded
 from p2pfl.node.peer import Peer
-from p2pfl.privacy.protocols.neighbourhood import Absences
+from p2pfl.privacy.protocols.neighbourhood import LeftOutSeats
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.durable import RoundStore
@@ -190,10 +190,10 @@ def test_a_restart_does_not_shorten_the_pause() -> None:
     played = recast(summed(build("full", 5), HoodSpec(window=2), rounds=5), Away, LOST).play()
     resumed = role(topology=build("full", 5))
     resumed.resume(played.world.seats[0].roles[0].state())
-    assert resumed._absences == Absences((LOST,), first=4, last=4)
+    assert resumed._left_out == LeftOutSeats((LOST,), first=4, last=4)
     for absent, round in (((), 6), ((LOST,), 3)):
         with pytest.raises(AggregationAborted):
-            resumed._absences.adding(absent, round, 2)
+            resumed._left_out.adding(absent, round, 2)
 
 
 class Diverged(SummingMixer):

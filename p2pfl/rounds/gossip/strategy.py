@@ -207,14 +207,16 @@ class Stepping(Gossiping, ABC):
         await self._run_rounds(node, self._run_round)
 
     def state(self) -> RoleState:
-        own: RoleState = {"params": self.params, "round": self._round, "alone": self._alone, "stopped": self._stopped}
-        return {**own, **self._best.state(), **self._steps.state()}
+        rare: RoleState = {"alone": self._alone, "stopped": self._stopped}
+        rare = {name: value for name, value in rare.items() if value}
+        return {"params": self.params, "round": self._round, **rare, **self._best.state(), **self._steps.state()}
 
     def resume(self, state: RoleState) -> None:
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
         self._alone = int(state.get("alone", 0))
-        self._best.resume(state)
-        self._stop_for(str(state.get("stopped", "")))
+        if self._settings.is_steered:
+            self._best.resume(state)
+            self._stop_for(str(state.get("stopped", "")))
         self._steps.resume(state)
 
     def _public(self) -> Tensor:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import threading
 import time
 from contextlib import suppress
@@ -60,6 +61,31 @@ async def test_a_restarted_application_has_its_model_and_its_run(tmp_path: Path)
     with pytest.raises(p2pfl.ConfigError, match="folder"):
         async with p2pfl.TrainingNode(hub, nn.Linear(2, 2), lambda *_: (1, {}), folder=tmp_path / "b"):
             pass
+
+
+async def test_a_peer_whose_only_neighbour_leaves_reports_that_it_trained_alone(tmp_path: Path) -> None:
+    (file := tmp_path / "course.toml").write_text(COURSE.replace("60", "1").replace("rounds = 4", "rounds = 8"))
+    hub, held, go_on = f"127.0.0.1:{free_port()}", threading.Event(), threading.Event()
+
+    def node(name: str) -> p2pfl.TrainingNode[nn.Linear]:
+        def train(model: nn.Linear, round: Any) -> tuple[int, dict[str, float]]:
+            if (name, round.number) == ("a", 2):
+                held.set()
+                go_on.wait(60)
+            return 20, {}
+
+        listen = hub if name == "a" else ":0"
+        return p2pfl.TrainingNode(hub, nn.Linear(1, 1), train, folder=tmp_path / name, course=file, listen=listen)
+
+    async with asyncio.timeout(60), node("a") as first:
+        async with node("b"):
+            await asyncio.to_thread(held.wait, 60)
+        go_on.set()
+        await first.finished()
+    (run,) = (tmp_path / "a" / "runs").iterdir()
+    assert "trained alone" in json.loads((run / "report.json").read_bytes())["warning"]
+    log = (run / "log.txt").read_text()
+    assert "num_examples" in log and "rounds are done" not in log
 
 
 async def test_a_failed_training_leaves_the_application_running(tmp_path: Path) -> None:

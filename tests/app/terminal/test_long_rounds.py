@@ -127,6 +127,7 @@ def test_a_round_of_very_many_clients_counts_their_replies(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pfl.rounds.server.aggregation.AT_ONCE", 1)
+    monkeypatch.setattr("p2pfl.rounds.server.clients.AT_ONCE", 1)
     many = "--topology.n 201 --partition.scheme bootstrap --partition.examples-per-client 2 --course.evaluate clients"
     simulated(tmp_path, *many.split(), "--course.rounds", "1", "--train.optimizer", "sgd")
     lines = re.findall(r"round 1 after \d+ s: (\w+) (\d+) of 200$", capsys.readouterr().out, re.MULTILINE)

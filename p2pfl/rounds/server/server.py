@@ -235,7 +235,7 @@ class Leader(ABC):
 
     def state(self) -> RoleState:
         counts: RoleState = {"round": self._round, "updates": self._updates, "ended": self._reason}
-        counts |= {"idle": self._idle} if self._idle else {}
+        counts = {**counts, "idle": self._idle} if self._idle else counts
         central = prefixed(CENTRAL, self._central.state())
         sampler = prefixed(_SAMPLER, self._clients.sampler.state())
         totals = prefixed(_TOTALS, self._totals.state())

@@ -165,7 +165,7 @@ class Gossiping:
         self._ended: set[int] = set()  # neighbours that have finished
         self._skipped = 0  # rounds that it has left out to catch up
         self._unconfirmed = 0  # rounds in which, for all it knows, nobody has trained
-        self._alone = 0  # rounds that brought nothing from the neighbours
+        self._lone = 0  # rounds that brought nothing from the neighbours
         self._stopped = ""  # the reason for an early stop
         self._set_up()
 
@@ -384,7 +384,7 @@ class Gossiping:
             if (skipped := self.skipped_most) is not None:
                 node.emit(skipped)
             alone = f"seat {self._learner.seat} {self._when_alone}"
-            ended = CourseEnded.after(self._stop, self._stopped, self._alone, alone)
+            ended = CourseEnded.after(self._stop, self._stopped, self._lone, alone)
             node.emit(ended if skipped is None or skipped.confirmed else CourseEnded(self._stop, str(skipped)))
 
     @property
@@ -394,7 +394,7 @@ class Gossiping:
 
     def _count_if_cut_off(self, node: Node) -> None:
         """Count a round as one alone if no neighbour is heard. At its own pace, a node expects no model in a round."""
-        self._alone += bool(self._neighbors or self._overlay) and not any(map(node.hears, self._neighbors))
+        self._lone += bool(self._neighbors or self._overlay) and not any(map(node.hears, self._neighbors))
 
     def _public(self) -> Tensor:
         """The model that is sent to a neighbour that is late."""

@@ -316,7 +316,7 @@ class OwnPace(Gossiping):
 
     def state(self) -> RoleState:
         """The state to remember between rounds, or between repetitions of the last one."""
-        return {"params": self.params, "round": self._round, "repeats": self._training.repeats, "alone": self._alone}
+        return {"params": self.params, "round": self._round, "repeats": self._training.repeats, "alone": self._lone}
 
     def resume(self, state: RoleState) -> None:
         """Restore the last committed round, or a later repetition from the journal."""
@@ -327,7 +327,7 @@ class OwnPace(Gossiping):
     def _restore(self, state: RoleState) -> None:
         """Restore exactly this state, which may come from an older release."""
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
-        self._training.repeats, self._alone = int(state.get("repeats", 0)), int(state.get("alone", 0))
+        self._training.repeats, self._lone = int(state.get("repeats", 0)), int(state.get("alone", 0))
 
     # -- news of finished nodes ------------------------------------------------------------------------------------
 

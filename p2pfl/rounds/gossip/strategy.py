@@ -207,13 +207,13 @@ class Stepping(Gossiping, ABC):
         await self._run_rounds(node, self._run_round)
 
     def state(self) -> RoleState:
-        rare: RoleState = {"alone": self._alone, "stopped": self._stopped}
+        rare: RoleState = {"alone": self._lone, "stopped": self._stopped}
         rare = {name: value for name, value in rare.items() if value}
         return {"params": self.params, "round": self._round, **rare, **self._best.state(), **self._steps.state()}
 
     def resume(self, state: RoleState) -> None:
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
-        self._alone = int(state.get("alone", 0))
+        self._lone = int(state.get("alone", 0))
         if self._settings.is_steered:
             self._best.resume(state)
             self._stop_for(str(state.get("stopped", "")))
@@ -231,7 +231,7 @@ class Stepping(Gossiping, ABC):
         mix = self._rounded_mixture if steps.parts.halved and steps.averages else self._mixture
         mixture = await mix(node, round, shared)
         heard, expected = mixture.heard, len(self._graph(round).senders(self._learner.seat))
-        self._alone += mixture.members == 1 and bool(expected or self._overlay)
+        self._lone += mixture.members == 1 and bool(expected or self._overlay)
         self.params = await offload(len(shared), steps.take, before, trained, mixture.params, heard)
         due = self._settings.is_due(self._learner.seat, round)
         distance = await offload(len(shared), steps.distance, shared, heard) if due else None

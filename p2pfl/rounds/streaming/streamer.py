@@ -168,7 +168,7 @@ class Streamer(Gossiping):
 
     def state(self) -> RoleState:
         common = self._exchange.common
-        model: RoleState = {"params": self.params, "round": self._round, "total": common.total, "alone": self._alone}
+        model: RoleState = {"params": self.params, "round": self._round, "total": common.total, "alone": self._lone}
         return {**model, **self._exchange.log.state(common.applied), **self._work.state()}
 
     def resume(self, state: RoleState) -> None:
@@ -176,7 +176,7 @@ class Streamer(Gossiping):
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
         applied = exchange.log.resume(state)
         exchange.common = replace(exchange.common, total=total, statistics=self.params[len(total) :], applied=applied)
-        self._alone = int(state.get("alone", 0))
+        self._lone = int(state.get("alone", 0))
         self._work.resume(state)
 
     @Pull.handler

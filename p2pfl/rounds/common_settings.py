@@ -67,6 +67,7 @@ class CommonSettings:
     name = Setting("")
     rounds = Setting(0)
     rejoin_seconds = Setting(0.0)
+    round_seconds = Setting(0.0)
     privacy = Setting("plain")
     server_trains = Setting(False)
     hosts_may_set = Setting[tuple[str, ...]](())

@@ -205,8 +205,8 @@ class StatusBoard:
         tracker = self.tracker
         if tracker.started is None:
             return "starting"
-        is_elected = tracker.facts.shape.settings.is_elected
-        if status.coordinator in gone or any(" a sum" in what for what, _ in tracker.node.waits() if is_elected):
+        needed = " a sum" if tracker.facts.shape.settings.is_elected else "no rounds alone"
+        if status.coordinator in gone or any(needed in what for what, _ in tracker.node.waits()):
             return "waiting"
         if tracker.facts.is_open and status.view == "server" and not (gone or tracker.open):
             return "waiting" if status.time - (tracker.last_ended or 0) > _PAUSE_SECONDS else "running"

@@ -92,7 +92,9 @@ def _going(status: NodeStatus, facts: CourseFacts) -> str:
     sampled = status.view == "client" and (facts.shape.settings.fraction < 1 or not facts.in_step)
     if (sampled and _between_rounds(status)) or (facts.rotates and not status.simulated):
         return f"Last asked in round {round_of(status.round, status.rounds)}. "
-    return f"Round {round_of(status.round, status.rounds)} is going on. "
+    pauses = facts.shape.settings.round_seconds and status.view != "client" and _between_rounds(status)
+    state = "is over, and the next is not yet due" if pauses else "is going on"
+    return f"Round {round_of(status.round, status.rounds)} {state}. "
 
 
 def _between_rounds(status: NodeStatus) -> bool:
@@ -142,6 +144,8 @@ def _need(status: NodeStatus, facts: CourseFacts) -> str:
     round = f"Round {round_of(status.round, status.rounds)}"
     if status.coordinator is not None and status.coordinator.link == "none":
         return f"{round} was the last that this node heard of. It goes on by itself when it has a server again."
+    if status.view == "gossip" and _between_rounds(status):
+        return f"{round} is over. This node runs no rounds alone."
     if status.view == "gossip":
         return f"{round} has {status.here:,} of {counted(status.expected, 'model')}. It waits for the rest."
     if status.needed is None or _between_rounds(status):

@@ -81,7 +81,7 @@ class OpenMixer(Mixer):
         probes = {seat: self._extras[round, seat][1] for seat in mixture.heard}
         self._probe.mix(self._shares(round, probes)[1], probes)
         self._extras = {key: extra for key, extra in self._extras.items() if key[0] > round}
-        measured = {} if self._probe.gap is None else {"spectral_gap": self._probe.gap}
+        measured = {} if self._probe.gap is None or not probes else {"spectral_gap": self._probe.gap}
         return mixture._replace(metrics={**mixture.metrics, **measured})
 
     async def _ours(self, node: Node, round: int, shared: Tensor) -> Model:

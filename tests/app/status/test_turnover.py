@@ -48,3 +48,17 @@ def test_a_removed_site_is_not_lost() -> None:
     log.update({4: Mock(connected=False, has_left=False, removed=True)}, str, 1, neighbours=True)
     [change] = log.update({}, str, 2, neighbours=True)
     assert change.kind == "parted" and "removed" in change.text
+
+
+def test_a_paced_peer_says_that_it_pauses_and_a_lone_one_that_it_waits(tmp_path: Path) -> None:
+    paced = {"name": "dpsgd", "rounds": 3, "round_seconds": 5.0}
+    setup = prepare(course(course=paced, topology={"open": True, "n": 3}, model={"name": "logistic"}))
+    waiting = []
+
+    def then(board):
+        with board.tracker.node.waiting("a neighbour; this node runs no rounds alone"):
+            waiting.append(board.status())
+
+    first = watched(setup, tmp_path, then)[0].seen[0]
+    assert "is over, and the next is not yet due" in sentence(first)
+    assert waiting[0].state == "waiting" and "runs no rounds alone" in waiting[0].detail

@@ -34,7 +34,6 @@ class NodeSettings:
     tunnels_per_peer: int = 32
     # unread bytes in each direction of a relayed tunnel, which limits the memory for a slow reader
     tunnel_bytes: int = 1 << 20
-    relayed_bytes_per_second: float = math.inf  # from one peer, over all its tunnels
     tunnel_seconds: float = 5.0  # timeout for opening a tunnel
     hole_punching: bool = True  # whether to try direct links through NAT, which shows peers this host's outside address
     # longest interval of attempts to replace a relayed link by a direct one
@@ -42,6 +41,7 @@ class NodeSettings:
     heavy_handlers: int = 8  # per peer: handlers that work at once on messages with tensors, or whose replies have some
     steady_seconds: float = 30.0  # after a link that lasted so long, the pauses between redials start anew ...
     quick_redials: int = 0  # ... and if it ended without a goodbye, so many of them stay short
+    relayed_bytes_per_second: float = math.inf  # from one peer, over all its tunnels
 
     def __post_init__(self) -> None:
         require(self.heavy_handlers >= 1, f"heavy_handlers is {self.heavy_handlers}; it must be at least 1")

@@ -33,8 +33,8 @@ Hashes = list[str | None]
 
 
 def _hash(roles: Sequence[object]) -> str | None:
-    (held,) = (model_hash(role.params) for role in roles if isinstance(role, HoldsModel))
-    return held
+    """Of the seat's model. An elected seat has several roles with a model, and the first holds the result."""
+    return next(model_hash(role.params) for role in roles if isinstance(role, HoldsModel))
 
 
 # -- a simulation ------------------------------------------------------------------------------------------------------

@@ -18,13 +18,13 @@ def test_mistakes_name_the_field(setting: str, value: float) -> None:
 @pytest.mark.parametrize(
     ("setting", "value"),
     [
-        ("coordinator", "elect"), ("sampler", "oort"), ("sampler", "power-of-choice"), ("sampler", "responsiveness"),
+        ("sampler", "oort"), ("sampler", "power-of-choice"), ("sampler", "responsiveness"),
         ("evaluate", "clients"), ("evaluate", "both"),
     ],
 )  # fmt: skip
 def test_what_looks_at_one_client_does_not_go_with_it(setting: str, value: str) -> None:
     from_mapping({"course": {"name": "fedavg", setting: value}})
-    with pytest.raises(ConfigError, match=r"course.privacy is 'secagg'|course.coordinator is 'elect'"):
+    with pytest.raises(ConfigError, match=r"course.privacy is 'secagg'"):
         from_mapping({"course": {"name": "fedavg", setting: value, "privacy": "secagg"}})
 
 

@@ -101,10 +101,10 @@ def test_mixed_worlds_give_the_run_of_whole_nodes(seed, monkeypatch):
 def fail_in_seat_1(monkeypatch):
     train = Outbox.update
 
-    async def update(self, *given):
+    async def update(self, *given, **named):
         if self._learner.seat == 1:
             raise RuntimeError("no disk")
-        return await train(self, *given)
+        return await train(self, *given, **named)
 
     monkeypatch.setattr(Outbox, "update", update)
 
@@ -140,9 +140,9 @@ def test_updates_do_not_wait_for_a_client_that_has_failed(monkeypatch):
 def at_each_request(monkeypatch, note):
     train = Outbox.update
 
-    def update(self, *given):
+    def update(self, *given, **named):
         note(self)
-        return train(self, *given)
+        return train(self, *given, **named)
 
     monkeypatch.setattr(Outbox, "update", update)
 

@@ -72,8 +72,7 @@ def test_its_settings_are_the_table(name: str, tmp_path: Path) -> None:
         from_mapping({"course": {"name": name, "pul": 1}})
     with pytest.raises(ConfigError, match=r"^course.kind: invalid enum value 'firm'"):
         from_mapping({"course": {"name": name, "kind": "firm"}})
-    with pytest.raises(ConfigError, match=r"^course.coordinator is 'elect', which ./mine.py:MINE does not support"):
-        from_mapping({"course": {"name": name, "coordinator": "elect"}})
+    assert from_mapping({"course": {"name": name, "coordinator": "elect"}}).shape.settings.is_elected
 
 
 def test_defaults_are_part_of_the_course_that_hosts_agree_on(name: str) -> None:

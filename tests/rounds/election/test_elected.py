@@ -171,7 +171,9 @@ def test_a_sum_that_is_lost_after_the_masks_costs_one_round_even_if_training_has
     reveal = MaskedAggregation._reveal
     monkeypatch.setattr(Training, "train", same_again)
     monkeypatch.setattr(MaskedAggregation, "_reveal", lose)
-    assert [event.participants for event in peers(privacy="secagg").run().told(RoundEnded)] == [0, 4, 4]
+    run = peers(privacy="secagg").run()
+    assert [event.participants for event in run.told(RoundEnded)] == [0, 4, 4]
+    assert [event.reason for event in run.told(CourseEnded)] == ["no update was aggregated in 1 of 3 rounds"] * 4
 
 
 @pytest.mark.parametrize(("chosen", "summed"), [(4, False), (5, True)])

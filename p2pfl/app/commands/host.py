@@ -43,6 +43,8 @@ def hub_preset(arguments: list[str]) -> tuple[list[str], Preset]:
     course, rest = (arguments[0], arguments[1:]) if named else (_COURSE, arguments)
     program = f"p2pfl host {course}" if named else "p2pfl host"
     values = {**hub_options(), "invite": True}
+    if "--dial-only" in rest:
+        del values["listen"]
     if rest[-1:] in (["--help"], ["-h"]):  # the first page needs no course, whose algorithm may load torch
         parse(Hosting, rest[-1:], program, Hosting(Config(FedAvgSettings()), NodeOptions(**values)), _HOST_HELP)
     if not (named or Path(course).exists()):

@@ -110,8 +110,8 @@ _OF_OPEN = (
     Decision("topology.least", 2, "The course begins with so many nodes, and they prepare the data."),
 )
 _SOON_OVER = (
-    "On small data, all rounds may be over within seconds, before anybody joins late. Then raise course.rounds,\n"
-    "or write a course with course.endless: p2pfl init --open --endless."
+    "On small data, all rounds may be over within seconds, before anybody joins late. Then pace them with\n"
+    "course.round_seconds, or write a course with course.endless: p2pfl init --open --endless."
 )
 _MANAGERS = (
     "Only this node can invite and remove sites. If it may leave for good, name others before the course begins:\n"
@@ -251,7 +251,7 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
         settings = {name: each for name, each in settings.items() if name not in _NEED_AN_END}
         settings |= {each.field: each for each in (_ENDLESS, _PACED)}
     if options.open:
-        settings = _opened(settings)
+        settings = _opened(settings, options.nodes)
     if len(files) > 1:
         settings["data.files"] = Decision("data.files", files, "The file of each site, for a simulation.")
     return settings
@@ -368,13 +368,13 @@ def _of_batches(setup: Setup) -> list[Decision]:
     return [Decision("train.batch_size", 1 << size.bit_length(), reason)] * (size > train.batch_size)
 
 
-def _opened(settings: _Settings) -> _Settings:
+def _opened(settings: _Settings, nodes: int | None) -> _Settings:
     """The settings of an open course. In gossip no node knows all sites, so they pool no metrics."""
     traits = ALGORITHMS[settings["course.name"].value].traits
     is_gossip = traits is not None and not traits.server
     switch, least = _OF_OPEN
     if _MASKED in settings.values():
-        least = replace(least, value=MIN_MASKED)
+        least = replace(least, value=nodes or MIN_MASKED)
     if _ENDLESS.field not in settings:
         switch = replace(switch, reason=f"{switch.reason}\n{_SOON_OVER}")
     if is_gossip or _ELECTED.field in settings:

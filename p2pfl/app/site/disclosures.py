@@ -119,7 +119,7 @@ def _held_out(terms: Terms) -> str:
 
 def _digests(terms: Terms) -> str:
     certified = terms.settings.is_elected or terms.settings.signed
-    return "yes" if certified else ""
+    return ("only the hash of the masked update" if terms.sums else "yes") if certified else ""
 
 
 def _server_state(terms: Terms) -> str:

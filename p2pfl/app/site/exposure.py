@@ -132,7 +132,7 @@ OTHER_PARTS: Mapping[str, RowExposure] = {
     "a method of one's own on tables": _UNKNOWN,
     "the preparation of the data": _PREPARATION,
     "`metrics.pooled`": _VERDICT,
-    "`metrics.pooled` with an elected server": _PEERS_VERDICT,
+    "`metrics.pooled` with an elected server, without secure sums": _PEERS_VERDICT,
     "`partition.edges`": _NEIGHBOUR_SUMS,
 }
 """All other declarations, by their names in the manual."""
@@ -154,7 +154,7 @@ def method_exposure(terms: Terms) -> RowExposure | None:
 def exposures(terms: Terms, *, strict: bool = False) -> list[RowExposure]:
     """All ways in which a course can show single rows. `strict`: at a site whose policy forbids that."""
     method = method_exposure(terms)
-    verdict = _PEERS_VERDICT if terms.settings.is_elected else _VERDICT
+    verdict = _STEERING if terms.merges_held_out else _PEERS_VERDICT if terms.settings.is_elected else _VERDICT
     parts = {
         _PREPARATION: terms.pools,
         verdict: bool(terms.pooling) and terms.data.task != "regression",

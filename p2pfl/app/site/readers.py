@@ -17,7 +17,7 @@ __all__ = ["PrivacyAnswer", "Viewpoint", "as_sentence", "who_can_read"]
 
 _GUESSED = "Records can be guessed from an update."
 _LISTED = "If it cheats, this holds only for clients with an allow list."
-_CHOSEN = "If it cheats, it can choose a sum of three, so one helper is enough, unless min_cohort is higher."
+_CHOSEN = "A leader that cheats can pick a sum with only two others, and then needs one helper; see min_cohort."
 _INVITED = "Whoever takes several seats, as the author of the invitations can, counts as several peers."
 _SUMS = {
     "secagg": (

@@ -117,6 +117,11 @@ class Terms(CourseShape):
         return "masked" if sites >= MIN_MASKED else "" if self.sums else "plain"
 
     @property
+    def merges_held_out(self) -> bool:
+        """Whether every site merges its rows for the pooled metrics, because peers are promised to see only sums."""
+        return self.settings.is_elected and bool(self.sums)
+
+    @property
     def cohort(self) -> int:
         """The most sites that a secure sum can have, including a server that trains. If open: at the start."""
         if self.sums == HOOD:

@@ -140,7 +140,7 @@ class MetricsPool:
         elif judge.distinct_rows < (least := self._floors.min_rows):
             unit = "persons" if self._setup.config.data.person else "rows"
             refusal = f"this site holds out fewer {unit} than its min_rows, {least}; raise data.test_share"
-        elif self._floors.forbids_single_rows and least > 1:
+        elif (self._floors.forbids_single_rows or self._terms.merges_held_out) and least > 1:
             totals = await asyncio.to_thread(_guarded_totals, found, judge.person_keys, least)
             refusal = "" if len(totals) else f"this site holds out fewer than {least} rows without extreme values"
         else:

@@ -1,4 +1,4 @@
-"""The event of elections. Observers import it without the messages of voters."""
+"""The events of elections. Observers import them without the messages of voters."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from p2pfl.node.events import Event
 
-__all__ = ["LeaderElected"]
+__all__ = ["LeaderElected", "VotersChanged"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,3 +18,14 @@ class LeaderElected(Event):
 
     def __str__(self) -> str:
         return f"seat {self.seat} coordinates in term {self.term}"
+
+
+@dataclass(frozen=True, slots=True)
+class VotersChanged(Event):
+    """A committed round of an open course has named other voters."""
+
+    seats: tuple[int, ...]
+    quorum: int
+
+    def __str__(self) -> str:
+        return f"seats {', '.join(map(str, self.seats))} vote from now on, and a round needs {self.quorum} of them"

@@ -13,6 +13,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waiting import missing_seats
 from p2pfl.rounds.election.consensus import Voter, is_certified, majority
+from p2pfl.rounds.election.events import VotersChanged
 from p2pfl.rounds.server.roll_call import seated
 
 __all__ = ["Hold", "Keep", "Voting"]
@@ -142,7 +143,9 @@ class Voting:
 
     async def _write(self, voter: Voter) -> None:
         await self._keep(voter.state())
-        self.voter = voter
+        before, self.voter = self.seats, voter
+        if self.seats != before:
+            self.node.emit(VotersChanged(self.seats, self.quorum))
         self.node.notify_change()
 
     async def learn(self, certificate: Certificate, peer: Peer) -> None:

@@ -397,3 +397,8 @@ def test_the_network_is_as_good_as_a_linear_model_on_a_small_table(seed: int, he
     linear = LinearRegression().fit(known.drop(columns="target"), known["target"]).predict(new.drop(columns="target"))
     ours, theirs = (math.dist(each, new["target"]) for each in (pd.read_csv("found.csv")["predicted"], linear))
     assert ours < 1.05 * theirs, ours / theirs
+
+
+def test_an_open_course_among_peers_begins_with_the_nodes_that_were_asked_for(here):
+    assert main(["init", "--peers", "--open", "--nodes", "5"]) == 0
+    assert load_config("course.toml").topology.least == 5

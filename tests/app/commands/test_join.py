@@ -37,6 +37,7 @@ def test_the_hub_has_the_identity_and_key_of_the_invitation(capsys: pytest.Captu
         *hub_preset(["course.toml", "--name", "north"])
     )
     assert host_command(*hub_preset([]))[0].listen == ("0.0.0.0:7700",)
+    assert not host_command(*hub_preset(["--dial-only", "--relay", "127.0.0.1:7701"]))[0].listen
     options, config, _ = host_command(*hub_preset(["--name", "north", "--listen", ":7701"]))
     assert config is not None
     assert (options.name, options.listen, options.invite) == ("north", (":7701",), True)

@@ -80,10 +80,11 @@ def test_a_site_that_demands_noise_does_not_let_its_held_out_rows_decide(stop: d
         assert "held-out" not in page(other, 1)
 
 
-def test_any_peer_may_see_the_pooled_verdict_of_any_other() -> None:
+def test_peers_see_held_out_rows_in_the_pooled_verdict_only_without_secure_sums() -> None:
+    (exposure,) = (each for each in exposures(terms(4, POOLED)) if each.is_honest)
+    assert exposure.sentence.startswith("any peer") and not exposure.spares_hub
     opened = terms(4, {**POOLED, "topology": {"open": True}}, privacy="secagg")
     for course in (terms(4, POOLED, privacy="secagg"), opened):
-        (exposure,) = (each for each in exposures(course) if each.is_honest)
-        assert exposure.sentence.startswith("any peer") and not exposure.spares_hub
+        assert not any(each.is_honest for each in exposures(course))
         assert Reveals.POOLED not in barred(Policy(), course)
         assert Reveals.UPDATE in barred(Policy(), course)

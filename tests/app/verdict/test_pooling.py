@@ -281,6 +281,14 @@ async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(
     assert not any(Reveals.PLAIN_SUMS in host.sent for host in found)
 
 
+@pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
+async def test_peers_with_secure_sums_merge_their_rows_without_a_policy(tmp_path, privacy):
+    async with five_peers(tmp_path, privacy=privacy) as found:
+        await linked(found)
+        results = await ends(found, (0,) * 5)
+    assert {each.quality.merged for each in results} == {privacy != "plain"}
+
+
 async def test_peers_wait_for_a_last_leader_that_waits_for_the_absent(tmp_path):
     async with five_peers(tmp_path, rejoin_seconds=200.0) as found:
         await linked(found)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from p2pfl.node.events import RoundEnded
 from p2pfl.rounds.election.consensus import changed_voters, majority, overlap
 from p2pfl.rounds.election.council import Council
+from p2pfl.rounds.election.events import VotersChanged
 from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.world import World
 from tests.rounds.election.peers import peers
@@ -77,6 +78,7 @@ def test_voting_out_the_dead_lets_three_of_five_die_one_after_the_other():
 
     run.run(story())
     assert run.model(3) == run.model(4) and run.told(RoundEnded)[-1].round == 20
+    assert {VotersChanged((1, 2, 3, 4), 3), VotersChanged((2, 3, 4), 2)} <= set(run.told(VotersChanged))
 
 
 def test_a_minority_commits_nothing_names_whom_it_waits_for_and_is_voted_in_again():

@@ -247,7 +247,8 @@ async def fetch_course(
     unfit: set[str] = set()
     clock = asyncio.get_running_loop().time
     others_at = clock() + _HEAD_START_SECONDS
-    with node.waiting(f"a peer that {'' if named is _ANY else 'was named by its address and '}has the course"):
+    advice = "" if named is _ANY else "; if the named one has left, add --peers with the address of another member"
+    with node.waiting(f"a peer that has the course{advice}"):
         while True:
             looked = node.changes
             chosen = {peer for address, peer in node.dialler.answered.items() if named is None or address in named}

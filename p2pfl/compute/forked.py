@@ -238,14 +238,7 @@ class _Trained(msgspec.Struct, array_like=True, tag=True):
     remembers: bool  # whether there was a step, so that there is a memory
 
 
-class _Evaluated(msgspec.Struct, array_like=True, tag=True):
-    loss: float
-    accuracy: float | None
-    num_examples: int
-    own: dict[str, float]
-
-
-_Answer = _Trained | _Evaluated | SentFeatures | JobFailure
+_Answer = _Trained | Evaluation | SentFeatures | JobFailure
 
 
 def _order(parcel: JobBatch, numbers: Mapping[Thing, int], arena: SharedMemoryPool) -> _Order:
@@ -273,9 +266,9 @@ def _opened(answer: _Answer, job: Portable, result: _Result | None) -> Outcome:
         return answer.error
     if isinstance(answer, SentFeatures):
         return answer.outputs
-    if result is None or isinstance(answer, _Evaluated):
-        assert isinstance(answer, _Evaluated)
-        return Evaluation(answer.loss, answer.accuracy, answer.num_examples, answer.own)
+    if isinstance(answer, Evaluation):
+        return answer
+    assert result is not None, "only trainings give this answer"
     if answer.sound:
         job.model.found_sound(result.params)
     memory = result.memory if result.memory is None or answer.remembers else result.memory[:0]
@@ -328,7 +321,7 @@ def _sealed(found: Outcome, result: tuple[_Span, int | None] | None, arena: Shar
     if isinstance(found, Outputs):
         return SentFeatures.of(found)
     if isinstance(found, Evaluation):
-        return _Evaluated(found.loss, found.accuracy, found.num_examples, dict(found.own))
+        return found
     assert result is not None, "only trainings give this result"
     place, memory = arena.view(*result[0]), result[1]
     if found.params.data_ptr() != place.data_ptr():

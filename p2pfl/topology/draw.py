@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 __all__ = ["png", "save", "svg"]
 
 
-def svg(schedule: Schedule, *, title: str = "", dial_only: Collection[int] = (), panels: int = 4) -> str:
+def svg(schedule: Schedule, *, title: str = "", dial_only: Collection[int] = ()) -> str:
     """Draw a picture as the text of an SVG file. The arguments are those of `scene`."""
-    drawing = scene(schedule, title=title, dial_only=dial_only, panels=panels)
+    drawing = scene(schedule, title=title, dial_only=dial_only)
     size = f'width="{drawing.width:g}" height="{drawing.height:g}" viewBox="0 0 {drawing.width:g} {drawing.height:g}"'
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="Helvetica, Arial, sans-serif" role="img">',
@@ -56,14 +56,12 @@ def _svg_part(part: Part) -> str:
             return f'<text x="{x:.1f}" y="{y:.1f}" dy="0.35em" {style}{halo}>{escape(text)}</text>'
 
 
-def png(
-    schedule: Schedule, *, title: str = "", dial_only: Collection[int] = (), panels: int = 4, scale: float = 2.0
-) -> bytes:
+def png(schedule: Schedule, *, title: str = "", dial_only: Collection[int] = (), scale: float = 2.0) -> bytes:
     """Draw a picture as a PNG file, with `scale` dots per pixel. Raises MissingPackage without matplotlib."""
     with needs_package("a topology as PNG", "matplotlib>=3.8"):
         from matplotlib.backends.backend_agg import FigureCanvasAgg  # noqa: PLC0415 - optional
         from matplotlib.figure import Figure  # noqa: PLC0415 - optional
-    drawing = scene(schedule, title=title, dial_only=dial_only, panels=panels)
+    drawing = scene(schedule, title=title, dial_only=dial_only)
     figure = Figure(figsize=(drawing.width / 100, drawing.height / 100), facecolor=PAPER)
     FigureCanvasAgg(figure)  # pyplot would keep the figure in a global table
     axes = figure.add_axes((0, 0, 1, 1))

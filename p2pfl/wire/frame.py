@@ -35,6 +35,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple, Protocol
 
@@ -153,6 +154,7 @@ class NotTaken(NamedTuple):
     agreeable: bool
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class FrameReader:
     """Joins the records of one direction, in order, into packets.
 
@@ -166,28 +168,16 @@ class FrameReader:
     link of the same peer, and no longer keeps it. After an error, the reader cannot be used any more.
     """
 
-    __slots__ = (
-        "_admit", "_limits", "_link", "_msg_id", "_spare", "_streams", "_take", "_waiting", "finished", "stirred",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        limits: FrameLimits,
-        admit: Admit,
-        spare: Spare = lambda wanted: math.inf,
-        link: bytes = b"\0" * 32,
-        take: Take = lambda transfer, sizes: None,
-    ) -> None:
-        self.finished = False  # whether FIN has arrived
-        self.stirred = False  # whether a packet has ended and freed memory; the reader of this flag resets it
-        self._limits = limits
-        self._admit = admit
-        self._spare = spare
-        self._link = link
-        self._take = take
-        self._msg_id = 0  # number of the next packet
-        self._streams: dict[int, IncomingPacket] = {}
-        self._waiting: dict[int, IncomingPacket] = {}  # by msg_id: packets that have asked and got no answer yet
+    limits: FrameLimits
+    admit: Admit
+    spare: Spare = lambda wanted: math.inf
+    link: bytes = b"\0" * 32
+    take: Take = lambda transfer, sizes: None
+    finished: bool = False  # whether FIN has arrived
+    stirred: bool = False  # whether a packet has ended and freed memory; the reader of this flag resets it
+    _msg_id: int = 0  # number of the next packet
+    _streams: dict[int, IncomingPacket] = field(default_factory=dict)
+    _waiting: dict[int, IncomingPacket] = field(default_factory=dict)  # by msg_id: asked, and not answered yet
 
     @property
     def share_received(self) -> float | None:
@@ -250,14 +240,14 @@ class FrameReader:
                 yield self._name(incoming), partial
 
     def _name(self, incoming: IncomingPacket) -> TransferId:
-        return incoming.again or TransferId(self._link, incoming.msg_id)
+        return incoming.again or TransferId(self.link, incoming.msg_id)
 
     def _first(self, view: memoryview) -> Packet | Resumed | Refused | None:
         if view.nbytes < FIRST_FIELDS.size:
             raise RemoteProtocolError("a DATA_FIRST record is too short for its fields")
         kind, stream, msg_id, head_size, count = FIRST_FIELDS.unpack_from(view)
-        if stream >= self._limits.max_streams:
-            raise RemoteProtocolError(f"stream {stream} is over the limit of {self._limits.max_streams}")
+        if stream >= self.limits.max_streams:
+            raise RemoteProtocolError(f"stream {stream} is over the limit of {self.limits.max_streams}")
         if stream in self._streams:
             raise RemoteProtocolError(f"stream {stream} starts a packet before the previous one has ended")
         if msg_id != self._msg_id:
@@ -278,15 +268,15 @@ class FrameReader:
 
     def _sizes(self, view: memoryview, head_size: int, count: int) -> tuple[int, ...]:
         """The sizes of the buffers of a new packet. Raises OversizeError, RemoteProtocolError."""
-        if head_size > self._limits.max_head:
-            raise OversizeError(f"a head of {head_size} bytes is over the limit of {self._limits.max_head}")
-        if count > self._limits.max_buffers:
-            raise OversizeError(f"{count} buffers are over the limit of {self._limits.max_buffers}")
+        if head_size > self.limits.max_head:
+            raise OversizeError(f"a head of {head_size} bytes is over the limit of {self.limits.max_head}")
+        if count > self.limits.max_buffers:
+            raise OversizeError(f"{count} buffers are over the limit of {self.limits.max_buffers}")
         if view.nbytes < FIRST_FIELDS.size + _SIZE * count:
             raise RemoteProtocolError("a DATA_FIRST record is too short for its sizes")
         sizes = struct.unpack_from(f"!{count}Q", view, FIRST_FIELDS.size)
-        if (total := sum(sizes)) > self._limits.max_message:
-            raise OversizeError(f"buffers of {total} bytes are over the limit of {self._limits.max_message}")
+        if (total := sum(sizes)) > self.limits.max_message:
+            raise OversizeError(f"buffers of {total} bytes are over the limit of {self.limits.max_message}")
         return sizes
 
     @staticmethod
@@ -319,18 +309,18 @@ class FrameReader:
         self._streams[stream] = incoming
         if incoming.ready:
             return None
-        incoming.agreed = self._admit(incoming.head, incoming.sizes)
+        incoming.agreed = self.admit(incoming.head, incoming.sizes)
         self._waiting[incoming.msg_id] = incoming
         return self._turn(incoming)
 
     def _allow(self, incoming: IncomingPacket) -> None:
         """Raise an error unless there is memory for the buffers of a packet that does not ask."""
         size = sum(incoming.sizes)
-        incoming.agreed = self._admit(incoming.head, incoming.sizes)
-        if not incoming.agreed and (all_size := size + self._not_agreed(asked=False)) > self._limits.max_under_way:
+        incoming.agreed = self.admit(incoming.head, incoming.sizes)
+        if not incoming.agreed and (all_size := size + self._not_agreed(asked=False)) > self.limits.max_under_way:
             raise OversizeError(
                 f"{all_size} bytes of tensors that were not agreed were sent without permission, over the limit of "
-                f"{self._limits.max_under_way}"
+                f"{self.limits.max_under_way}"
             )
         self._spend(size)
 
@@ -350,11 +340,11 @@ class FrameReader:
             del self._waiting[incoming.msg_id]
             return Refused(incoming.msg_id, most, incoming.agreed is not True)
         others = 0 if incoming.agreed else self._not_agreed(asked=True)
-        if others and others + size > self._limits.max_under_way:
+        if others and others + size > self.limits.max_under_way:
             return None
-        kept = None if incoming.again is None else self._take(incoming.again, incoming.sizes)
+        kept = None if incoming.again is None else self.take(incoming.again, incoming.sizes)
         wanted = size + for_others
-        if wanted > self._spare(wanted) and kept is None:  # a continued packet has its memory already
+        if wanted > self.spare(wanted) and kept is None:  # a continued packet has its memory already
             return None
         del self._waiting[incoming.msg_id]
         incoming.begin(kept)
@@ -365,17 +355,17 @@ class FrameReader:
 
         The second number is smaller than the remaining memory, because heads need some as well.
         """
-        small, in_all = self._limits.max_under_way, self._limits.max_under_way_in_all
+        small, in_all = self.limits.max_under_way, self.limits.max_under_way_in_all
         if size <= small:
-            return max_agreed(self._limits), 0
+            return max_agreed(self.limits), 0
         if agreed is None:
             return small, 0
         for_others = in_all // (8 if agreed else 2)
         most = in_all - for_others
-        return (most if agreed else min(most, self._limits.max_not_agreed)), for_others // 2
+        return (most if agreed else min(most, self.limits.max_not_agreed)), for_others // 2
 
     def _spend(self, size: int) -> None:
-        if size > (spare := self._spare(size)):
+        if size > (spare := self.spare(size)):
             raise LinkRefused(
                 f"a packet needs {size} bytes of memory; only {max(0, spare):.0f} are available for incoming packets"
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import orjson
@@ -13,24 +14,20 @@ from p2pfl.wire.reveals import Reveals
 __all__ = ["Body", "Incoming", "Packet"]
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Incoming:
     """A received message before its type is known: JSON values, and the buffers of its tensors.
 
     Do not write to it. Within one process, all receivers of a message share it.
     """
 
-    __slots__ = ("buffers", "decoded", "fields", "long", "tag")
-
-    def __init__(
-        self, tag: str, fields: dict[str, Any], buffers: tuple[memoryview, ...], long: Sequence[int] = ()
-    ) -> None:
-        """`long`: the numbers of the buffers that are a str or bytes. `fields` describe them as tensors."""
-        self.tag = tag
-        self.fields = fields
-        self.buffers = buffers
-        self.long = long
-        self.decoded: object = None
-        """The decoded message. Set only if it is immutable."""
+    tag: str
+    fields: dict[str, Any]
+    buffers: tuple[memoryview, ...]
+    long: Sequence[int] = ()
+    """The numbers of the buffers that are a str or bytes. `fields` describe them as tensors."""
+    decoded: object = None
+    """The decoded message. Set only if it is immutable."""
 
 
 class Body:

@@ -8,7 +8,6 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 import orjson
@@ -77,9 +76,7 @@ class Monitor:
         self._kept.enter_context(self._lag)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *ending: object) -> None:
         self._kept.close()
         if self.port is not None:
             self.port.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, field
 
 from p2pfl.app.host.doctor.finding import Finding, Problem, trouble_of_dial, trouble_of_knocks, trouble_of_link
 from p2pfl.app.host.doctor.reach import Knock, TcpResult
@@ -52,29 +52,18 @@ class Thoroughness:
     port: int | None = None  # on which this host listens, so that peers can dial it back; None: no such test
 
 
+@dataclass(slots=True, eq=False)
 class Examination:
     """Examines many peers at the same time. Bandwidth is measured one peer at a time, because they share this line."""
 
-    def __init__(
-        self,
-        node: Node,
-        knock: Callable[[str], Awaitable[Sequence[Knock] | None]],
-        verdict: Callable[[str], str],
-        thoroughness: Thoroughness,
-        clock: Callable[[], float] = time.time,
-    ) -> None:
-        """`verdict(address)` names the policies by which the node at an address is trusted. `node` must be running.
-
-        `knock` gives None for an address that is dialled through a proxy.
-        """
-        self._node = node
-        self._knock = knock
-        self._verdict = verdict
-        self._thoroughness = thoroughness
-        self._clock = clock
-        self._line = asyncio.Lock()
-        self._places = asyncio.Semaphore(_AT_ONCE)
-        self._met: dict[str, str] = {}  # peer id -> the address under which it was linked first
+    node: Node  # must be running
+    knock: Callable[[str], Awaitable[Sequence[Knock] | None]]  # None for an address that is dialled through a proxy
+    verdict: Callable[[str], str]  # names the policies by which the node at an address is trusted
+    thoroughness: Thoroughness
+    clock: Callable[[], float] = time.time
+    _line: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _places: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_AT_ONCE))
+    _met: dict[str, str] = field(default_factory=dict)  # peer id -> the address under which it was linked first
 
     async def of(self, place: Place) -> Finding:
         """Examine one peer.
@@ -90,13 +79,13 @@ class Examination:
             peer = None
             try:
                 began = asyncio.get_running_loop().time()
-                async with asyncio.timeout(self._thoroughness.seconds):
+                async with asyncio.timeout(self.thoroughness.seconds):
                     peer = await self._link(place, finding)
                     if peer is not None:
                         await self._ask(peer, finding)
                 spent = asyncio.get_running_loop().time() - began
                 if peer is not None and finding.probed:
-                    await self._measure(peer, finding, self._thoroughness.seconds - spent)
+                    await self._measure(peer, finding, self.thoroughness.seconds - spent)
             except TimeoutError:
                 finding.failed(Problem.LOST if finding.suite else Problem.SILENT, "it took too long")
             except LinkError as error:
@@ -105,15 +94,15 @@ class Examination:
                 finding.error = str(error)
             finally:
                 if peer is not None:
-                    await self._node.dismiss([peer])
+                    await self.node.dismiss([peer])
         return finding
 
     def unmet(self) -> list[Place]:
         """The addresses of nodes that were announced by others, but not examined yet."""
         return [
-            Place(tuple(self._node.relay.places(member)[:_MAX_ADDRESSES]), member.id)
-            for member in self._node.members
-            if member.id != self._node.id and member.id not in self._met
+            Place(tuple(self.node.relay.places(member)[:_MAX_ADDRESSES]), member.id)
+            for member in self.node.members
+            if member.id != self.node.id and member.id not in self._met
         ]
 
     async def _link(self, place: Place, finding: Finding) -> Peer | None:
@@ -127,12 +116,12 @@ class Examination:
     async def _dial(self, address: str, expect: str | None, finding: Finding) -> Link | None:
         finding.address = address
         try:
-            knocks = await self._knock(address)
+            knocks = await self.knock(address)
             finding.knocks = knocks or ()
             if knocks is not None and (trouble := trouble_of_knocks(knocks)) is not None:
                 finding.failed(trouble)
                 return None
-            link = await self._node.relay.dial(address, expect, heard=expect is not None)
+            link = await self.node.relay.dial(address, expect, heard=expect is not None)
         except (LinkError, ConfigError) as error:
             finding.failed(trouble_of_dial(error, expect), error)
             return None
@@ -141,20 +130,20 @@ class Examination:
 
     async def _welcome(self, link: Link, place: Place, finding: Finding) -> Peer | None:
         finding.peer_id, finding.suite = link.remote, link.suite or "in this process"
-        finding.trust = self._verdict(finding.address)
+        finding.trust = self.verdict(finding.address)
         if place.expect is None and self._met.setdefault(link.remote, finding.address) != finding.address:
             finding.twin = self._met[link.remote]
             await link.close()
             return None
-        self._node.accept(link)
-        return self._node.peer(link.remote)
+        self.node.accept(link)
+        return self.node.peer(link.remote)
 
     async def _ask(self, peer: Peer, finding: Finding) -> None:
         finding.description = _in_plain_text(await peer.ask(Describe()))
-        finding.rtt_seconds, finding.clock_offset_seconds = await time_link(peer, self._clock)
+        finding.rtt_seconds, finding.clock_offset_seconds = await time_link(peer, self.clock)
         finding.astray = await self._astray(finding, finding.description)
-        if self._thoroughness.port is not None:
-            finding.dialled_back = (await peer.ask(DialBack(self._thoroughness.port))).outcome
+        if self.thoroughness.port is not None:
+            finding.dialled_back = (await peer.ask(DialBack(self.thoroughness.port))).outcome
 
     async def _astray(self, finding: Finding, description: Description) -> Mapping[str, str]:
         """The addresses that the peer announces but that do not work from here, each with the reason."""
@@ -163,7 +152,7 @@ class Examination:
         astray = {}
         for address in told:
             try:
-                knocks = await self._knock(address)
+                knocks = await self.knock(address)
             except ConfigError:
                 astray[address] = str(Problem.ADDRESS)
                 continue
@@ -180,7 +169,7 @@ class Examination:
 
     async def _measure(self, peer: Peer, finding: Finding, seconds: float) -> None:
         assert finding.rtt_seconds is not None
-        bandwidth = Bandwidth(peer, finding.rtt_seconds, self._thoroughness.max_bytes)
+        bandwidth = Bandwidth(peer, finding.rtt_seconds, self.thoroughness.max_bytes)
         async with self._line:
             try:
                 await bandwidth.measure(max(_LEAST_SECONDS, seconds))

@@ -36,7 +36,8 @@ def loss(outputs, labels):
     return torch.nn.functional.cross_entropy(outputs, labels)
 """
 PROGRAM = """import json, os, runpy, sys
-import p2pfl.app.commands.node  # takes seconds, so all load it before the course begins
+import p2pfl.app.commands.node
+import p2pfl.app.course.build, p2pfl.app.host.model_run, torch  # slow, so all load them before the course begins
 os.chdir(sys.argv[1])
 os.dup2(os.open("output", os.O_WRONLY), 1)
 os.dup2(1, 2)

@@ -24,7 +24,6 @@ GOSSIP = """course = { name = "dpsgd", finish = "agree" }
 topology = { open = true, n = 6 }
 model = { name = "logistic" }
 """
-LOADS = "import p2pfl.app.course.build, p2pfl.app.host.model_run, torch\n"  # so that the wait is that for links
 HELD_LOSS = """import os, time, torch
 def loss(outputs, labels):
     if os.path.exists("../hold"):  # so that the course lasts until the relay is killed
@@ -41,7 +40,7 @@ class Peer(LoggedHost):
         home.mkdir()
         (home / "held.py").write_text(HELD_LOSS)
         (home / "output").touch()
-        super().__init__(net.python(host, "-c", LOADS + PROGRAM, str(home), HOME=str(home)), home / "output")
+        super().__init__(net.python(host, "-c", PROGRAM, str(home), HOME=str(home)), home / "output")
 
     def start(self, *options: str) -> None:
         usual = ("--network-key", "../network.key", "--code", "./held.py:loss", "--json")

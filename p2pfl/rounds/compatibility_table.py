@@ -40,6 +40,12 @@ _FEDGCN = {"partition.scheme": only("own"), "partition.edges": only("sums", "nei
 _HOSTS_SET = {"course.hosts_may_set": SET}
 _ADAPTIVE, _ASKS = {"course.deadline": only("adaptive")}, {"course.ask": SET}
 _HALVED = {"model.wire": only("bfloat16")}
+_ALIKE = {
+    "compress.up.select": only("all", "random-k"),
+    "compress.up.values": only("float32"),
+    "compress.up.memory": only("error"),
+    "compress.up.entropy": only("none"),
+}
 _NUMBERS = Values(lambda attack: attack != "nan", "another than 'nan'")
 _DEALING = {
     f"partition.{each.name}": only(each.default)
@@ -178,7 +184,6 @@ TABLE = (
         {"course.evaluate": _NOT_BY_CLIENTS},
         "each client would show its own metrics, whereas metrics.pooled adds them up in secret at the end",
     ),
-    Requirement({"course.privacy": _SECRET}, {"compress": UNSET}, "sums need whole vectors"),
     Requirement({"course.privacy": _SECRET}, {"algorithm.rounds": SET}, "sums are made in rounds, and it has none"),
     Requirement(
         {"course.privacy": _SECRET},
@@ -243,7 +248,6 @@ TABLE = (
         {"course.robust": SET}, {"algorithm.comparable_updates": SET}, "its clients send updates of different things"
     ),
     Requirement({"course.robust": SET}, {"algorithm.sends_extra_state": UNSET}, "its clients send more than a model"),
-    Requirement({"course.robust": SET, **_SERVER}, {"compress": UNSET}, "the rule compares updates as they were"),
     Requirement(
         {"course.robust": SET, **_SERVER},
         {"privacy.mode": only("plain", "ldp")},
@@ -263,7 +267,7 @@ TABLE = (
     Requirement(
         {"course.diagnose": SET}, {"algorithm.comparable_updates": SET}, "its clients send updates of different things"
     ),
-    Requirement({"course.diagnose": SET}, {"compress": UNSET}, "the metrics are about updates as they were"),
+    Requirement({"course.diagnose": SET, **_GOSSIP}, {"compress": UNSET}, "the metrics are of whole models"),
     Requirement(
         {"course.diagnose": SET, **_SERVER},
         {"privacy.mode": only("plain")},
@@ -302,7 +306,6 @@ TABLE = (
         {"algorithm.whole": SET, "course.private": UNSET},
         "this noise is for whole models only",
     ),
-    Requirement({"privacy.mode": only("cdp", "ddp")}, {"compress": UNSET}, "compression would undo the clipping"),
     Requirement(
         {"privacy": SET, **_GOSSIP},
         {"course.order": only("adapt"), "course.private": UNSET},
@@ -388,6 +391,7 @@ TABLE = (
             "train.clip": UNSET,
             "train.label_smoothing": UNSET,
             "nodes": UNSET,
+            "compress": UNSET,
         },
         "a round is one plain step on the examples of all clients, which the server takes",
     ),
@@ -409,6 +413,24 @@ TABLE = (
         {"compress.up.incremental": SET, **_SERVER},
         {"course.quorum": only(1), "course.deadline_seconds": only(0), "course.over_selection": only(0)},
         "with compress.up.memory = 'ef21', the server needs every update",
+    ),
+    Requirement({"compress.up.incremental": SET}, {"algorithm.rounds": SET}, "ef21 needs stale updates too"),
+    Requirement(
+        {"compress.up.incremental": SET, **_SERVER},
+        {"course.robust": UNSET, "course.diagnose": UNSET},
+        "with compress.up.memory = 'ef21', the server gets only the changes of updates, and cannot compare updates",
+    ),
+    Requirement(
+        {"course.robust.rule": only("median", "trimmed-mean", "mean-around-median", "bulyan"), **_SERVER},
+        {"compress.up.select": only("all", "low-rank")},
+        "most clients would leave out each entry, so this rule would make it zero, unlike multi-krum",
+    ),
+    Requirement({"course.privacy": _SECRET}, _ALIKE, "masks cancel only on the same entries, in one format"),
+    Requirement({"privacy.mode": only("cdp")}, _ALIKE, "other kinds of compression would undo the clipping"),
+    Requirement(
+        {"course.privacy": _SECRET},
+        {"compress.down": UNSET},
+        "two sums from one model can reveal an update, and compression can make two models equal",
     ),
     Requirement(_HALVED, {"course.privacy": only("plain")}, "hidden updates are sent as integers"),
     Requirement({"privacy.mode": only("cdp")}, {"model.wire": only("float32")}, "rounding would undo the clipping"),

@@ -18,6 +18,7 @@ With `signed`, a node that sends different models to different neighbours is soo
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from torch import Tensor
 
@@ -34,6 +35,7 @@ from p2pfl.rounds.gossip.robust import check_robust_gossip
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.rounds.gossip.strategy import Adapt, CombineThenAdapt
 from p2pfl.rounds.gossip.synchronous import Mixer
+from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure.neighbourhood import SummingMixer, check_sums
 from p2pfl.rounds.secure_settings import HOOD
@@ -70,16 +72,16 @@ class GossipDitto(Adapt):
 
 def _strategy(context: SeatContext) -> tuple[Adapt, Pairing | None]:
     """The mixing strategy, and the role that agrees on noise with neighbours. Raises ConfigError."""
-    settings, pairing = context.settings, None
+    settings = context.settings
     kind = Adapt if settings.order == "adapt" else CombineThenAdapt
     steps: Adapt = kind(context.learner.parts, settings.missing)
     check_seat(context, DPSGD, DPSGD.traits)
     if settings.personal == "ditto":
         steps = GossipDitto(context.learner, settings)
-    if not (context.privacy.plain or context.privacy.in_steps):
-        steps, pairing = noisy(context)
     check_robust_gossip(context)
-    return keeping(steps, context), pairing
+    pairing = Pairing(neighborhood(context.topology, context.seat)) if context.privacy.mode == "decor" else None
+    noise = partial(noisy, pairing=pairing)
+    return layered(steps, context, {Layer.NOISE: noise, Layer.PRIVATE_TENSORS: keeping}), pairing
 
 
 def _check(context: SeatContext) -> None:

@@ -21,10 +21,11 @@ from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import AVERAGING, Algorithm, Remembering, RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import check_robust
+from p2pfl.rounds.assembly.assemble import WRAPPERS, check_robust
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.compatibility_table import VARIED
 from p2pfl.rounds.durable import RoundStore
+from p2pfl.rounds.layers import layered
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update
 from p2pfl.rounds.requirement import UNSET, Requirement, only
@@ -34,7 +35,6 @@ from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import averaging
-from p2pfl.rounds.server.wrappers.finetuned import tuned
 from p2pfl.topology.graph import Topology
 
 __all__ = ["HIERARCHICAL", "Edge", "HierarchicalSettings"]
@@ -145,7 +145,7 @@ def _roles_of(context: SeatContext) -> tuple[object, ...]:
     tree: Topology = context.topology.union
     children, parent = tree.children(context.seat), tree.parent(context.seat)
     if parent is not None and not children:
-        strategy = tuned(averaging(context.learner), context.learner, context.settings)
+        strategy = layered(averaging(context.learner), context, WRAPPERS)
         each = context.settings.edge_rounds ** _edges_above(tree, context.seat)
         return (Trainer(context.learner, parent, context.journal, strategy, duties_of(context, each)),)
     rounds = _rounds_below(tree, context.seat, context.settings.edge_rounds)
@@ -158,7 +158,8 @@ def _roles_of(context: SeatContext) -> tuple[object, ...]:
     )
     if parent is None:
         _check(context)
-        return (Server(context.learner, settings, children, context.stop, context.journal),)
+        strategy = layered(averaging(context.learner), context, WRAPPERS)
+        return (Server(context.learner, settings, children, context.stop, context.journal, strategy),)
     return (Edge(context.learner, settings, children, parent, context.journal),)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar
@@ -141,6 +142,10 @@ class UpSpec(DownSpec):
             return self._chain(numel, layout, unbiased=True)
         contraction = self.contraction(numel, layout)
         return Ef21(contraction) if self.incremental else ErrorFeedback(contraction)
+
+    def count(self, numel: int) -> int:
+        """The number of entries that are sent of so many, if all clients select the same ones."""
+        return math.ceil(self.fraction * numel) if self.select == "random-k" else numel
 
     def contraction(self, numel: int, layout: Layout | None) -> Transform:
         """The pipeline without feedback, for callers that make up for the compression error themselves."""

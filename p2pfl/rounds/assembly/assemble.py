@@ -9,12 +9,14 @@ from typing import Any
 
 from p2pfl.aggregators.spec import COORDINATED_RULES
 from p2pfl.errors import require
+from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.model import Model
 from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_seat, checks_itself
 from p2pfl.rounds.election.seat_parts import SeatParts
+from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.server.aggregation import PlainAggregation
@@ -27,13 +29,14 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Seatwise, Strategy, Training
 from p2pfl.rounds.server.wrappers.compressed import compressed
 from p2pfl.rounds.server.wrappers.finetuned import tuned
+from p2pfl.rounds.server.wrappers.selected import selected
 from p2pfl.topology.graph import Topology
 
-__all__ = ["check_robust", "clients_of", "other_roles", "server_algorithm", "sleepers_of", "star_needed"]
+__all__ = ["WRAPPERS", "check_robust", "clients_of", "other_roles", "server_algorithm", "sleepers_of", "star_needed"]
 
 
 def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> Strategy:
-    """Add fine-tuning and noise to the strategy of an algorithm, as the settings ask for.
+    """Wrap the strategy of an algorithm in the layers that the settings ask for.
 
     Raises ConfigError for settings that conflict.
     """
@@ -49,18 +52,43 @@ def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> St
             f"course.name is {algorithm.name!r}, which declares needs_each_update; derive its server's half from "
             "Seatwise",
         )
-    plain = tuned(plain, context.learner, settings)
     if settings.server_trains and not context.seat and settings.coordinator == "fixed":
         require(
-            type(plain.local()).personal is Training.personal,
+            type(plain.local()).personal is Training.personal and settings.finetuning(context.learner.train) is None,
             f"course.server_trains is true, but each client of this {algorithm.name} course ends with a model of its "
             "own, and the server keeps only the common one; leave out course.server_trains",
         )
+    return layered(plain, context, WRAPPERS)
+
+
+def _selects(context: SeatContext) -> bool:
+    """Whether compressed updates go into a sum with masks or noise, so that all must have the same entries."""
+    return not context.compress.plain and (context.settings.privacy != "plain" or context.privacy.mode == "cdp")
+
+
+def _selected(strategy: Strategy, context: SeatContext) -> Strategy:
+    return selected(strategy, context.learner, context.compress.up) if _selects(context) else strategy
+
+
+def _compressed(strategy: Strategy, context: SeatContext) -> Strategy:
+    spec = CompressSpec(down=context.compress.down) if _selects(context) else context.compress
+    return compressed(strategy, context.learner, spec, context.tally)
+
+
+def _noised(plain: Strategy, context: SeatContext) -> Strategy:
     if context.privacy.plain:
         return plain
     from p2pfl.rounds.server.wrappers.noisy import noised  # noqa: PLC0415 - loads what few courses need
 
     return noised(plain, context)
+
+
+WRAPPERS: dict[Layer, Callable[[Strategy, SeatContext], Strategy]] = {
+    Layer.FINE_TUNING: lambda strategy, context: tuned(strategy, context.learner, context.settings),
+    Layer.SHARED_SELECTION: _selected,
+    Layer.NOISE: _noised,
+    Layer.COMPRESSION: _compressed,
+}
 
 
 def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tuple[object, ...]:
@@ -85,12 +113,11 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
 
 
 def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> SeatParts:
-    """Raises ConfigError if the strategy does not allow the course's secure sums or compression."""
+    """Raises ConfigError if the strategy does not allow the course's secure sums."""
     if context.settings.privacy != "plain":
         from p2pfl.rounds.assembly.summing import secure_parts  # noqa: PLC0415 - loads what few courses need
 
         return secure_parts(context, strategy)
-    strategy = compressed(strategy, context.learner, context.compress, context.tally)
     client = partial(Trainer, context.learner, 0, context.journal, strategy, duties_of(context))
     aggregation = SingleAggregation if server is SeatwiseServer else PlainAggregation
     profiles = ProfileCollector() if context.settings.ask else None
@@ -212,14 +239,15 @@ def server_algorithm(
 
     traits = replace(traits or Traits(), rounds=server is Server, stateful=remembers is True)
     server = SeatwiseServer if traits.needs_each_update else server
-    fits = compresses and server is Server  # compression needs updates that start from the model that was sent last
+    fits = compresses and server is Server  # the server knows the model from which an update starts
+    needs_no_start = compresses and traits.difference and not traits.rounds
     if traits.invariants is None:
         alike = traits.whole and traits.comparable_updates and not (remembers or traits.needs_each_update)
         shared = ("I9",) if alike else ()
         traits = replace(traits, invariants=(("I1", "I2", "I10") if traits.rounds else ("I1",)) + shared)
     algorithm = Algorithm(
         name, settings, (server, Trainer), roles_of, clients_of, "star", star_needed, sleepers,
-        compresses=fits, others=others, privacy=COORDINATED if fits else (),
+        compresses=fits or needs_no_start, others=others, privacy=COORDINATED if fits else (),
         traits=traits, check=check,
     )  # fmt: skip
     return algorithm

@@ -12,6 +12,7 @@ from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
+from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import UNSET, Requirement, only
 from p2pfl.topology.graph import Topology
@@ -95,7 +96,7 @@ def gossip_algorithm(
         found = steps(context)
         check_seat(context, algorithm, traits_of(found, context.learner.model, algorithm.traits))
         check_robust_gossip(context)
-        return keeping(found, context)
+        return layered(found, context, {Layer.PRIVATE_TENSORS: keeping})
 
     def roles_of(context: SeatContext) -> tuple[object, ...]:
         kept = strategy(context)

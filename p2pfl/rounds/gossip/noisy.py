@@ -36,7 +36,6 @@ from p2pfl.privacy.account import Account
 from p2pfl.privacy.clipping import clipped, gaussian
 from p2pfl.privacy.noise import Keyed, Source, source_of
 from p2pfl.rounds.algorithm import SeatContext
-from p2pfl.rounds.gossip.node import neighborhood
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.wrappers.noisy import check_model
@@ -168,14 +167,10 @@ class Noisy(Adapt):
         return total
 
 
-def noisy(context: SeatContext) -> tuple[Noisy, Pairing | None]:
-    """The mixing strategy of D-PSGD for the privacy mode of the course.
-
-    Raises ConfigError for settings that conflict.
-    """
-    spec, settings = context.privacy, context.settings
-    check_model(context.learner.model, spec.mode)
+def noisy(steps: Adapt, context: SeatContext, pairing: Pairing | None = None) -> Adapt:
+    """Replace the mixing strategy of D-PSGD if the course adds noise to whole updates. Raises ConfigError."""
+    if context.privacy.plain or context.privacy.in_steps:
+        return steps
+    check_model(context.learner.model, context.privacy.mode)
     assert context.account is not None, "a seat with a privacy mode needs an account"
-    pairs = spec.mode == "decor"
-    pairing = Pairing(neighborhood(context.topology, context.seat)) if pairs else None
-    return Noisy(context.learner, context.account, context.topology, pairing, settings.missing), pairing
+    return Noisy(context.learner, context.account, context.topology, pairing, context.settings.missing)

@@ -36,7 +36,7 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = [
     "Accumulates", "Averaging", "PersistentOptimizerTraining", "PersonalModelTraining", "Seatwise", "SingleUpdate",
-    "Strategy", "Trained", "Training", "WrappedTraining", "averaging", "mean_of", "rescale",
+    "Strategy", "Trained", "Training", "WrappedAveraging", "WrappedTraining", "averaging", "mean_of", "rescale",
 ]  # fmt: skip
 
 
@@ -78,6 +78,8 @@ class Strategy:
     """Whether all clients send the same kind of update, so that their similarity can be measured."""
     needs_all: bool = field(default=False, kw_only=True)
     """Whether the server must get every update that a client has made, so that rounds have no default deadline."""
+    subtracted: int = field(default=0, kw_only=True)
+    """The number of leading entries that compression sends as differences, although updates are models."""
     decoded: Callable[[Tensor], Tensor] = lambda received: received
     """Restores the vector that the server's half has broadcast, if it was compressed."""
     parts_of: Callable[[int], Payload] | None = None
@@ -89,11 +91,16 @@ class Strategy:
     def update(self, vector: Tensor, received: Tensor) -> Tensor:
         """The change that an update, or a mean of updates, makes to the model. Both arguments are as they were sent."""
         given = self.up.split(vector)[MODEL]
-        return given if self.relative else given - self.down.split(received)[MODEL][: len(given)]
+        return given if self.relative else given - self._origin(received)[: len(given)]
+
+    def _origin(self, received: Tensor) -> Tensor:
+        model = self.decoded(received)
+        return torch.cat([torch.zeros(self.subtracted), model[self.subtracted :]]) if self.subtracted else model
 
     def unchanged(self, sent: Tensors) -> Tensor:
         """The update of a client that has learned nothing. Only for strategies whose updates are models."""
-        return torch.zeros(self.up.numel) if self.relative else self.down.vector(sent, finite=False)[: self.up.numel]
+        size = self.up.numel
+        return torch.zeros(size) if self.relative else self._origin(self.down.vector(sent, finite=False))[:size]
 
     def diagnosis(self, sent: Tensors) -> Diagnosis:
         """Create the measurement of how similar the updates to this request are."""
@@ -127,6 +134,31 @@ class Averaging(Remembering):
     def figures(self) -> dict[str, float]:
         """Metrics to report for a round, after its updates were absorbed."""
         return {}
+
+
+class WrappedAveraging(Averaging):
+    """A server's half around another one. Subclasses define `absorb`, and override whatever else they add."""
+
+    def __init__(self, inner: Averaging) -> None:
+        self._inner = inner
+
+    def broadcast(self, params: Tensor, round: int) -> Tensor:
+        return self._inner.broadcast(params, round)
+
+    def rescale(self, factor: float) -> None:
+        rescale(self._inner, factor)
+
+    def serve(self, params: Tensor) -> Tensor:
+        return self._inner.serve(params)
+
+    def figures(self) -> dict[str, float]:
+        return self._inner.figures()
+
+    def state(self) -> RoleState:
+        return self._inner.state()
+
+    def resume(self, state: RoleState) -> None:
+        self._inner.resume(state)
 
 
 class Seatwise(Averaging):

@@ -22,7 +22,7 @@ from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.views import worst_mu
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip import noisy as subject
-from p2pfl.rounds.gossip.noisy import AgreeOnNoise, Noisy, Pairing, noisy
+from p2pfl.rounds.gossip.noisy import AgreeOnNoise, Noisy, Pairing
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
@@ -219,4 +219,4 @@ def test_the_role_that_agrees_is_there_where_it_is_needed() -> None:
             0, RING, PLAYED.learner(0), PLAYED.settings, privacy=spec, account=Account(PrivacyLedger("data"), plan)
         )
         assert len(DPSGD.play(place)) == roles
-        assert (noisy(place)[1] is None) == (mode == "ldp")
+        assert isinstance(DPSGD.play(place)[-1], Pairing) == (mode == "decor")

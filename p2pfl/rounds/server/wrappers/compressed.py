@@ -35,10 +35,10 @@ from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedTraining, rescale
+from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec, schema_bytes
 
-__all__ = ["STATISTICS", "Coded", "Squeezed", "compressed"]
+__all__ = ["STATISTICS", "Coded", "Squeezed", "coded_lengths", "compressed"]
 
 STATISTICS = "statistics"
 """The name of a part with the running statistics, if they are sent apart from the weights. It stays exact."""
@@ -210,8 +210,8 @@ def _packed(length: int) -> Schema:
     return (TensorSpec(_PACKED, "u8", (length,)),)
 
 
-def _pieces(plain: Payload, model: Model, pipeline: Pipeline) -> Iterator[_Piece]:
-    """Split the vector into pieces.
+def coded_lengths(plain: Payload, model: Model) -> dict[str, int]:
+    """The number of leading entries of each part that may be compressed. Raises ConfigError.
 
     Parts as long as the model are encoded, except running statistics: their sign must not change.
     """
@@ -221,11 +221,15 @@ def _pieces(plain: Payload, model: Model, pipeline: Pipeline) -> Iterator[_Piece
         "compress: only a part of the model is sent, and the model has running statistics, which must stay exact; "
         "leave out [compress], or take a model without such layers",
     )
-    start = 0
-    for name, size in plain.sizes.items():
-        coded = layout.trainable_numel if size == layout.numel else size
-        if size not in (whole, layout.trainable_numel) or name == STATISTICS:
-            coded = 0
+    trainable = layout.trainable_numel
+    coded = {whole: trainable if whole == layout.numel else whole, trainable: trainable}
+    return {name: 0 if name == STATISTICS else coded.get(size, 0) for name, size in plain.sizes.items()}
+
+
+def _pieces(plain: Payload, model: Model, pipeline: Pipeline) -> Iterator[_Piece]:
+    start, layout = 0, model.layout
+    for name, coded in coded_lengths(plain, model).items():
+        size = plain.sizes[name]
         if coded:
             known = layout if coded == layout.trainable_numel else None
             yield _Piece(name, start, start + coded, pipeline(coded, known))
@@ -256,14 +260,14 @@ class _Codec:
         if isinstance(self.down, Coded):
             self._first = self.down.of_coded(strategy.central().broadcast(model.initial, 0))
         alike = strategy.up.sizes[MODEL] == strategy.down.sizes[MODEL] and not strategy.relative
-        self._shared = self.up.coded if isinstance(self.up, Coded) and alike else 0
+        self.subtracted = self.up.coded if isinstance(self.up, Coded) and alike else 0
 
     def reference(self, received: Tensor) -> Tensor:
         """The vector from which the difference of an update is taken. Do not write to it."""
-        if self._shared == self._numel:
-            return received[: self._shared]
+        if self.subtracted == self._numel:
+            return received[: self.subtracted]
         reference = torch.zeros(self._numel)
-        reference[: self._shared] = received[: self._shared]
+        reference[: self.subtracted] = received[: self.subtracted]
         return reference
 
     def received(self, vector: Tensor) -> Tensor:
@@ -288,11 +292,11 @@ class _Codec:
         return await asyncio.to_thread(self.up.encode, difference, state, seed)
 
 
-class _Sender(Averaging):
+class _Sender(WrappedAveraging):
     """The server's half: encodes models, and restores the mean of the updates."""
 
     def __init__(self, inner: Averaging, codec: _Codec) -> None:
-        self._inner = inner
+        super().__init__(inner)
         self._codec = codec
         self._reference: Tensor | None = None  # of the current round
         self._known = torch.zeros(codec.up.numel if codec.incremental else 0)  # h, of EF21
@@ -308,13 +312,7 @@ class _Sender(Averaging):
 
     def rescale(self, factor: float) -> None:
         self._known = self._known * factor
-        rescale(self._inner, factor)
-
-    def serve(self, params: Tensor) -> Tensor:
-        return self._inner.serve(params)
-
-    def figures(self) -> dict[str, float]:
-        return self._inner.figures()
+        super().rescale(factor)
 
     def state(self) -> RoleState:
         return {**self._inner.state(), **({_KNOWN: self._known} if self._codec.incremental else {})}
@@ -370,6 +368,7 @@ def compressed(strategy: Strategy, learner: Learner, spec: CompressSpec, tally: 
         down=halves.down,
         up=halves.up,
         needs_all=halves.incremental,
+        subtracted=halves.subtracted,
         decoded=halves.received,
         central=lambda: _Sender(strategy.central(), halves),
         local=lambda: _Replier(strategy.local(), halves),

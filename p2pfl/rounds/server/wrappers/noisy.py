@@ -42,7 +42,7 @@ from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.private_training import PrivateTraining
 from p2pfl.rounds.seeds import seed_of
-from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedTraining
+from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
 
 __all__ = ["check_model", "noised"]
 
@@ -188,11 +188,11 @@ class _Summing(_Rationed):
         return Trained(await learner.clipped_sum(received, shard, steps), shard.stated, math.nan)
 
 
-class _Noising(Averaging):
+class _Noising(WrappedAveraging):
     """The server's half: adds noise in the mode `cdp`, and adapts the clipping bound."""
 
     def __init__(self, inner: Averaging, shape: _Shape) -> None:
-        self._inner = inner
+        super().__init__(inner)
         self._shape = shape
         self._bound = shape.spec.clip
         self._reference: Tensor | None = None  # of the current round
@@ -230,12 +230,6 @@ class _Noising(Averaging):
         if shape.adaptive:
             total[shape.numel :] += gaussian(shape.source, 1, shape.count_sigma)
         return total
-
-    def serve(self, params: Tensor) -> Tensor:
-        return self._inner.serve(params)
-
-    def figures(self) -> dict[str, float]:
-        return self._inner.figures()
 
     def state(self) -> RoleState:
         return {**self._inner.state(), _BOUND: self._bound}

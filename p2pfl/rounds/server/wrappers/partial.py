@@ -15,7 +15,15 @@ from p2pfl.rounds.algorithm import RoleState, below, prefixed
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Averaging, Seatwise, SingleUpdate, Strategy, Trained, Training
+from p2pfl.rounds.server.strategy import (
+    Averaging,
+    Seatwise,
+    SingleUpdate,
+    Strategy,
+    Trained,
+    Training,
+    WrappedAveraging,
+)
 from p2pfl.rounds.server.wrappers.finetuned import fit_newcomer
 
 __all__ = ["Partial", "PartialSettings", "Sharing", "shared"]
@@ -34,12 +42,12 @@ class PartialSettings(FedAvgSettings):
     """
 
 
-class Sharing(Averaging):
+class Sharing(WrappedAveraging):
     """Wraps a server's half, which then sees only the shared part of the model."""
 
     def __init__(self, shared: Pieces, inner: Averaging) -> None:
+        super().__init__(inner)
         self._shared = shared
-        self._inner = inner
 
     def broadcast(self, params: Tensor, round: int) -> Tensor:
         return self._inner.broadcast(self._shared.take(params), round)
@@ -49,15 +57,6 @@ class Sharing(Averaging):
 
     def serve(self, params: Tensor) -> Tensor:
         return self._inner.serve(self._shared.take(params))
-
-    def figures(self) -> dict[str, float]:
-        return self._inner.figures()
-
-    def state(self) -> RoleState:
-        return self._inner.state()
-
-    def resume(self, state: RoleState) -> None:
-        self._inner.resume(state)
 
 
 class SeatwiseSharing(Sharing, Seatwise):

@@ -1,0 +1,38 @@
+"""The order in which the features of a course wrap its algorithm, with a server and in gossip.
+
+An update passes the layers forwards at its sender, and the mean passes them backwards at its receiver. Only DP-SGD
+comes before them, in the learner, and only masks after them, in the aggregation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
+from typing import TypeVar
+
+from p2pfl.rounds.algorithm import SeatContext
+
+__all__ = ["Layer", "layered"]
+
+StrategyT = TypeVar("StrategyT")
+
+
+class Layer(Enum):
+    """The layers, from the algorithm to the wire."""
+
+    SERVER_OPTIMIZER = auto()  # steps towards the algorithm's next model
+    FINE_TUNING = auto()
+    SHARED_SELECTION = auto()  # before the clipping, which then bounds all that is sent
+    NOISE = auto()
+    PRIVATE_TENSORS = auto()
+    COMPRESSION = auto()  # after the noise, so that it costs no privacy
+
+
+def layered(
+    strategy: StrategyT, context: SeatContext, wrappers: Mapping[Layer, Callable[[StrategyT, SeatContext], StrategyT]]
+) -> StrategyT:
+    """Wrap a strategy in order. A wrapper returns its argument if the course does not ask for its layer."""
+    for layer in Layer:
+        if wrap := wrappers.get(layer):
+            strategy = wrap(strategy, context)
+    return strategy

@@ -1,0 +1,113 @@
+"""Compression for sums: all clients of a round send the same entries of their updates, so masks and noise still work.
+
+The entries form groups of about 1 / `compress.up.fraction`. A round takes one of each group, in turn from a random
+start, so no entry waits long. With feedback, a client adds up what it has not sent yet. Without, the server scales
+what it gets, which is right in the mean.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pfl.learn.compression.settings import UpSpec
+from p2pfl.rounds.algorithm import RoleState, as_tensor
+from p2pfl.rounds.learner import Learner, seed_of
+from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.offload import offload
+from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
+from p2pfl.rounds.server.wrappers.compressed import coded_lengths
+
+__all__ = ["selected"]
+
+_UNSENT = "selection.unsent"
+
+
+def selected(strategy: Strategy, learner: Learner, spec: UpSpec) -> Strategy:
+    """Wrap a strategy so that its updates are the selected entries of differences. Raises ConfigError."""
+    selection = _Selection(strategy, learner, spec)
+    return replace(
+        strategy,
+        up=selection.up,
+        relative=True,
+        central=lambda: _Spreading(strategy.central(), selection),
+        local=lambda: _Selecting(strategy.local(), selection),
+    )
+
+
+class _Selection:
+    """The entries of each round. One that must stay exact is a group of its own."""
+
+    def __init__(self, strategy: Strategy, learner: Learner, spec: UpSpec) -> None:
+        self.spec, self._strategy, self._seed = spec, strategy, seed_of(learner.seed, "selection")
+        self._coded = coded_lengths(strategy.up, learner.model)
+        sizes = {name: strategy.up.sizes[name] - coded + spec.count(coded) for name, coded in self._coded.items()}
+        self.up = Payload(learner.model, **sizes)
+
+    def at(self, round: int) -> tuple[Tensor, Tensor]:
+        """The places of a round's entries, and the sizes of their groups."""
+        groups = []
+        for name, coded in self._coded.items():
+            count, exact = self.spec.count(coded), self._strategy.up.sizes[name] - coded
+            groups += [np.diff(np.arange(count + 1) * coded // max(count, 1)), np.ones(exact, np.int64)]
+        sizes = np.concatenate(groups)
+        drawn = (np.random.PCG64(self._seed).random_raw(len(sizes)) >> 2).astype(np.int64)
+        return torch.from_numpy(sizes.cumsum() - sizes + (drawn + round) % sizes), torch.from_numpy(sizes)
+
+    def reference(self, received: Tensor) -> Tensor:
+        """The vector from which the difference of an update is taken, in new memory."""
+        up, down = self._strategy.up, self._strategy.down
+        reference = torch.zeros(up.numel)
+        if not self._strategy.relative and (size := up.sizes[MODEL]) == down.sizes[MODEL]:
+            reference[:size] = received[:size]
+        return reference
+
+
+class _Spreading(WrappedAveraging):
+    """The server's half: puts the mean into its places."""
+
+    _sent: Tensor
+
+    def __init__(self, inner: Averaging, selection: _Selection) -> None:
+        super().__init__(inner)
+        self._selection = selection
+
+    def broadcast(self, params: Tensor, round: int) -> Tensor:
+        self._sent = self._inner.broadcast(params, round)
+        return self._sent
+
+    def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
+        whole, (places, sizes) = self._selection.reference(self._sent), self._selection.at(round)
+        whole[places] += mean if self._selection.spec.feedback else mean * sizes
+        return self._inner.absorb(params, whole, share, round)
+
+
+class _Selecting(WrappedTraining):
+    """The client's half."""
+
+    def __init__(self, inner: Training, selection: _Selection) -> None:
+        super().__init__(inner)
+        self._selection, self._unsent = selection, torch.zeros(1)
+        self.stateful |= selection.spec.stateful
+
+    async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
+        trained = await self._inner.train(learner, received, round)
+        sent, self._unsent = await offload(len(received), self._split, trained.vector, received, round)
+        return trained._replace(vector=sent)
+
+    def _split(self, update: Tensor, received: Tensor, round: int) -> tuple[Tensor, Tensor]:
+        owed, (places, _) = update - self._selection.reference(received) + self._unsent, self._selection.at(round)
+        remembers = self._selection.spec.stateful and math.isfinite(owed.sum())
+        return owed[places], owed.index_fill_(0, places, 0) if remembers else self._unsent
+
+    def state(self) -> RoleState:
+        return {**self._inner.state(), _UNSENT: self._unsent}
+
+    def resume(self, state: RoleState) -> None:
+        self._unsent = as_tensor(state[_UNSENT])
+        self._inner.resume({name: value for name, value in state.items() if name != _UNSENT})

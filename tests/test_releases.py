@@ -113,7 +113,7 @@ class TestARunOfHostsThatWereKilled:
         found = [model(home / name / "runs/run/model.safetensors") for name in nodes]
         assert equal(np.mean(found, axis=0), model(home / "runs/uninterrupted/model.safetensors"))
 
-    @since_second
+    @each_release
     async def test_with_an_elected_server(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("elected", tmp_path, release)
         async with continued(home, listen=True) as nodes:

@@ -12,7 +12,7 @@ way.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -21,15 +21,18 @@ import numpy.typing as npt
 from p2pfl.crypto.drg import random_stream
 from p2pfl.errors import RemoteProtocolError, require
 
-__all__ = ["MAX_BITS", "SCALARS", "Encoding", "Mean", "Ring", "Words"]
+__all__ = ["MAX_BITS", "SCALARS", "Encoding", "Mean", "PartEncoding", "Ring", "Words"]
 
 Words = npt.NDArray[np.uint32 | np.uint64]
 Floats = npt.NDArray[np.float32] | npt.NDArray[np.float64]
+_Doubles = npt.NDArray[np.float64]
 SCALARS = 3
 """Number of entries before those of the vector."""
 _BITS = range(8, 25)
 MAX_BITS = _BITS[-1]
 """The largest number of bits of an entry."""
+_WIDE_BITS = 24  # further bits of a wide entry: 16 for its range, and 8 for its precision
+_WIDE_RANGE = 1 << 16
 _CHUNK = 1 << 16  # entries that are encoded at once, so that they stay in the cache
 _DITHER_BYTES = 4  # random bytes for the rounding of each entry
 
@@ -98,6 +101,10 @@ class Encoding:
         """The largest change to one client's entry x w that rounding can cause."""
         return 2 * self.clip / self.top
 
+    def spans(self, numel: int) -> Iterator[tuple[str, int, int, float]]:
+        """The name, start, end and bound of each part of a vector. Only a part with a bound of its own has a name."""
+        yield "", 0, numel, self.clip
+
     def size(self, numel: int) -> int:
         """Number of entries of an encoded vector of `numel` numbers."""
         return numel + SCALARS
@@ -107,8 +114,8 @@ class Encoding:
         return 1
 
     def ring(self, most_clients: int) -> Ring:
-        """The smaller ring in which the sum of `most_clients` does not wrap around, for up to 2^40 clients."""
-        return Ring(32 if self.bits + math.ceil(math.log2(max(most_clients, 1))) <= 32 else 64)
+        """The smaller ring in which the sum of `most_clients` does not wrap around."""
+        return Ring(32 if self.top.bit_length() + math.ceil(math.log2(max(most_clients, 1))) <= 32 else 64)
 
     def encode(self, vector: Floats, weight: float, loss: float, ring: Ring, seed: bytes) -> Words:
         """The integers of a finite vector (d,), of shape (d + 3,).
@@ -127,13 +134,13 @@ class Encoding:
             raise ValueError("only a finite vector with a weight between 0 and 1 can be encoded")
         dither = np.frombuffer(random_stream(seed, _DITHER_BYTES * len(words)), dtype="<u4")
         clipped: int = 0
-        for start in range(0, len(vector), _CHUNK):
-            scaled = vector[start : start + _CHUNK].astype(np.float64) * weight
-            clipped += int(np.count_nonzero(np.abs(scaled) > self.clip))
-            shifted = (np.clip(scaled, -self.clip, self.clip) + self.clip) * (self.top / (2 * self.clip))
-            into = slice(start + SCALARS, start + SCALARS + len(scaled))
-            words[into] = self._round(shifted, dither[into])
-            yield
+        for _, first, end, bound in self.spans(len(vector)):
+            for start in range(first, end, _CHUNK):
+                scaled = vector[start : min(start + _CHUNK, end)].astype(np.float64) * weight
+                clipped += int(np.count_nonzero(np.abs(scaled) > bound))
+                into = slice(start + SCALARS, start + SCALARS + len(scaled))
+                words[into] = self._integers(np.clip(scaled, -bound, bound), bound, dither[into])
+                yield
         relative = min(max(loss, 0.0) / self.most_loss, 1.0) if math.isfinite(loss) else 0.0
         share = clipped / len(vector) if len(vector) else 0.0
         scalars = np.array([weight, relative * weight, share])
@@ -149,9 +156,7 @@ class Encoding:
         weight = float(scalars[0])
         if weight <= 0:
             raise RemoteProtocolError("all updates in the sum have the weight 0")
-        vector = total[SCALARS:].astype(np.float64)
-        vector *= 2 * self.clip / self.top
-        vector -= self.clip * clients
+        vector = self._floats(total[SCALARS:], clients)
         vector /= weight
         loss = float(scalars[1]) / weight * self.most_loss or math.nan  # 0: no client has reported one
         return Mean(vector, weight, loss, float(scalars[2]) / clients)
@@ -164,6 +169,57 @@ class Encoding:
                 f"the sum of {clients} updates has entries above {most}; at least one client sent an invalid update"
             )
 
+    def _integers(self, entries: _Doubles, bound: float, dither: npt.NDArray[np.uint32]) -> _Doubles:
+        return self._round((entries + bound) * (self.top / (2 * bound)), dither)
+
+    def _floats(self, total: Words, clients: int) -> _Doubles:
+        vector = total.astype(np.float64)
+        vector *= 2 * self.clip / self.top
+        vector -= self.clip * clients
+        return vector
+
     def _round(self, shifted: npt.NDArray[np.float64], dither: npt.NDArray[np.uint32]) -> npt.NDArray[np.float64]:
         """Round up or down at random, so that the mean is exact. The largest integer is never exceeded."""
         return np.minimum(np.floor(shifted + dither * (1 / 2**32)), self.top)
+
+
+@dataclass(frozen=True, slots=True)
+class PartEncoding(Encoding):
+    """An encoding with a bound for each part of a vector. A sum of zeros is exactly zero, so parts may be counts."""
+
+    parts: tuple[tuple[str, int, float], ...] = ()
+    """The name, length and own bound of each part; 0 if it has none."""
+    is_wide: bool = False
+    """Whether entries take words of 64 bits, because the range of a part is not known."""
+
+    @classmethod
+    def of(cls, base: Encoding, sizes: Mapping[str, int], bounds: Mapping[str, float]) -> Encoding:
+        """The encoding for parts of these sizes, of which the first is the model. A model alone keeps `base`."""
+        if len(sizes) == 1 and not bounds:
+            return base
+        parts = tuple((name, size, float(bounds.get(name, 0))) for name, size in sizes.items())
+        is_wide = not all(bound for _, _, bound in parts[1:])
+        return cls(base.bits, base.clip * (_WIDE_RANGE if is_wide else 1), base.most_loss, parts, is_wide)
+
+    @property
+    def top(self) -> int:
+        return (1 << self.bits + _WIDE_BITS * self.is_wide) - 2  # even, so that zero is an integer
+
+    @property
+    def error(self) -> float:
+        return 2 * (self.parts[0][2] or self.clip) / self.top
+
+    def spans(self, numel: int) -> Iterator[tuple[str, int, int, float]]:
+        end = 0
+        for name, size, bound in self.parts:
+            yield name if bound else "", end, (end := end + size), bound or self.clip
+
+    def _integers(self, entries: _Doubles, bound: float, dither: npt.NDArray[np.uint32]) -> _Doubles:
+        zero = self.top // 2
+        return np.minimum(self._round(entries / bound * zero, dither), zero) + zero
+
+    def _floats(self, total: Words, clients: int) -> _Doubles:
+        vector = (total.astype(np.int64) - self.top // 2 * clients).astype(np.float64)
+        for _, start, end, bound in self.spans(len(vector)):
+            vector[start:end] *= 2 * bound / self.top
+        return vector

@@ -187,16 +187,6 @@ TABLE = (
     Requirement({"course.privacy": _SECRET}, {"algorithm.rounds": SET}, "sums are made in rounds, and it has none"),
     Requirement(
         {"course.privacy": _SECRET},
-        {"algorithm.sends_extra_state": UNSET},
-        "its clients send more than a model, and the range of that is not known",
-    ),
-    Requirement(
-        {"course.privacy": _SECRET, "privacy.mode": only("plain", "ldp")},
-        {"algorithm.difference": UNSET},
-        "its clients send differences, and the range of these is not known",
-    ),
-    Requirement(
-        {"course.privacy": _SECRET},
         {"privacy.mode": only("plain", "ddp")},
         "the noise of other modes does not come in shares",
         unless=_DP_SGD,

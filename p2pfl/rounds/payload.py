@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from copy import copy
 from functools import lru_cache
 from itertools import accumulate
+from types import MappingProxyType
+from typing import Self
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.dlpack import from_dlpack
 
-from p2pfl.errors import RemoteProtocolError
+from p2pfl.errors import RemoteProtocolError, require
 from p2pfl.learn.bfloat16 import narrow, round_into, widen
 from p2pfl.learn.memory import duplicate, empty
 from p2pfl.learn.model import Model
@@ -38,6 +42,8 @@ class Payload:
 
     halved = False
     """Whether parts are sent as bfloat16."""
+    bounds: Mapping[str, float] = MappingProxyType({})
+    """The bounds that `bounded` has given to parts."""
 
     def __init__(self, model: Model, /, *, params: int | None = None, **more: int) -> None:
         """`params`: how many parameters are sent, if not all; `more`: the lengths of further parts, by name."""
@@ -50,6 +56,19 @@ class Payload:
         self.schema = _schema(tuple(self.sizes.items()), long)
         self.schemas: tuple[Schema, ...] = (self.schema,)  # all that may be sent; nodes agree on them
         self.numel = sum(self.sizes.values())
+
+    def bounded(self, **bounds: float) -> Self:
+        """A copy in which the entries of these parts lie within ± their bounds. Only secure sums use that.
+
+        They send 32 bits for a number if every further part has a bound, and otherwise 64. A bound for `params` is
+        one for the change of the model. Raises ConfigError.
+        """
+        for name, bound in bounds.items():
+            require(name in self.sizes, f"Payload.bounded names {name!r}; use a part: {', '.join(self.sizes)}")
+            require(0 < bound < math.inf, f"Payload.bounded has {name}={bound}; give a positive number")
+        found = copy(self)
+        found.bounds = {**self.bounds, **bounds}
+        return found
 
     @property
     def nbytes(self) -> float:

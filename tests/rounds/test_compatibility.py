@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.algorithms.server.scaffold import SCAFFOLD, _rule
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import ALGORITHMS
@@ -182,8 +183,8 @@ def test_an_algorithm_without_a_declaration_is_refused_once_its_updates_are_know
     """Programs of the first release do not declare what their algorithms send."""
     setup = prepare(from_mapping(tables_of("scaffold")))
     undeclared = server_algorithm("mine", SCAFFOLD.settings, _rule, remembers=True)
-    place = replace(setup.context(0, Inline()), settings=replace(setup.config.course, privacy="secagg"))
-    with pytest.raises(ConfigError, match=r"course\.privacy is 'secagg', which .* its clients send more than a model"):
+    place = replace(setup.context(0, Inline()), settings=replace(setup.config.course, robust=RobustSpec("median")))
+    with pytest.raises(ConfigError, match=r"course\.robust.* its clients send more than a model"):
         undeclared.play(place)
 
 

@@ -45,6 +45,7 @@ from p2pfl.rounds.algorithm import AVERAGING, RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.server.arms import ArmSettings, Configuration, trained_by, try_arm
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
@@ -219,7 +220,8 @@ def _fedex(learner: Learner, settings: FedExSettings) -> Strategy:
     return Strategy(down, up, central, partial(PersonalExploring if settings.personal else Exploring, down, up, trains))
 
 
-_TRAITS = Traits(sends_extra_state=True, invariants=AVERAGING)
+_PLAIN = Requirement({}, {"course.privacy": only("plain")}, "the sum for a setting that one client tries is its loss")
+_TRAITS = Traits(requires=(_PLAIN,), sends_extra_state=True, invariants=AVERAGING)
 FEDEX = server_algorithm(
     "fedex", FedExSettings, _fedex, remembers=lambda settings: settings.personal, compresses=False, traits=_TRAITS
 )

@@ -50,10 +50,11 @@ class CutWatch:
 
     def entries(self, node: Node, round: int, encoding: Encoding, vector: Tensor, weight: float) -> None:
         """Check the entries of a vector that goes into a sum with this weight, in a round from 0."""
-        low, high = vector.aminmax()
-        if (largest := max(-float(low), float(high)) * weight) > encoding.clip:
-            cause = f"this node's weighted entries reach {largest:.3g}, and are cut to {encoding.clip:g}"
-            self._tell(node, round, "clip", cause, "scale features and label, or raise course.secagg.clip")
+        for part, start, end, bound in encoding.spans(len(vector)):
+            if start < end and (largest := max(abs(float(x)) for x in vector[start:end].aminmax()) * weight) > bound:
+                cause = f"this node's weighted entries reach {largest:.3g}, and are cut to {bound:g}"
+                limit = f"the bound of {part!r} in Payload.bounded" if part else "course.secagg.clip"
+                self._tell(node, round, "clip", cause, f"scale features and label, or raise {limit}")
 
     def examples(self, node: Node, round: int, most: int, count: int) -> None:
         """Check a node's number of examples. `most`: 0 if all updates have the same weight."""

@@ -30,7 +30,7 @@ from p2pfl.privacy.secagg import AdvertisedKeys, AggregationSession, Dealt, Reve
 from p2pfl.privacy.thresholds import plan
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
-from p2pfl.rounds.messages import Train
+from p2pfl.rounds.messages import MODEL, Train
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
@@ -150,6 +150,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         node.emit(ModelShifted(round + 1))
         rng = torch.Generator().manual_seed(seed_of(self._learner.seed, "shift", round, *salt))
         more = torch.rand(len(self._received), generator=rng)
+        more[self._secrecy.strategy.down.sizes[MODEL] or len(more) :] = 0  # further parts may be counts or flags
         shifted = self._received * (1 + _SHIFT * more) + _LEAST_SHIFT * more
         return Train(round, self._secrecy.strategy.down.tensors(shifted))
 

@@ -24,7 +24,7 @@ from p2pfl.errors import ConfigError, JournalError, RemoteProtocolError, require
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.privacy.distributed import Distributed, DistributedGradients
-from p2pfl.privacy.encoding import Encoding, Mean, Ring, Words
+from p2pfl.privacy.encoding import Encoding, Mean, PartEncoding, Ring, Words
 from p2pfl.privacy.noise import Keyed, Source, source_of
 from p2pfl.privacy.protocols.additive import MAX_CLIENTS
 from p2pfl.privacy.secagg import AggregationSession, SessionTerms
@@ -32,6 +32,7 @@ from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
+from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.secure_settings import ADDITIVE, THRESHOLD, SecAggSpec
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
@@ -119,7 +120,8 @@ class SecAggContext:
             _check_size(settings.rules, resilience, MAX_CLIENTS if few else _MAX_CLIENTS, "n", clients)
         weighed = spec.most_examples if settings.rules.by_examples else 0
         schema = f"{learner.model.layout.digest if learner.variety is None else 'shared'}/{strategy.up.numel}"
-        encoding: Encoding | Distributed = Encoding(spec.bits, spec.clip, spec.most_loss)
+        base = Encoding(spec.bits, spec.clip, spec.most_loss)
+        encoding: Encoding | Distributed = PartEncoding.of(base, strategy.up.sizes, strategy.up.bounds)
         noise = None
         if shares_noise:
             assert context.account is not None, "a seat with a privacy mode needs an account"
@@ -153,8 +155,12 @@ class SecAggContext:
         return words_of(tensors, self.terms.ring, self.size)
 
     def reference(self, received: Tensor) -> Tensor:
-        """The vector from which the difference of an update is taken."""
-        return torch.zeros(self.strategy.up.numel) if self.strategy.relative else received
+        """The vector from which the difference of an update is taken: the model, and zeros for all other parts."""
+        up, down = self.strategy.up, self.strategy.down
+        if self.strategy.relative or up.sizes[MODEL] != down.sizes[MODEL]:
+            return torch.zeros(up.numel)
+        model = received[: up.sizes[MODEL]]
+        return model if len(model) == up.numel else torch.cat((model, torch.zeros(up.numel - len(model))))
 
     def seed(self, signer: Signer) -> bytes:
         """A seed of 32 bytes for the rounding and the noise of one update."""

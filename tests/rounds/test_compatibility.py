@@ -183,7 +183,7 @@ def test_an_algorithm_without_a_declaration_is_refused_once_its_updates_are_know
     """Programs of the first release do not declare what their algorithms send."""
     setup = prepare(from_mapping(tables_of("scaffold")))
     undeclared = server_algorithm("mine", SCAFFOLD.settings, _rule, remembers=True)
-    place = replace(setup.context(0, Inline()), settings=replace(setup.config.course, robust=RobustSpec("median")))
+    place = replace(setup.context(0, Inline()), settings=replace(setup.config.course, robust=RobustSpec(rule="median")))
     with pytest.raises(ConfigError, match=r"course\.robust.* its clients send more than a model"):
         undeclared.play(place)
 

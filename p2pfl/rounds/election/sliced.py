@@ -62,7 +62,7 @@ class Slicing:
         """
         own, unfit = self._clients.learner.seat, set[int]()
         while addends:
-            asks = self._cut(list(addends), sorted({own, *self._direct(node, addends) - unfit}))
+            asks = self._cut(list(addends), sorted(self._owners(node, addends) - unfit) or [own])
             answers = await self._ask(node, asks)
             missed = {
                 (owner, addend.seat)
@@ -81,14 +81,15 @@ class Slicing:
                 failed = set(whole)
             for member in filter(None, map(node.members.at, sorted(lost))):
                 node.emit(UpdateMissing(round + 1, node.peer(member.id).name, _LOST, "lost"))
-            unfit |= failed
+            unfit |= failed - {own}
             addends = [each for each in addends if each.seat not in lost]
         return None, set()
 
-    @staticmethod
-    def _direct(node: Node, addends: Sequence[Addend]) -> set[int]:
-        peers = filter(None, (node.at(each.seat) for each in addends))
-        return {seat_of(peer) for peer in peers if not peer.connection().link.relay}
+    def _owners(self, node: Node, addends: Sequence[Addend]) -> set[int]:
+        """The seats that need no relay. If all of the leader's links have one, it is the leader that needs it."""
+        peers = list(filter(None, (node.at(each.seat) for each in addends)))
+        direct = {seat_of(peer) for peer in peers if not peer.connection().link.relay}
+        return {self._clients.learner.seat, *direct} if direct else set(map(seat_of, peers))
 
     def _cut(self, addends: list[Addend], owners: Sequence[int]) -> dict[int, AddSlice]:
         """The request of each owner whose slice is not empty."""

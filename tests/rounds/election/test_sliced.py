@@ -118,13 +118,14 @@ def test_a_slow_peer_gets_a_smaller_slice_and_the_bits_stay(monkeypatch):
     assert sizes[4] == sorted(sizes[4], reverse=True) and sizes[4][-1] < sizes[1][-1] / 4
 
 
-def test_a_peer_behind_a_relay_gets_no_slice(monkeypatch):
+@pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
+def test_a_peer_behind_a_relay_gets_no_slice(monkeypatch, seat):
     expected, sizes, run = peers(n=5).run().model(0), sizes_by_seat(monkeypatch), peers(n=5)
 
     async def mark(slicing, node, *_):
         link = node.at(2).connection().link
-        monkeypatch.setattr(type(link), "relay", property(lambda each: "a relay" * (each is link)))
+        monkeypatch.setattr(type(link), "relay", property(lambda each: "a relay" * (each is link or seat == 0)))
 
     spy(monkeypatch, sliced.Slicing, "total", mark)
     assert run.run().model(2) == expected
-    assert sorted(sizes) == [0, 1, 3, 4]
+    assert set(range(5)) - set(sizes) == {seat}

@@ -94,7 +94,8 @@ def is_users(name: str) -> bool:
 @cache
 def _is_installed(file: str) -> bool:
     places = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib"))
-    return any(Path(file).resolve().is_relative_to(Path(place).resolve()) for place in places)  # through symbolic links
+    path = Path(file).resolve()  # through symbolic links
+    return "site-packages" in path.parts or any(path.is_relative_to(Path(place).resolve()) for place in places)
 
 
 class JobOrder(msgspec.Struct, array_like=True):

@@ -134,7 +134,7 @@ def test_all_mistakes_are_told_together_before_data_are_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    more = "[train]\nlr = -0.1\n[compress.up]\nvalues = 'qsgd'"
+    more = "[train]\nlr = -0.1\n[compress.up]\nvalues = 'qsgd'\nmemory = 'ef21'"
     course = Mistake("", more, data=None, course="quorum = 1.4\ndiagnose = true").write(tmp_path).name
     told = []
     for command in (["simulate", course], ["node", "--course", course, "--listen", "127.0.0.1:0"]):
@@ -142,7 +142,7 @@ def test_all_mistakes_are_told_together_before_data_are_read(
         told.append(capsys.readouterr().err)
     simulated, on_a_host = told
     assert simulated == on_a_host
-    fields = ("course.quorum is 1.4", "train.lr is -0.1", "[compress] is given, and course.diagnose is true")
+    fields = ("course.quorum is 1.4", "train.lr is -0.1", "course.diagnose is true, and compress.up")
     assert all(field in line for field, line in zip(fields, simulated.splitlines(), strict=True))
 
 

@@ -237,7 +237,11 @@ TABLE = (
     Requirement(
         {"course.robust": SET}, {"algorithm.comparable_updates": SET}, "its clients send updates of different things"
     ),
-    Requirement({"course.robust": SET}, {"algorithm.sends_extra_state": UNSET}, "its clients send more than a model"),
+    Requirement(
+        {"course.robust": SET},
+        {"algorithm.sends_extra_state": UNSET},
+        "its clients send more than a model, and the server's state must follow the true mean of that",
+    ),
     Requirement(
         {"course.robust": SET, **_SERVER},
         {"privacy.mode": only("plain", "ldp")},
@@ -269,10 +273,15 @@ TABLE = (
         Requirement(
             {"privacy.mode": only(mode)},
             {"algorithm.privacy": including(mode)},
-            "this algorithm does not support this privacy mode",
+            f"this privacy mode needs {needed}",
             unless=_DP_SGD,
         )
-        for mode in (*COORDINATED, "decor")
+        for mode, needed in (
+            ("cdp", "one server that gets the plain mean of a common round"),
+            ("ddp", "one masked sum of all clients of a common round"),
+            ("ldp", "each update to be one bounded change of a known model, unless privacy.unit is 'example'"),
+            ("decor", "neighbours that mix plain models in step, so that their noise cancels"),
+        )
     ),
     Requirement(
         {"privacy.mode": _NOISY, **_SERVER},
@@ -398,7 +407,11 @@ TABLE = (
         {"privacy": SET, "data.person": SET}, {"data.test_from": UNSET}, "with noise, whole persons are held out"
     ),
     # Compression
-    Requirement({"compress": SET}, {"algorithm.compresses": SET}, "it does not compress what it sends"),
+    Requirement(
+        {"compress": SET},
+        {"algorithm.compresses": SET},
+        "compression needs a model that both ends know, from which updates differ little; in gossip, choco keeps one",
+    ),
     Requirement(
         {"compress.up.incremental": SET, **_SERVER},
         {"course.quorum": only(1), "course.deadline_seconds": only(0), "course.over_selection": only(0)},

@@ -7,6 +7,43 @@ from collections.abc import Iterable
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.compatibility import TABLE, _shown
 from p2pfl.rounds.requirement import SET, UNSET, Values
+from tests.matrix.features import FEATURES, refusal, tables
+
+
+def pairs_grid() -> str:
+    """The pairs of features that a course may have."""
+    columns = [name for name, feature in FEATURES.items() if "course.name" not in feature.settings]
+    lines = [f"| | {' | '.join(columns)} |", "|---" * (len(columns) + 1) + "|"]
+    for row in FEATURES:
+        cells = (
+            "" if row == each or not tables(row, each) else "no" if refusal(row, each) else "yes" for each in columns
+        )
+        lines.append(f"| {row} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def excluded_algorithms(algorithms: Iterable[Algorithm]) -> str:
+    """For each feature, the algorithms with a server or in gossip that cannot have it, whatever their settings."""
+    lines = ["| feature | not with these algorithms with a server | in gossip, only with |", "|---|---|---|"]
+    training = [each for each in algorithms if each.has_model and not each.party_model]
+    for name, feature in FEATURES.items():
+        if "course.name" not in feature.settings and feature.trace not in ("metrics", "rounds"):
+            without = [each.name for each in training if each.traits.server and not _accepts(each, feature.settings)]
+            settings = feature.in_gossip or feature.settings
+            gossip = [each.name for each in training if not each.traits.server and _accepts(each, settings)]
+            lines.append(
+                f"| {name} | {' | '.join(', '.join(f'`{one}`' for one in each) for each in (without, gossip))} |"
+            )
+    return "\n".join(lines)
+
+
+def _accepts(algorithm: Algorithm, settings: dict[str, object]) -> bool:
+    """Whether the settings add no conflict to a course of this algorithm, with its metrics or without any."""
+
+    def conflicts(**more: object) -> set[str]:
+        return set(refusal(**{"course.name": algorithm.name}, **more).splitlines())
+
+    return any(conflicts(**settings, **more) <= conflicts() for more in ({}, {"course.evaluate": "none"}))
 
 
 def compatibility_table(algorithms: Iterable[Algorithm]) -> str:

@@ -31,7 +31,7 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.profiles import PROFILES
 from tests.reference.api import api
 from tests.reference.commands import commands
-from tests.reference.compatibility import compatibility_table
+from tests.reference.compatibility import compatibility_table, excluded_algorithms, pairs_grid
 from tests.reference.fields import BLOCK, ROOT, cell, kind_of, options, titled
 from tests.reference.own_code import own_code_table
 
@@ -91,6 +91,7 @@ def tables() -> dict[str, Callable[[], str]]:
         found |= {f"{kind} algorithms": partial(described, kind), f"{kind} options": partial(additions, kind)}
     found["course with a server"] = lambda: titled(each for each in options(FedAvgSettings) if each.name != "name")
     found["what goes together"] = lambda: compatibility_table(ALGORITHMS.values())
+    found |= {"pairs": pairs_grid, "features by algorithm": lambda: excluded_algorithms(ALGORITHMS.values())}
     found["course without a server"] = lambda: titled(each for each in options(MixingSettings) if each.name != "name")
     found |= {"api": api, "commands": commands, "deviations": deviations, "profiles": profiles, "status": status}
     return found | {

@@ -181,7 +181,7 @@ def test_a_round_with_too_few_updates_has_none():
         ({"settings": {"quorum": 0.5}}, "krum against 2 needs 7 updates, and a round ends with 6"),
         ({"course": "scaffold"}, r"course\.robust.*scaffold does not support"),
         ({"settings": {"privacy": "secagg"}}, r"course\.robust\.groups is 0, .* course\.privacy is"),
-        ({"compress": {"up": {"select": "top-k"}}}, r"\[compress\] is given, and \[course\.robust\]"),
+        ({"compress": {"up": {"select": "top-k", "memory": "ef21"}}}, r"\[course\.robust\] is given.*ef21"),
         ({"privacy": {"mode": "cdp", "noise_multiplier": 1.0}}, r"privacy\.mode is 'cdp', and \[course\.robust\]"),
     ],
 )

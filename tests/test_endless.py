@@ -253,7 +253,7 @@ async def test_ten_thousand_rounds_need_no_more_memory_or_disk(tmp_path, name):
     [
         ({"course": {"name": "fedswa"}}, "course.endless"),
         ({"course": {"patience": 3}}, "course.patience"),
-        ({"course": {"privacy": "secagg"}}, "course.privacy"),
+        ({"course": {"name": "dpsgd", "privacy": "secagg-hood"}}, "course.privacy"),
         ({"course": {"name": "dpsgd", "finish": "agree"}}, "course.finish"),
         ({"course": {"name": "dpsgd", "robust": {"rule": "balance"}}}, "course.robust.rule"),
         ({"privacy": {"mode": "ldp", "epsilon": 5.0}}, "privacy"),

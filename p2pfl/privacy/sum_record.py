@@ -1,6 +1,9 @@
 """Records the secure sums that one body of data has been in, over all runs.
 
 A hub that begins a new run must get neither more sums in an hour, nor a second sum from the same model.
+
+The record is bounded: a full file replaces the one before it, and begins again. A hub gains little from a forgotten
+model, since it may always send a slightly different one.
 """
 
 from __future__ import annotations
@@ -16,13 +19,14 @@ from typing import BinaryIO
 
 import msgspec
 
-from p2pfl.atomic import lock_file, sync_descriptor
+from p2pfl.atomic import lock_file, sync_descriptor, whole_file
 from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.owned import create_owned, make_owned_folder
 
 __all__ = ["SumRecord"]
 
 _HOUR = 3600.0
+_LINES = 100_000  # of a full file; a sum takes two
 
 
 class _Line(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -45,7 +49,10 @@ class SumRecord:
         self._path, self._run, self._node = path, run, node
         self._read = 0  # bytes of the file
         self._begun: deque[float] = deque()
-        self._models: set[str] = set()
+        self._models: dict[str, None] = {}
+        self._lines = 0  # of the file
+        self._former: tuple[int, int] | None = None  # identifies the full file before it, as it was read
+        self._former_end = 0.0  # the time of the last sum in that file
         with self._turn():
             pass
 
@@ -85,11 +92,26 @@ class SumRecord:
             create_owned(self._path)
             with self._path.open("r+b") as file:
                 lock_file(file, "exclusive", wait=True)
+                former = self._path.with_name(f"{self._path.name}.old")
+                self._read_former(former)
                 self._catch_up(file)
+                if self._lines >= _LINES and self._former_end < time.time() - _HOUR:
+                    with whole_file(former) as part:
+                        part.write_bytes(self._path.read_bytes())
+                    file.truncate(0)  # after a crash before this, sums count twice
                 yield file
         except (OSError, msgspec.DecodeError) as error:
             fix = "restore it from a copy, or name a folder that you can write with --privacy-ledgers"
             raise JournalError(f"the record of secure sums {self._path} cannot be used ({error}); {fix}") from error
+
+    def _read_former(self, path: Path) -> None:
+        """Begin again with the full file, if any process has replaced it."""
+        if path.exists() and (found := ((stat := path.stat()).st_ino, stat.st_mtime_ns)) != self._former:
+            lines = msgspec.json.Decoder(_Line).decode_lines(path.read_bytes())
+            self._former, self._former_end = found, max((line.time or 0.0 for line in lines), default=0.0)
+            self._read, self._lines, self._begun, self._models = 0, 0, deque(), {}
+            for line in lines:
+                self._take(line)
 
     def _catch_up(self, file: BinaryIO) -> None:
         file.seek(self._read)
@@ -99,10 +121,13 @@ class SumRecord:
                 break
             self._take(msgspec.json.decode(line, type=_Line))
             self._read += len(line)
+            self._lines += 1
 
     def _add(self, file: BinaryIO | None, line: _Line) -> None:
         if file is None:
             self._take(line)
+            if len(self._models) > _LINES:
+                del self._models[next(iter(self._models))]
             return
         file.seek(0, os.SEEK_END)
         file.write(msgspec.json.encode(line) + b"\n")  # the next turn reads it
@@ -115,4 +140,4 @@ class SumRecord:
         if line.time is not None:
             self._begun.append(line.time)
         if line.model:
-            self._models.add(line.model)
+            self._models[line.model] = None

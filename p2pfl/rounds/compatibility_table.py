@@ -103,8 +103,8 @@ TABLE = (
     Requirement(_ENDLESS, {"privacy": UNSET}, "every round spends privacy, so no budget would last"),
     Requirement(
         _ENDLESS,
-        {"course.privacy": only("plain")},
-        "each site must remember all secure sums that it was in, so its record would grow without limit",
+        {"course.privacy": Values(lambda mode: mode != HOOD, f"another than {HOOD!r}")},
+        "on most graphs, sums of neighbours stop for good when one node is lost",
     ),
     Requirement(
         _ENDLESS,
@@ -180,9 +180,14 @@ TABLE = (
         "the server learns only sums, and nothing of a single client",
     ),
     Requirement(
-        {"course.privacy": _SECRET},
+        {"course.privacy": _SECRET, "course.evaluate": _BY_CLIENTS},
+        {"metrics.clients": UNSET, VARIED: UNSET},
+        "the server learns only the totals of all clients' metrics",
+    ),
+    Requirement(
+        {"course.privacy": _SECRET, "topology.open": SET},
         {"course.evaluate": _NOT_BY_CLIENTS},
-        "each client would show its own metrics, whereas metrics.pooled adds them up in secret at the end",
+        "the totals before and after a client joins would show its metrics, whereas metrics.pooled adds them only once",
     ),
     Requirement({"course.privacy": _SECRET}, {"algorithm.rounds": SET}, "sums are made in rounds, and it has none"),
     Requirement(

@@ -244,7 +244,8 @@ def _settings(options: InitOptions, given: Mapping[str, Any]) -> _Settings:
         proposed = [_PEERS if options.peers and each.field == "course.server_trains" else each for each in proposed]
     elif options.peers and _ELECTED.field in known:
         proposed = [*proposed, _ELECTED, _ALL_TRAIN, _PLAIN if are_few and not options.open else _MASKED]
-        proposed += [_UNMEASURED] * (_MASKED in proposed and CommonSettings(algorithm).evaluate in ("clients", "both"))
+        is_hidden = _MASKED in proposed and (options.open or options.epsilon is not None)
+        proposed += [_UNMEASURED] * (is_hidden and CommonSettings(algorithm).evaluate in ("clients", "both"))
     proposed += [_name(options, of_table=_CLIPPED in proposed), _FINISH]
     settings |= {each.field: each for each in proposed if each.field in known or not each.field.startswith("course.")}
     if options.endless:

@@ -101,7 +101,11 @@ def _moments(terms: Terms) -> str:
 
 
 def _metrics(terms: Terms) -> str:
-    return "yes" if terms.sends_metrics else ""
+    return "yes" if terms.sends_metrics and not terms.sums else ""
+
+
+def _summed_metrics(terms: Terms) -> str:
+    return "in a masked sum of all sites" if terms.sends_metrics and terms.sums else ""
 
 
 def _host_train(terms: Terms) -> str:
@@ -196,6 +200,7 @@ DISCLOSURES = (
     Disclosure(
         "Metrics of a model on its rows, such as the accuracy", "trainer", "the server", (Reveals.METRICS,), _metrics
     ),
+    Disclosure("Totals of metrics on its rows", "trainer", "{receiver}", (Reveals.MASKED_SUMS,), _summed_metrics),
     Disclosure(
         "On its held-out rows: counts of the final model's scores by class, or sums of its errors and of the label",
         "trainer",

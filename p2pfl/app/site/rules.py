@@ -174,10 +174,12 @@ def _sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
             )
         return
     sums = terms.settings.rounds + terms.pools + bool(terms.pooling)
-    if 0 < policy.sessions_per_hour < sums:
+    sums += terms.sends_metrics * -(-terms.settings.rounds // max(1, terms.settings.evaluate_every))
+    many = "endless" if terms.is_endless else sums
+    if policy.sessions_per_hour and (terms.is_endless or policy.sessions_per_hour < sums):
         yield Breach(
             "sessions_per_hour",
-            f"sessions_per_hour is {policy.sessions_per_hour}, but the course has {sums} sums, so this site sits out "
+            f"sessions_per_hour is {policy.sessions_per_hour}, but the course has {many} sums, so this site sits out "
             "those above that limit, and these fail if too few sites remain; raise --sessions-per-hour",
             binding=False,
         )

@@ -27,7 +27,21 @@ from p2pfl.privacy.sum_record import SumRecord
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.cuts import CutWatch
-from p2pfl.rounds.secure.messages import Confirm, Confirmation, Enlist, Keys, Mask, Masked, Reveal, Seeds, Share, Shares
+from p2pfl.rounds.secure.messages import (
+    AddMetrics,
+    Confirm,
+    Confirmation,
+    Enlist,
+    EvaluateHidden,
+    Keys,
+    Mask,
+    Masked,
+    Reveal,
+    Seeds,
+    Share,
+    Shares,
+)
+from p2pfl.rounds.secure.scores import HiddenRating
 from p2pfl.rounds.secure.session import (
     UNSAVED,
     AggregationLeft,
@@ -40,6 +54,7 @@ from p2pfl.rounds.secure.session import (
 )
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.sums.messages import MaskedSummand, SumKey
 from p2pfl.wire.message import Message, Request, handled_by
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
@@ -103,6 +118,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         self._cuts = CutWatch()
         self._runs = False  # as a role of its node, and not as a part of a server
         self._pledge: PledgedUpdate[ClientT] | None = None
+        self._rating: HiddenRating | None = None
         self._given: deque[str] = deque(maxlen=_MAX_REMEMBERED)  # rounds and digests of updates that were sent
         self._revealed = ""  # a hash of the last revealed session and its survivors
         # digests of all models whose sum, including our update, we have helped to reveal
@@ -160,6 +176,29 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         peer.node.emit(AggregationLeft(round + 1, what))
         return AggregationAborted(f"{what}, which course.privacy forbids")
 
+    # -- metrics ---------------------------------------------------------------------------------------------------
+
+    @EvaluateHidden.handler
+    async def measure(self, request: EvaluateHidden, peer: Peer) -> SumKey:
+        await self.obey(peer)
+        self._duties.check_evaluation(request.round)
+        if not (seats := self._secrecy.evaluators):
+            raise AggregationAborted("the server asked for metrics, but course.evaluate does not include clients")
+        self._record.begin(self._floors.sessions_per_hour)
+        model = await self._learner.digest(await self.outbox.read(request.params))
+        score = await self.outbox.score(request.round, request.params)
+        scope = f"metrics {self._secrecy.run} {request.round} {model} {seats[0]}"
+        self._rating = HiddenRating(score.rating, self._learner.metrics.names, signer_of(peer.node), scope, len(seats))
+        return SumKey(self._rating.advert.key, self._rating.advert.signature)
+
+    @AddMetrics.handler
+    async def add_metrics(self, request: AddMetrics, peer: Peer) -> MaskedSummand:
+        await self.obey(peer)
+        if self._rating is None:
+            raise AggregationAborted("this client has not evaluated the model")
+        floors = replace(self._floors_with(peer, peer.node.id), min_cohort=self._floors.min_cohort)  # the list is fixed
+        return self._rating.masked(request.adverts, floors)
+
     # -- the stages of a session -----------------------------------------------------------------------------------
 
     @Enlist.handler
@@ -176,6 +215,7 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
             node.emit(AggregationLeft(request.round + 1, _USED))
             return Keys(b"", "")
         update = await self.outbox.update(node, request.round, params, is_elected=self.elected is not None)
+        self._last_request = Train(request.round, params) if self._duties.endless else None
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
                 difference = strategy.up.vector(update.params) - self._secrecy.reference(received)
@@ -276,6 +316,8 @@ class PledgedTrainer(Trainer, Generic[ClientT]):
         if model not in self._used and not self._record.use(model):  # in another run that goes on at the same time
             raise AggregationAborted(_USED)
         self._used[model] = None
+        if self._duties.endless and len(self._used) > _MAX_REMEMBERED:  # the SumRecord goes back further
+            del self._used[next(iter(self._used))]
         await self._keep()
 
     async def _keep(self) -> None:

@@ -2,11 +2,26 @@
 
 from __future__ import annotations
 
+from p2pfl.privacy.protocols.exact import SignedKey
+from p2pfl.rounds.sums.messages import MaskedSummand, SumKey
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Confirm", "Confirmation", "Enlist", "Keys", "Mask", "Masked", "Reveal", "Seeds", "Share", "Shares"]
+__all__ = [
+    "AddMetrics",
+    "Confirm",
+    "Confirmation",
+    "Enlist",
+    "EvaluateHidden",
+    "Keys",
+    "Mask",
+    "Masked",
+    "Reveal",
+    "Seeds",
+    "Share",
+    "Shares",
+]  # fmt: skip
 
 
 class Keys(Message, reveals=Reveals.NOTHING):
@@ -88,3 +103,16 @@ class Reveal(Request[Seeds], reveals=Reveals.NOTHING):
     session: str
     survivors: list[int]
     confirmations: dict[str, str]
+
+
+class EvaluateHidden(Request[SumKey], reveals=Reveals.EVALUATED_MODEL):
+    """Evaluate this model, keep the metrics, and send a key for their sum."""
+
+    round: int
+    params: Tensors
+
+
+class AddMetrics(Request[MaskedSummand], reveals=Reveals.NOTHING):
+    """The keys of all clients, sorted by id. Send the totals of your metrics under their masks."""
+
+    adverts: list[SignedKey]

@@ -34,6 +34,7 @@ from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.secure_settings import ADDITIVE, THRESHOLD, SecAggSpec
+from p2pfl.rounds.server.clients import unseen_seats
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy
@@ -96,10 +97,12 @@ class SecAggContext:
     """Whether the server is a member of the sums."""
     opening: Opening | None = None
     """The numbers of clients, if the course is open."""
+    evaluators: tuple[int, ...] = ()
+    """The seats of the only sum that this seat adds its metrics to; empty if clients do not evaluate."""
 
     @classmethod
-    def of(cls, context: SeatContext, strategy: Strategy) -> SecAggContext:
-        """Derive the parameters from the settings of a course. Raises ConfigError for settings that conflict."""
+    def of(cls, context: SeatContext, strategy: Strategy, server: int = 0) -> SecAggContext:
+        """Derive the parameters for the sums of the seat `server`. Raises ConfigError for settings that conflict."""
         settings, learner = context.settings, context.learner
         examples = learner.test if learner.shard is None else learner.shard
         # a site that joins an open course may have more rows than all that were counted
@@ -107,7 +110,9 @@ class SecAggContext:
         shares_noise = context.privacy.mode == "ddp"
         spec: SecAggSpec = settings.secagg.with_fixed_bounds() if shares_noise else settings.secagg
         spec = spec.with_bounds(pooled_rows, weighted=settings.rules.by_examples)
-        clients = len(context.topology.union.neighbors(0)) + settings.server_trains if context.topology.n > 1 else 0
+        graph = context.topology.union
+        seats = (0,) * settings.server_trains + tuple(graph.children(server) if server else graph.neighbors(0))
+        clients, trainers = len(seats), len(seats) - settings.rules.unseen_of(len(seats))
         additive, resilience = settings.privacy == ADDITIVE, spec.resilience(settings.privacy)
         few = settings.privacy in (ADDITIVE, THRESHOLD)
         opening = None
@@ -117,7 +122,7 @@ class SecAggContext:
             _check_opening(check, least, context.least, context.topology.n, clients)
             opening = Opening.of(least, check, clients)
         else:
-            _check_size(settings.rules, resilience, MAX_CLIENTS if few else _MAX_CLIENTS, "n", clients)
+            _check_size(settings.rules, resilience, MAX_CLIENTS if few else _MAX_CLIENTS, "n", trainers)
         weighed = spec.most_examples if settings.rules.by_examples else 0
         schema = f"{learner.model.layout.digest if learner.variety is None else 'shared'}/{strategy.up.numel}"
         base = Encoding(spec.bits, spec.clip, spec.most_loss)
@@ -133,7 +138,7 @@ class SecAggContext:
             noise = source_of(context.privacy.deterministic_noise, learner.seed, "shares of noise", learner.seat)
         terms = SessionTerms(encoding, resilience, clients, weighed, schema, wide=additive)
         run = context.journal.run if context.journal is not None else ""
-        return cls(strategy, terms, run, noise, settings.server_trains, opening)
+        return cls(strategy, terms, run, noise, settings.server_trains, opening, _evaluators(context, seats))
 
     @property
     def additive(self) -> bool:
@@ -221,6 +226,18 @@ def distributed(settings: Any, spec: PrivacySpec, clients: int, numel: int, mult
     may_die = 1 / least if CommonSettings(settings).is_elected and least > _LEAST_CLIENTS else 0.0
     kind = DistributedGradients if spec.per_example else Distributed
     return kind(numel, least, spec.clip, multiplier, secagg.bits, max(secagg.dropouts, may_die), secagg.adversaries)
+
+
+def _evaluators(context: SeatContext, seats: tuple[int, ...]) -> tuple[int, ...]:
+    """The clients that train, or those that never do, whichever this seat belongs to. Raises ConfigError."""
+    if context.settings.evaluate not in ("clients", "both"):
+        return ()
+    unseen = unseen_seats(seats, context.settings.rules, context.seed)
+    few = f"course.unseen gives {len(unseen)} clients, but a sum of their metrics needs {_LEAST_CLIENTS}; raise it"
+    require(not 0 < len(unseen) < _LEAST_CLIENTS, few)
+    many = f"course.evaluate asks {len(seats)} clients, but a secure sum has at most {_MAX_CLIENTS}; set it to 'server'"
+    require(len(seats) <= _MAX_CLIENTS, many)
+    return tuple(seat for seat in seats if (seat in unseen) == (context.seat in unseen))
 
 
 def _check_opening(check: Callable[[int], None], clients: int, least: int, nodes: int, most: int) -> None:

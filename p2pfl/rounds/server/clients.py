@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -23,7 +23,7 @@ from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
 from p2pfl.rounds.clock import RoundClock, hang_up
 from p2pfl.rounds.learner import Learner, seed_of
-from p2pfl.rounds.messages import Evaluate, Finish, Score, Update, number
+from p2pfl.rounds.messages import Evaluate, Finish, Rating, Score, Update, number
 from p2pfl.rounds.server.absences import Absences, RoundRepeated
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.client_sampling import ClientRecord
@@ -36,7 +36,7 @@ from p2pfl.rounds.server.strategy import Strategy, averaging
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["AT_ONCE", "LATE", "Clients", "Cohort", "seat_of"]
+__all__ = ["AT_ONCE", "LATE", "Clients", "Cohort", "seat_of", "unseen_seats"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 LATE = "no answer before the deadline"
@@ -84,8 +84,7 @@ class Clients:
         self.own = own
         """The server's own client, if it trains too."""
         everybody = self.seats if own is None else tuple(sorted((*self.seats, learner.seat)))
-        drawn = Random(seed_of(learner.seed, "unseen")).sample(everybody, rules.unseen_of(len(everybody)))
-        self.unseen = frozenset(drawn)
+        self.unseen = unseen_seats(everybody, rules, learner.seed)
         """The seats that never train."""
         self.trainers = tuple(seat for seat in everybody if seat not in self.unseen)
         self.total = len(self.trainers)
@@ -102,6 +101,8 @@ class Clients:
         """Asks clients before they are first drawn, in a course with `course.ask`."""
         self.address: Callable[[Any, Iterable[int]], Awaitable[Mapping[int, Any]]] | None = None
         """Makes the request of each seat from a common one, if they differ."""
+        self.masked_rating: Callable[[Node, Cohort, int, Evaluate], Awaitable[Rating | None]] | None = None
+        """With secure sums: gets the mean metrics of a cohort that should have so many clients."""
         self.known_model: tuple[Tensors, Tensors] | None = None
         """A model that all clients can derive themselves, and the name that is sent in its place."""
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
@@ -393,7 +394,13 @@ class Clients:
             await self.absences.outlast(node)
         there = filter(self._there(node), (seat for seat in self.seats if (seat in self.unseen) is unseen))
         scores = ClientScores(self.learner.metrics, self.learner.tables)
-        if self.own is not None and (self.learner.seat in self.unseen) is unseen:
+        with_own = self.own is not None and (self.learner.seat in self.unseen) is unseen
+        if self.masked_rating is not None:
+            cohort = replace(await self._call(node, list(there)), own=with_own)
+            if rating := await self.masked_rating(node, cohort, len(self.unseen) if unseen else self.total, request):
+                scores.take(self.learner.seat, Score(rating, {}))
+            return scores
+        if self.own is not None and with_own:
             await self._score_too(node, self.own, request, scores)
         pulse, asked = Pulse(), 0
         while seats := list(islice(there, AT_ONCE)):
@@ -432,23 +439,33 @@ class Clients:
             scores.take(self.learner.seat, score if self.rules.robust.plain else _once(score))
 
     async def _score(self, node: Node, clients: Cohort, request: Evaluate, scores: ClientScores) -> None:
-        asking, came = await self.asking(node, clients, request), 0
+        for peer, score in (await self.answers(node, clients, request, request.round)).items():
+            if (claimed := score.rating.num_examples) > self.rules.most_examples:
+                reason = f"its score claims {claimed} examples; course.most_examples is {self.rules.most_examples}"
+                node.emit(UpdateMissing(request.round + 1, peer.name, reason, "unusable"))
+            else:
+                scores.take(seat_of(peer), score if self.rules.robust.plain else _once(score))
+
+    async def answers(self, node: Node, clients: Cohort, request: Request[ReplyT], round: int) -> dict[Peer, ReplyT]:
+        """The answers in an evaluation that arrive before the deadline. All others are reported as missing."""
+        asking, found = await self.asking(node, clients, request), {}
         with suppress(TimeoutError):
             async with asyncio.timeout(self.rules.deadline_seconds or None) as limit, asking as replies:
-                async for peer, score in replies:
-                    self._hurry(limit, came := came + 1, len(clients))
-                    if score.rating.num_examples > self.rules.most_examples:
-                        claimed, most = score.rating.num_examples, self.rules.most_examples
-                        reason = f"its score claims {claimed} examples; course.most_examples is {most}"
-                        node.emit(UpdateMissing(request.round + 1, peer.name, reason, "unusable"))
-                        continue
-                    scores.take(seat_of(peer), score if self.rules.robust.plain else _once(score))
+                async for peer, reply in replies:
+                    found[peer] = reply
+                    self._hurry(limit, len(found), len(clients.peers))
         for peer, error in asking.failed.items():
-            node.emit(UpdateMissing.because(request.round + 1, peer.name, error))
+            node.emit(UpdateMissing.because(round + 1, peer.name, error))
         for peer in _by_seat(asking.waiting):
-            node.emit(UpdateMissing(request.round + 1, peer.name, LATE, "late"))
+            node.emit(UpdateMissing(round + 1, peer.name, LATE, "late"))
         if not self.rules.deadline_seconds:
             hang_up(_by_seat(asking.waiting))
+        return found
+
+
+def unseen_seats(seats: Sequence[int], rules: RoundRules, seed: int) -> frozenset[int]:
+    """The clients that never train, among all in the order of their seats."""
+    return frozenset(Random(seed_of(seed, "unseen")).sample(seats, rules.unseen_of(len(seats))))
 
 
 def seat_of(peer: Peer) -> int:

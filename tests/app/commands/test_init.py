@@ -73,10 +73,10 @@ def test_two_sites_are_told_that_their_sums_have_no_masks(here, capsys):
     [
         ([], "fedavgm", "secagg+consistency"),
         (["--open"], "fedavgm", "secagg+consistency"),
-        (["--open", "--endless"], "fedavgm", "plain"),
+        (["--open", "--endless"], "fedavgm", "secagg+consistency"),
         (["--epsilon", "3"], "fedavgm", "secagg+consistency"),
         (["--algorithm", "fedavg"], "fedavg", "secagg+consistency"),
-        (["--algorithm", "scaffold"], "scaffold", "plain"),
+        (["--algorithm", "scaffold"], "scaffold", "secagg+consistency"),
         (["--algorithm", "ditto"], "ditto", "secagg+consistency"),
         (["--nodes", "2"], "fedavgm", "plain"),
     ],

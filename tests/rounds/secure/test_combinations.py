@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,16 +15,29 @@ import torch
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import Outcome, simulate
-from p2pfl.errors import ConfigError
+from p2pfl.compute.inline import Inline
+from p2pfl.errors import AggregationAborted, ComputeError, ConfigError
 from p2pfl.link.memory import MemoryNetwork
-from p2pfl.node.events import Trouble
+from p2pfl.node.events import RoundEnded, Trouble
+from p2pfl.privacy import sum_record
 from p2pfl.privacy.encoding import Encoding, PartEncoding
+from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.privacy.protocols.exact import SumWords
 from p2pfl.rounds.election import sliced
-from p2pfl.rounds.messages import Score, Update
+from p2pfl.rounds.messages import Rating, Score, Update
 from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.secure import masked_client
 from p2pfl.rounds.secure.cuts import SumDistorted
+from p2pfl.rounds.secure.masked_server import MetricsMissing
 from p2pfl.rounds.secure.messages import Masked
+from p2pfl.rounds.secure.scores import HiddenRating, mean_rating
+from p2pfl.rounds.server.client import Outbox
+from p2pfl.rounds.sums.messages import MaskedSummand, bytes_of
+from p2pfl.sim.loop import run_virtual
+from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.sim.world import World
 from p2pfl.wire.codec import decode, unpack
+from tests.test_endless import entries_of
 
 ELECTED = {"coordinator": "elect"}
 
@@ -65,7 +81,8 @@ def compared(name: str, privacy: str = "secagg", tables: Any = None, **course: A
     assert not secure.troubles
     torch.testing.assert_close(secure.outcome.params, plain.outcome.params, atol=2e-3, rtol=0)
     for ours, theirs in zip(secure.outcome.rounds, plain.outcome.rounds, strict=True):
-        assert ours.metrics == pytest.approx({**ours.metrics, **theirs.metrics}, abs=5e-3)
+        measured = {key: value for key, value in theirs.metrics.items() if key != "train_loss"}  # that may weigh alike
+        assert {key: ours.metrics[key] for key in measured} == pytest.approx(measured, abs=5e-3)
     assert plain.senders(Update) and secure.senders(Masked)
     assert not secure.senders(Masked) & secure.senders(Update, Score)
     return secure
@@ -117,3 +134,109 @@ def test_a_part_that_is_cut_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_parts_that_one_client_may_fill_alone_are_refused(name: str) -> None:
     with pytest.raises(ConfigError, match=r"course\.privacy.*one client"):
         tapped(name, privacy="secagg")
+
+
+@pytest.mark.parametrize("course", [{}, {**ELECTED, "server_trains": True}], ids=["fixed", "elected"])
+def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
+    found = compared("ditto", rounds=12, secagg={"bits": 24}, **course)
+    first, *_, last = (each.metrics["client_accuracy"] for each in found.outcome.rounds)
+    assert last > max(first + 0.1, 0.7)
+    alone = [SumWords(each.layout, bytes_of(each.words)).total() for each in found.sent(MaskedSummand)]
+    assert len(alone) == 12 * 4
+    assert all(min(abs(int(each.counts["examples"][0])), abs(each.reals["loss"][0])) > 1e9 for each in alone)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
+@pytest.mark.parametrize(
+    "name", ["apfl", "fedbabu", "fedem", "fedper", "fedproto", "fedrep", "perfedavg", "pfedme", "local"]
+)
+def test_personal_algorithms_are_masked(name: str, course: Any) -> None:
+    compared(name, **course)
+
+
+def test_unseen_clients_have_a_sum_of_their_own() -> None:
+    found = compared("fedavg", "additive", {"topology": {"n": 8}}, evaluate="both", unseen=0.43)
+    assert "unseen_accuracy" in found.outcome.rounds[-1].metrics
+    with pytest.raises(ConfigError, match=r"course\.unseen"):
+        tapped("fedavg", privacy="secagg", evaluate="both", unseen=0.25)
+
+
+def test_a_round_has_the_metrics_of_all_clients_or_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    score = Outbox.score
+
+    async def failing(outbox: Outbox, round: int, params: Any) -> Score:
+        if (round, outbox._learner.seat) == (1, 2):
+            raise ComputeError("no memory")
+        return await score(outbox, round, params)
+
+    monkeypatch.setattr(Outbox, "score", failing)
+    found = tapped("ditto", privacy="secagg")
+    assert ["client_loss" in each.metrics for each in found.outcome.rounds] == [True, False, True]
+    assert [each.round for each in found.troubles if isinstance(each, MetricsMissing)] == [2]
+    assert len(found.sent(MaskedSummand)) == 2 * 4
+
+
+def test_a_client_adds_its_metrics_only_to_the_whole_sum_that_its_policy_allows() -> None:
+    def hidden(seat: int, model: str = "model") -> HiddenRating:
+        rating = Rating({"loss": float(seat), **({"auc": 0.5} if seat > 1 else {})}, seat)
+        return HiddenRating(rating, ("loss", "auc"), SimulatedSigner(f"seat{seat:07d}", ""), model, 4)
+
+    clients, usual = [hidden(seat) for seat in (1, 2, 3, 4)], SiteMinimums()
+    keys = [each.advert for each in clients]
+    assert mean_rating([each.masked(keys, usual) for each in clients], ("loss", "auc")) == Rating({"loss": 3.0}, 10)
+    for listed, floors in (
+        (keys[:3], usual),
+        ([*keys[:3], hidden(4, "another model").advert], usual),
+        (keys, SiteMinimums(min_cohort=5)),
+        (keys, SiteMinimums(min_rows=2, needs_masks=True)),
+    ):
+        with pytest.raises(AggregationAborted):
+            clients[0].masked(listed, floors)
+
+
+def test_the_record_is_bounded_but_has_the_last_hour(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    now, path = [1e9], tmp_path / "data.sums"
+    monkeypatch.setattr(sum_record, "_LINES", 10)
+    monkeypatch.setattr(sum_record.time, "time", lambda: now[0])
+    one, other = sum_record.SumRecord(path, "one"), sum_record.SumRecord(path, "other")
+    for number in range(40):
+        one.begin(1)
+        assert one.use(str(number))
+        assert all(other.is_used(str(each)) for each in range(max(0, number - 4), number + 1))
+        assert sum(len(file.read_bytes().splitlines()) for file in tmp_path.iterdir()) <= 20
+        now[0] += 4000
+    assert not one.is_used("0")
+    for _ in range(35):
+        one.begin(35)
+    with pytest.raises(AggregationAborted, match="sessions_per_hour"):
+        sum_record.SumRecord(path, "third").begin(35)
+
+
+@pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
+def test_an_endless_course_keeps_nothing_for_each_sum(course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(masked_client, "_MAX_REMEMBERED", 3)
+    settings = {"name": "fedavg", "evaluate": "both", "weights": "equal", **course}
+    tables = {"topology": {"n": 4, "family": "full" if course else "star"}, "train": {"steps": 1}}
+    setup = prepare(from_mapping({**tables, "course": {**settings, "endless": True, "privacy": "secagg"}}))
+    world, held = World(4, setup.roles, Inline(), setup.config.network, setup.config.devices), {}
+
+    def clients() -> list[Any]:
+        return [role for role in world.seats[3].roles if isinstance(role, masked_client.SecretTrainer)]
+
+    async def run() -> Any:
+        def observe(_: float, seat: int, event: Any) -> None:
+            if isinstance(event, RoundEnded) and event.round in (10, 30):
+                held.setdefault(event.round, entries_of(clients(), setup))
+                if event.round == 30:
+                    running.cancel()
+
+        running = asyncio.create_task(world.run(observe))
+        with suppress(asyncio.CancelledError):
+            await running
+        return await clients()[0].newest(personal=False)
+
+    rounds, model = run_virtual(run())
+    plain = simulate(prepare(from_mapping({**tables, "course": {**settings, "rounds": rounds}})))
+    torch.testing.assert_close(model, plain.params, atol=2e-3, rtol=0)
+    assert rounds >= 29 and held[30] - held[10] < 10

@@ -214,6 +214,11 @@ class ComputeError(P2pflError):
     """A worker could not compute a job."""
 
 
+def is_mistake(error: Exception) -> bool:
+    """Whether an error shows wrong code or settings, and is none of the failures that a course outlives."""
+    return isinstance(error, ConfigError) or not isinstance(error, (P2pflError, TimeoutError, MemoryError))
+
+
 def pip_install(*requirements: str) -> str:
     """The command that installs packages, such as "ray>=2.40".
 

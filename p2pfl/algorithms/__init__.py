@@ -16,11 +16,13 @@ from p2pfl.rounds.requirement import SET, UNSET, Requirement, only
 from p2pfl.rounds.sums.method import TableSettings
 
 if TYPE_CHECKING:
+    from p2pfl.learn.training.train import FitResult
     from p2pfl.rounds.assembly.assemble import server_algorithm
-    from p2pfl.rounds.gossip.assemble import gossip_algorithm
+    from p2pfl.rounds.gossip.assemble import gossip_algorithm, symmetric
     from p2pfl.rounds.gossip.settings import MixingSettings
     from p2pfl.rounds.gossip.strategy import Adapt
     from p2pfl.rounds.learner import Learner
+    from p2pfl.rounds.payload import Payload
     from p2pfl.rounds.server.settings import FedAvgSettings
     from p2pfl.rounds.server.strategy import Averaging, Seatwise, Strategy, Trained, Training
 
@@ -28,18 +30,20 @@ if TYPE_CHECKING:
     """The name of `gossip_algorithm` in 0.2.0."""
 
 __all__ = [
-    "SET", "UNSET", "Adapt", "Algorithm", "Averaging", "FedAvgSettings", "FinalResult", "Learner", "MixingSettings",
-    "Requirement", "RoleState", "SeatContext", "Seatwise", "SiteTable", "Strategy", "TableSettings", "Trained",
-    "Training", "Traits", "as_tensor", "gossip_algorithm", "mixing", "only", "server_algorithm", "starred",
-    "sum_algorithm",
+    "SET", "UNSET", "Adapt", "Algorithm", "Averaging", "FedAvgSettings", "FinalResult", "FitResult", "Learner",
+    "MixingSettings", "Payload", "Requirement", "RoleState", "SeatContext", "Seatwise", "SiteTable", "Strategy",
+    "TableSettings", "Trained", "Training", "Traits", "as_tensor", "gossip_algorithm", "mixing", "only",
+    "server_algorithm", "starred", "sum_algorithm", "symmetric",
 ]  # fmt: skip
 
 _HOMES = {
+    "learn.training.train": "FitResult",
     "rounds.assembly.assemble": "server_algorithm",
-    "rounds.gossip.assemble": "gossip_algorithm",
+    "rounds.gossip.assemble": "gossip_algorithm symmetric",
     "rounds.gossip.settings": "MixingSettings",
     "rounds.gossip.strategy": "Adapt",
     "rounds.learner": "Learner",
+    "rounds.payload": "Payload",
     "rounds.server.settings": "FedAvgSettings",
     "rounds.server.strategy": "Averaging Seatwise Strategy Trained Training",
 }

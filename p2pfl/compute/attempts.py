@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 from p2pfl.compute.around import Watched
 from p2pfl.compute.job import Compute, FitJob, Job
-from p2pfl.compute.worker_pool import WorkersBroken
+from p2pfl.compute.worker_pool import WorkerMistake, WorkersBroken
 
 __all__ = ["Attempts"]
 
@@ -21,6 +21,8 @@ class Attempts:
         self._failures: dict[int, str] = {}
         self.broken = ""
         """The error of the latest training, if its workers were the cause. A run that ends so has failed."""
+        self.failed: Callable[[int, Exception], object] = lambda seat, error: None
+        """Is called with the seat and the error of each training that fails."""
 
     @property
     def hopeless(self) -> dict[int, str]:
@@ -36,6 +38,7 @@ class Attempts:
             self.broken = str(result) if isinstance(result, WorkersBroken) else ""
             if isinstance(result, Exception):
                 self._failures[seat] = f"{type(result).__name__}: {result}"
+                self.failed(seat, result.__cause__ if isinstance(result.__cause__, WorkerMistake) else result)
             else:
                 self._trained.add(seat)
 

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from p2pfl.compute.inline import ListCompute, outcome
 from p2pfl.compute.job import CipherJob, EvaluateJob, FeaturesJob, FitJob, Job
-from p2pfl.errors import ComputeError, ConfigError
+from p2pfl.errors import ComputeError, ConfigError, is_mistake
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.evaluation.outputs import Outputs
 from p2pfl.learn.prototypes import PulledTask
@@ -67,25 +67,31 @@ class WorkersBroken(ComputeError):
     """A job has failed because of its workers: they cannot take it, or no job has succeeded since one has died."""
 
 
+class WorkerMistake(Exception):
+    """The cause of a ComputeError that wrong code has raised in a worker. Its text has the traceback."""
+
+
 class JobFailure(msgspec.Struct, array_like=True, tag=True):
     """An error as text, for sending. The other process may not know its class, and its arguments may have any type."""
 
     text: str
     of_user: bool  # a ConfigError, for the user; any other error becomes a ComputeError
     traceback: str
+    is_mistake: bool = False
 
     @classmethod
     def of(cls, error: Exception) -> JobFailure:
         """Convert an error for sending."""
         of_user = isinstance(error, ConfigError)
         text = str(error) if of_user else f"{type(error).__name__} in a worker: {error}"
-        return cls(text, of_user, "".join(traceback.format_exception(error)))
+        return cls(text, of_user, "".join(traceback.format_exception(error)), is_mistake(error) and not of_user)
 
     @property
     def error(self) -> Exception:
         """The error, with the worker's traceback as a note."""
         error = ConfigError(self.text) if self.of_user else ComputeError(self.text)
         error.add_note(self.traceback)
+        error.__cause__ = WorkerMistake(f"{self.text}\n{self.traceback}") if self.is_mistake else None
         return error
 
 

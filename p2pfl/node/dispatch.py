@@ -93,6 +93,7 @@ class Dispatch:
         self.barred: Collection[Reveals | None] = ()  # kinds of messages that must not leave; None: undeclared ones
         # errors of which peers get only the kind, because their text may quote data or name files
         self.private: tuple[type[Exception], ...] = (ComputeError, JournalError, PrivacySpent)
+        self.aborts: Callable[[Exception], bool] | None = None  # may end a simulation with the error of a handler
         self._roles: list[object] = []
         self._table: Mapping[str, _Entry] = {}
         self._emit = emit
@@ -250,6 +251,8 @@ class Dispatch:
     def _failed(self, entry: _Entry, peer: Sender, error: Exception) -> HandlerError:
         self.failures += 1
         reason = plain(f"{type(error).__name__}: {error}")  # it may quote the peer
+        if self.aborts is not None and self.aborts(error):
+            return HandlerError(reason)
         if isinstance(error, PrivacySpent):
             if not self._spent:
                 self._emit(BudgetSpent(str(error)))

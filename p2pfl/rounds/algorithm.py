@@ -121,6 +121,15 @@ class Remembering:
 
     _remembered: ClassVar[tuple[str, ...]] = ()
     """The attributes; the state names them without underscore. One that its class sets to None may be missing."""
+    remembered: ClassVar[tuple[str, ...]] = ()
+    """In a class of your own: the attributes that survive checkpoints and restarts. Tensors, numbers, texts or None."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if not cls.__module__.startswith("p2pfl."):
+            from p2pfl.rounds.own_halves import guard  # noqa: PLC0415 - loads torch
+
+            guard(cls)
 
     def state(self) -> RoleState:
         """The state to remember between rounds. The names must not contain slashes."""

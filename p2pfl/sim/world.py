@@ -11,6 +11,7 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING
 
+from p2pfl.errors import is_mistake
 from p2pfl.link.memory import MemoryNetwork, MemoryTransport
 from p2pfl.moved import formerly
 from p2pfl.node.dispatch import Dispatch
@@ -115,6 +116,8 @@ class World:
     them without one, so they are never among `seats`, and `made` is not called for them."""
     elects: bool = field(default=False, kw_only=True)
     """Whether the nodes elect their server. The course is then over as soon as any node has reached its end."""
+    strict: bool = field(default=False, kw_only=True)
+    """Whether a mistake in a handler ends the run. Otherwise only its request fails, as on a host."""
     seats: dict[int, Seat] = field(default_factory=dict, init=False)
     wire: Network = field(init=False)
     memory: MemoryNetwork = field(init=False)
@@ -125,6 +128,7 @@ class World:
     _group: asyncio.TaskGroup = field(init=False)
     _observe: Observer = field(init=False)
     _ending: bool = field(default=False, init=False)
+    _aborted: bool = field(default=False, init=False)
     _finished: asyncio.Event = field(default_factory=asyncio.Event, init=False)  # a node has reached its end
     # killed nodes; done after the restart
     _down: dict[int, asyncio.Future[None]] = field(default_factory=dict, init=False)
@@ -160,10 +164,20 @@ class World:
                 watch.cancel()
                 await self._close()
         except BaseExceptionGroup as errors:
-            raise _first(errors) from None  # the other errors are its consequences
+            first = _first(errors)  # the other errors are its consequences
+            raise first from first.__cause__
         finally:
             self._presence.close()
             await self._close()
+
+    def aborts(self, number: int, error: Exception) -> bool:
+        """End a strict run with the error of a seat, unless a course expects such errors. Returns whether it ends."""
+        if self.strict and is_mistake(error) and not (self._aborted or self._ending):
+            self._aborted = True
+            error.add_note(f"raised at seat {number} of the simulation")
+            with suppress(RuntimeError):  # the error of a role is ending the run already
+                self._group.create_task(_raise(error))
+        return self._aborted
 
     async def _close(self) -> None:
         """Stop all nodes that exist. Killed nodes are gone already."""
@@ -279,6 +293,7 @@ class World:
         transport = self.memory.transport(peer_id, signer=SimulatedSigner(peer_id, f"{self.seed}/{life}"))
         node, enrolling = self._node(number, life, transport, roles)
         node.members.given_up = self.has_left
+        node.dispatch.aborts = partial(self.aborts, number)
         if self.only_asked:
             board = Switchboard(self.memory, self.wire, self._presence, self.sleepers, self._handlers)
             node.caller = partial(board.calls, node)
@@ -293,6 +308,7 @@ class World:
         """Make the roles of a sleeping seat, for one request."""
         dispatch = Dispatch(partial(self._report, number))
         dispatch.private = ()  # as on every node in memory
+        dispatch.aborts = partial(self.aborts, number)
         try:
             dispatch.add(self.make_roles(number, Device(self.devices, self.seed, number, self._backlog)))
         except Exception as error:  # noqa: BLE001 - a link calls this, so a task must raise it to end the run

@@ -13,7 +13,7 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building import setup as setups
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
-from p2pfl.errors import NoUpdates
+from p2pfl.errors import ComputeError, NoUpdates
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import UpdateMissing
 from p2pfl.rounds.server.client import Outbox, Trainer
@@ -103,7 +103,7 @@ def fail_in_seat_1(monkeypatch):
 
     async def update(self, *given, **named):
         if self._learner.seat == 1:
-            raise RuntimeError("no disk")
+            raise ComputeError("no disk")
         return await train(self, *given, **named)
 
     monkeypatch.setattr(Outbox, "update", update)

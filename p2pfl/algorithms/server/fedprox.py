@@ -19,7 +19,9 @@ from random import Random
 from torch import Tensor
 
 from p2pfl.bounds import bounded
+from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.training.user_function import own_function
 from p2pfl.rounds.algorithm import AVERAGING, Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
@@ -59,6 +61,9 @@ class ProximalTraining(Training):
         draw = Random(seed_of(learner.seed, "work", round, learner.seat))
         if draw.random() >= self._stragglers:
             return self._train
+        if (path := self._train.function) and not learner.model.is_external:
+            idle = f"course.stragglers has no effect, because train.function {path!r} has no parameter spec"
+            require("spec" in own_function(path)[1], f"{idle}; add it, and train for spec.epochs or spec.steps")
         if self._train.steps:
             return replace(self._train, steps=draw.randint(1, self._train.steps))
         return replace(self._train, epochs=draw.randint(1, self._train.epochs))

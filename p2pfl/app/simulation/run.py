@@ -256,7 +256,7 @@ class _Stretch:
         elects = config.shape.settings.is_elected
         changes = setup.has_overlay or (elects and config.topology.open)
         kind = partial(OpenWorld, rounds=config.course.rounds) if changes else World
-        return kind(
+        world = kind(
             setup.topology.n,
             roles,
             training.begin_world() if training else Inline(),
@@ -269,7 +269,11 @@ class _Stretch:
             made=self.made,
             only_asked=training is not None and training.only_asked,
             elects=elects,
+            strict=True,
         )
+        if training is not None:
+            training.attempts.failed = world.aborts
+        return world
 
 
 def _chained(before: str, trace: str) -> str:

@@ -16,6 +16,7 @@ from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.job import Compute
 from p2pfl.compute.meter import FlopMeter
+from p2pfl.errors import require
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.server import Server
 from p2pfl.sim.faults.invariants import checked
@@ -37,6 +38,7 @@ class SimulatedTraining:
         self.balance, self.attempts = _balance(setup, told, before), Attempts()
         self.meter = FlopMeter(before.flops, self._compute)
         self.only_asked = setup.algorithm.roles == (Server, Trainer)
+        self._writes = setup.model.initial._version  # torch counts them
 
     def begin_world(self) -> Compute:
         """The compute of a new world, which has an event loop of its own."""
@@ -57,7 +59,9 @@ class SimulatedTraining:
         return {NOBODY: found[ahead].common} | {number: found[number].params for number in ended}
 
     def model(self, by_seat: Mapping[int, Tensor]) -> Tensor:
-        """Combine the models of the nodes into the model of the result."""
+        """Combine the models of the nodes into the model of the result. Raises ConfigError if it would be wrong."""
+        shared = "course.name: the algorithm has written to learner.model.initial, which all nodes share; clone it"
+        require(self._setup.model.initial._version == self._writes, shared)
         held, variants = [*by_seat.values()], self._setup.variants
         if not self._setup.algorithm.has_model:
             return self._setup.model.initial

@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import lru_cache
 from typing import Any
 
@@ -49,6 +49,7 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.import_path import load_callable, taken
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.seeded import restart_loaders, seeded
+from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.flat_losses import flat_losses
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.train import Fit, FitResult
@@ -56,6 +57,23 @@ from p2pfl.learn.training.train import Fit, FitResult
 __all__ = ["fit_by_own", "own_function", "takes_arrays"]
 
 _OFFERED = ("params", "model", "shard", "spec", "seed", "round", "drift", "weights", "x", "y")
+
+
+class _WatchedSpec(TrainSpec):
+    """Training settings that note whether a function has read `proximal`."""
+
+    is_read = False
+
+    @classmethod
+    def of(cls, spec: TrainSpec) -> _WatchedSpec:
+        watched = cls(**{each.name: getattr(spec, each.name) for each in fields(spec)})
+        vars(watched).clear()  # the checks of the settings have read it
+        return watched
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "proximal":
+            vars(self)["is_read"] = True
+        return super().__getattribute__(name)
 
 
 @lru_cache(maxsize=32)  # run a file once, not for every client
@@ -90,11 +108,18 @@ def fit_by_own(work: Fit) -> FitResult:
         )
     vector = duplicate(work.params)
     offered = {name: value for name, value in _offered(work, vector, names).items() if name in names}
+    if work.spec.proximal and "spec" in names:
+        offered["spec"] = _WatchedSpec.of(offered["spec"])
     restart_loaders()
     with seeded(work.seed), flat_losses(work.shard.dataset.y, vector.device):
         found = function(**offered)
     if not isinstance(found, FitResult):
         found = _result(path, found, work, vector)
+    if work.spec.proximal and found.num_examples and not ("spec" in names and offered["spec"].is_read):
+        raise ConfigError(
+            f"train.function {path!r} does not read spec.proximal, so the pull of this course has no effect; add "
+            "spec.proximal * (weights - first weights) to gradients"
+        )
     params = found.params
     if params.shape != work.params.shape or params.dtype != torch.float32:
         raise ConfigError(

@@ -61,8 +61,8 @@ class Adapt(Remembering):
     """Train, then mix the trained models. Other algorithms build on this class and override what differs.
 
     This is the mixing strategy of one node. Vectors are flat float32. Models have the shape (layout.numel,); sent and
-    mixed vectors have the shape (parts.numel,). Do not write to any argument except `mixed`. The names of its state
-    must differ from those in `Stepping.state`, such as `params`: `resume` gets the state of the whole role.
+    mixed vectors have the shape (parts.numel,). A class of your own gets copies; those of p2pfl write only to `mixed`.
+    The names in `state` must differ from those of the role, such as `params`: `resume` gets the whole role's state.
     """
 
     apart = False

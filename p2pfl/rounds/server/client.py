@@ -146,6 +146,11 @@ class Trainer:
         whole = self._strategy.down is self._strategy.up is self._served is self._learner.parts
         return whole and type(self.outbox.local) is Training
 
+    @property
+    def stateful(self) -> bool:
+        """Whether the client's half remembers something between rounds."""
+        return self.outbox.local.stateful
+
     async def run(self, node: Node) -> None:
         node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
         try:

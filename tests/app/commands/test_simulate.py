@@ -190,14 +190,14 @@ def fit(params, shard, round):
     client = int(shard.indices.sum())
     broken.append(client)
     if client == broken[0] or round == 0:
-        raise ValueError("broken")
+        raise MemoryError("broken")
     return params, len(shard), 0.5
 """
     function = written(tmp_path, "sometimes.py", text) + ":fit"
     words = ["simulate", str(EXAMPLES / "digits.toml"), *SMALL, "--topology.n", "5", "--runs", str(tmp_path)]
     assert main([*words, "--run", "broken", "--train.function", function, "--code", function]) == 1
     shown = capsys.readouterr().out
-    assert "in every round; the last error: ValueError: broken" in shown
+    assert "in every round; the last error: MemoryError: broken" in shown
     assert (tmp_path / "broken" / "report.json").exists()
 
 

@@ -59,6 +59,9 @@ def data_notes(setup: Setup) -> list[str]:
     unused = config.train != TrainSpec() or config.model != ModelSpec() or config.data.standardise is True
     notes = [*dict.fromkeys(note for table in setup.tables.values() for note in table.notes)]
     idle = [f"[train], [model] and data.standardise have no effect on {config.course.name}"] * unused
+    ignored = {f"metrics.{name}": getattr(config.metrics, name) for name in ("own", "clients", "groups")}
+    ignored["[nodes]"] = config.nodes
+    idle += [f"{name} has no effect on {config.course.name}" for name, value in ignored.items() if value]
     return [*reading_notes((), notes, standardised=True), *data_record(setup).lines(), *idle]
 
 

@@ -150,7 +150,10 @@ class Setup:
         if self.config.compress.up.stateful or not self.config.privacy.plain or self.config.topology.open:
             return ()
         asleep = self.algorithm.sleepers(self.topology.union, self.config.course)
-        return asleep if len(asleep) > _ALL_AWAKE else ()
+        if len(asleep) <= _ALL_AWAKE:
+            return ()
+        sample = self.roles(next(iter(asleep)), Inline())
+        return () if any(getattr(role, "stateful", False) for role in sample) else asleep
 
     @property
     def tier(self) -> Tier:

@@ -3,7 +3,7 @@
 >>> @dataclass
 ... class Walk:
 ...     steps: int = bounded(4, least=1)
-...     pace: str = one_of("slow", "fast")
+...     pace: Literal["slow", "fast"] = "slow"
 >>> check_bounds(Walk(steps=0), "walk")
 Traceback (most recent call last):
 p2pfl.errors.ConfigError: walk.steps is 0; it must be at least 1
@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["bounded", "check_bounds", "choose", "one_of"]
+__all__ = ["bounded", "check_bounds", "choices_of", "choose", "one_of"]
 
 NumberT = TypeVar("NumberT", int, float)
 
@@ -51,7 +52,7 @@ def bounded(default: NumberT, *, kw_only: bool = False, repr: bool = True, **lim
 
 
 def one_of(*choices: str, default: str | None = None, **options: Any) -> str:
-    """A field of a dataclass that has one of these values; by default the first. `options`: those of `field`."""
+    """A field whose choices are computed, so that no `Literal` can list them. `options`: those of `field`."""
     found: str = field(default=choices[0] if default is None else default, metadata={"bounds": choices}, **options)
     return found
 
@@ -71,8 +72,23 @@ def choose(name: str, value: str, choices: Collection[str]) -> None:
     require(value in choices, f"{name} is {value!r}; it must be one of {', '.join(choices)}")
 
 
+def choices_of(hint: object) -> tuple[str, ...]:
+    """The texts that a `Literal` type allows; empty for any other type."""
+    choices = get_args(hint) if get_origin(hint) is Literal else ()
+    return choices if all(isinstance(each, str) for each in choices) else ()
+
+
 @cache
 def _declared(kind: type) -> dict[str, _Interval | tuple[str, ...]]:
     """The bounds of each field. A subclass that only changes a default keeps them."""
-    fields = (each for base in reversed(kind.__mro__) for each in vars(base).get("__dataclass_fields__", {}).values())
-    return {each.name: each.metadata["bounds"] for each in fields if "bounds" in each.metadata}
+    found = {}
+    for base in reversed(kind.__mro__):
+        for name, each in vars(base).get("__dataclass_fields__", {}).items():
+            if "bounds" in each.metadata:
+                found[name] = each.metadata["bounds"]
+            elif isinstance(each.default, str) and name in base.__annotations__:
+                with suppress(NameError):  # a user's class may name a type that only type checkers see
+                    alone = type(name, (), {"__annotations__": {name: each.type}, "__module__": base.__module__})
+                    if choices := choices_of(get_type_hints(alone)[name]):
+                        found[name] = choices
+    return found

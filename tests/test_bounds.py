@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, fields
+from typing import Literal
 
 import pytest
 
@@ -17,7 +18,7 @@ class Walk:
     share: float = bounded(0.5, above=0, most=1)
     momentum: float = bounded(0.0, least=0, below=1, kw_only=True, repr=False)
     seconds: float = bounded(1.0, above=0, below=math.inf)
-    pace: str = one_of("slow", "fast")
+    pace: Literal["slow", "fast"] = "slow"
 
     def __post_init__(self) -> None:
         check_bounds(self, "walk")

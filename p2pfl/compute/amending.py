@@ -54,4 +54,4 @@ class FormerTiers(ComputeDecorator):
     async def _changed(self, job: Job[Any]) -> Job[Any]:
         if not isinstance(job, FitJob) or (tier := former_tier(job.model, job.spec)) is None:
             return job
-        return replace(job, spec=replace(job.spec, tier=tier.name))
+        return replace(job, spec=replace(job.spec, tier=tier.name))  # type: ignore[arg-type]  # TrainSpec checks it

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from p2pfl.bounds import bounded, check_bounds, choose, one_of
+from p2pfl.bounds import bounded, check_bounds, choose
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
@@ -131,7 +131,7 @@ class DataSpec:
     """CSV: the values of a column in order, as in {sex = ["f", "m"]}, to encode it one-hot, or to number users and
     items. Other values count as "other". By default, every column that is not numeric is encoded by the values found,
     sorted."""
-    missing: str = one_of("refuse", "drop", "fill")
+    missing: Literal["refuse", "drop", "fill"] = "refuse"
     """CSV: the treatment of empty cells: `refuse` them, `drop` the row, or `fill` them (numbers by the column's mean,
     categories by all zeros; a row without a label is dropped)."""
     missing_values: tuple[str, ...] = ()
@@ -139,7 +139,7 @@ class DataSpec:
     `?`, `NA`, `N/A`, `NaN` and `null`, and among numbers also `None`, `-`, `n.a.`, `#DIV/0!` and similar ones."""
     names: tuple[str, ...] = ()
     """Tables: the names of the columns in order, for a file without a header."""
-    decimal: str = one_of("", ".", ",")
+    decimal: Literal["", ".", ","] = ""
     """Tables: the decimal mark, `.` or `,`. Needed only if the file does not show whether 1,250 is above a thousand or
     a little above one."""
     standardise: bool | Literal["auto"] = "auto"
@@ -160,10 +160,10 @@ class DataSpec:
     hops: int = bounded(2, least=0)
     """Graphs, for models that take no edges: the number of times that a node's features are averaged over the
     neighbours that its client knows."""
-    dates: str = one_of("", "day-first", "month-first", "year-first", "categories")
+    dates: Literal["", "day-first", "month-first", "year-first", "categories"] = ""
     """Tables: `day-first`, `month-first` or `year-first`. Needed only if the file does not show whether 01/02/2024 is
     in February or in January. `categories` reads dates like other texts, as releases before 0.3.0 did."""
-    prepare: str = one_of("together", "alone")
+    prepare: Literal["together", "alone"] = "together"
     """`together`: sites with files of their own pool their means, deviations and categories before round 1, a numeric
     label is scaled too, and a simulation divides a single file among them. `alone`: as releases before 0.3.0 did, whose
     nodes can join only then."""
@@ -360,7 +360,7 @@ class PartitionSpec:
     columns: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """columns: the columns of each seat, as in `{1 = ["income", "mean *"]}`, where * matches anything. Seat 0, which
     has the labels, gets the others. Empty: columns are spread evenly, in order."""
-    edges: str = one_of("own", "sums", "neighbours")
+    edges: Literal["own", "sums", "neighbours"] = "own"
     """Graphs: edges between clients are lost to both (`own`); or clients first send each other the sum of the features
     of a node's neighbours, if it has several at other clients (`sums`). For gcn, `neighbours` also sends the sums of
     these neighbours, so that two layers are as on the whole graph."""
@@ -382,7 +382,7 @@ class PartitionSpec:
     """Deal the test part to the clients too. Each client then has about the same proportions of classes in its
     training, holdout and test examples; with `natural`, its test part has its own ids. Clients then evaluate on their
     test part."""
-    shift: str = one_of("none", "rotation", "noise", "scale")
+    shift: Literal["none", "rotation", "noise", "scale"] = "none"
     """Feature shift that grows with a client's seat: `none`, `rotation`, `noise`, `scale`."""
     shift_strength: float = bounded(0.0, least=0)
     """The shift at the last seat: rotation in degrees, noise as a standard deviation, scale as a relative change."""
@@ -396,7 +396,7 @@ class PartitionSpec:
     """Graphs: the share of the nodes that all clients hold."""
     drop_edges: float = bounded(0.0, least=0, most=1)
     """Graphs: the share of the edges among these nodes that is removed. Each is removed at one client."""
-    by: str = one_of("label", "group")
+    by: Literal["label", "group"] = "label"
     """dirichlet: skew the classes (`label`), or the natural ids (`group`). Those of molecules are their scaffolds,
     unless data.group names others."""
 

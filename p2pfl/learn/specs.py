@@ -9,8 +9,9 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
-from p2pfl.bounds import bounded, check_bounds, choose, one_of
+from p2pfl.bounds import bounded, check_bounds, choose
 from p2pfl.data.specs import Option
 from p2pfl.errors import ConfigError, require, unknown
 
@@ -60,7 +61,7 @@ class ModelSpec:
     start: str = ""
     """Start from these weights: the folder of a finished run, or a file made by safetensors.torch.save_model. On hosts,
     only the first one needs them, unless the others must begin with the same weights."""
-    wire: str = one_of("float32", "bfloat16")
+    wire: Literal["float32", "bfloat16"] = "float32"
     """The number format in which models are sent: `float32`, or `bfloat16`, which takes half the bytes. Nodes still
     train and average in float32."""
 
@@ -86,7 +87,7 @@ class TrainSpec:
     of one."""
     lr: float = bounded(0.1, least=0)
     """Learning rate of the first round."""
-    schedule: str = one_of("constant", "step", "cosine")
+    schedule: Literal["constant", "step", "cosine"] = "constant"
     """The learning rate's schedule over the rounds: `constant`, `step`, `cosine`."""
     schedule_rounds: int = bounded(10, least=1)
     """step: rounds between two drops; cosine: rounds until the end of the half wave."""
@@ -134,10 +135,10 @@ class TrainSpec:
     """`sgd`, or the name of a class in torch.optim, such as `Adam`. Its state lasts for one round."""
     optimizer_parameters: dict[str, bool | int | float | str | tuple[int | float, ...]] = field(default_factory=dict)
     """Keyword parameters for a class of torch.optim, besides `lr` and `weight_decay`: {betas = [0.9, 0.99]}."""
-    precision: str = one_of("float32", "bfloat16")
+    precision: Literal["float32", "bfloat16"] = "float32"
     """`float32`, or `bfloat16`: mixed precision by torch.autocast, for processors with instructions for it. Weights and
     gradients stay float32; the last bits depend on the processor."""
-    tier: str = one_of("auto", "cohort", "functional", "fused", "plain")
+    tier: Literal["auto", "cohort", "functional", "fused", "plain"] = "auto"
     """The training backend; all give the same results, up to rounding. `cohort`: many clients in one batched
     computation, for linear layers, activations and small convolutions; `fused`: one client at a time, with large
     linear layers updated during the backward pass; `plain`: one client at a time, with an ordinary training loop;

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, fields
+from typing import Literal
 
-from p2pfl.bounds import bounded, check_bounds, one_of
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
 
 __all__ = ["COORDINATED", "DELTA", "GOSSIPING", "LARGE_DELTA", "PrivacySpec"]
@@ -17,10 +18,7 @@ COORDINATED = ("cdp", "ldp", "ddp")
 """The modes for algorithms with a server."""
 GOSSIPING = ("ldp", "decor")
 """The modes for gossip."""
-_MODES = ("plain", *COORDINATED, "decor")
 _ADJACENCY = {"zero-out": 1.0, "replace-one": 2.0}
-_MECHANISMS = ("independent", "tree")
-_UNITS = ("node", "example")
 _LEAST, _MOST = 1e-12, 1e12  # limits for clip and noise: their squares are still ordinary floats
 LARGE_DELTA = 1e-3  # above this delta, an epsilon means little
 
@@ -32,7 +30,7 @@ class PrivacySpec:
     No amplification by sampling of nodes is claimed, because peers can see which nodes take part.
     """
 
-    mode: str = one_of(*_MODES, default="plain")
+    mode: Literal["plain", "cdp", "ldp", "ddp", "decor"] = "plain"
     """`plain`: no noise. `cdp`: the server, which is trusted, adds noise to the sum of clipped updates. `ldp`: each
     node adds noise to its own update. `ddp`: each client adds a share of the noise to a secure sum (course.privacy),
     and the server sees nothing else; it protects as long as no more clients collude with the server than
@@ -53,10 +51,10 @@ class PrivacySpec:
     exceed it. 0: no limit."""
     participations: int = bounded(0, least=0, below=math.inf)
     """The largest number of rounds that a client takes part in. It rejects further ones. 0: no limit."""
-    adjacency: str = one_of(*_ADJACENCY, default="zero-out")
+    adjacency: Literal["zero-out", "replace-one"] = "zero-out"
     """The change that must stay hidden. `zero-out`: a node's update is replaced by zero; `replace-one`: by any other
     update, which needs twice the noise."""
-    mechanism: str = one_of(*_MECHANISMS, default="independent")
+    mechanism: Literal["independent", "tree"] = "independent"
     """With `cdp`: new noise for each round (`independent`), or noise from the nodes of a binary tree over the rounds
     (`tree`), which is better if each client takes part in few of many rounds."""
     quantile: float = bounded(0.0, least=0, below=1)
@@ -68,7 +66,7 @@ class PrivacySpec:
     every neighbour knows the noise that it shares. With `ddp` on tables: the sites whose noise does not count."""
     deterministic_noise: bool = False
     """For tests only: the noise follows from the seed, and protects nobody. Hosts reject it."""
-    unit: str = one_of(*_UNITS, default="node")
+    unit: Literal["node", "example"] = "node"
     """The thing that epsilon protects. `node`: a node with all its data. `example`: each example, or each person of
     data.person, by DP-SGD or in the sums of a table; it needs far less noise, and works with `ldp`
     and `ddp`."""

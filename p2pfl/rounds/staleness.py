@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import Literal
 
-__all__ = ["DISCOUNTS", "Staleness"]
+__all__ = ["Discount", "Staleness"]
 
-DISCOUNTS = ("polynomial", "hinge", "exponential", "constant")
+Discount = Literal["polynomial", "hinge", "exponential", "constant"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal, get_args
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import BY_CLIENTS, CLIENT, UNSEEN, metric_name
 
-__all__ = ["BETTER", "USUAL", "Goal"]
+__all__ = ["BETTER", "USUAL", "Better", "Goal"]
 
-BETTER = ("auto", "highest", "lowest")
+Better = Literal["auto", "highest", "lowest"]
+BETTER = get_args(Better)
 USUAL = ("accuracy", f"{CLIENT}accuracy", "loss", f"{CLIENT}loss")
 """The metrics to judge by if the settings name none; the first one that was measured is used."""
 

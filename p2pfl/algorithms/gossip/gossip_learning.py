@@ -32,11 +32,12 @@ import math
 from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
+from typing import Literal
 
 import torch
 from torch import Tensor
 
-from p2pfl.bounds import bounded, one_of
+from p2pfl.bounds import bounded
 from p2pfl.errors import ImpossibleValue, require
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
@@ -62,7 +63,7 @@ class GossipLearningSettings(DefendedSettings):
     name: str = "gossip-learning"
     period_seconds: float = bounded(5.0, above=0)
     """The length of a round."""
-    account: str = one_of("proactive", "simple", "generalized", "randomized")
+    account: Literal["proactive", "simple", "generalized", "randomized"] = "proactive"
     """When models are sent. `proactive`: one at the end of each period. `simple`, `generalized` and `randomized`: also
     after receiving one, as long as there are saved tokens.
     """

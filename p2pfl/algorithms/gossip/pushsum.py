@@ -26,8 +26,9 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Literal
 
-from p2pfl.bounds import bounded, one_of
+from p2pfl.bounds import bounded
 from p2pfl.errors import CourseError, ImpossibleValue, LinkError, RemoteError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
@@ -63,7 +64,7 @@ class PushsumSettings(GossipSettings):
     """The settings of pushsum, in the table [course] of a course file."""
 
     name: str = "pushsum"
-    pace: str = one_of("rounds", "free")
+    pace: Literal["rounds", "free"] = "rounds"
     """`rounds`: a round waits for the shares of all senders. `free`: nodes do not wait for each other."""
     deadline_seconds: float = bounded(0.0, least=0)
     """With `rounds`: the longest time to wait after training; 0: wait for all linked senders."""

@@ -28,7 +28,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from p2pfl.bounds import bounded, one_of
+from p2pfl.bounds import bounded
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -41,7 +41,7 @@ from p2pfl.rounds.gossip.settings import DefendedSettings
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.offload import offload
-from p2pfl.rounds.staleness import DISCOUNTS, Staleness
+from p2pfl.rounds.staleness import Discount, Staleness
 from p2pfl.topology.weights import own_weight, topology_weights
 
 __all__ = ["SWIFT", "SwiftNode", "SwiftSettings"]
@@ -52,7 +52,7 @@ class SwiftSettings(DefendedSettings):
     """The settings of swift, in the table [course] of a course file."""
 
     name: str = "swift"
-    discount: str = one_of(*DISCOUNTS)
+    discount: Discount = "polynomial"
     """The rule by which a neighbour's model loses weight, if it arrived t rounds ago. `polynomial`: (1 + t)^-a.
     `hinge`: the full weight until t = b, then 1 / (a (t - b) + 1). `exponential`: e^(-a t). `constant`: always the full
     weight.

@@ -31,7 +31,7 @@ from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import BY_BATCH, by_batch, step_on_a_batch
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
 __all__ = ["APFL", "ApflSettings"]
@@ -42,7 +42,7 @@ class ApflSettings(FedAvgSettings):
     """The settings of apfl, in the table [course] of a course file."""
 
     name: str = "apfl"
-    evaluate: str = "both"
+    evaluate: Evaluators = "both"
     alpha: float = bounded(0.5, least=0, most=1)
     """The weight of a client's own model in the mixture; 0: the client uses the global model."""
     adapt: bool | Literal["round"] = "round"

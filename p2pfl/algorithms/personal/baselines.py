@@ -22,7 +22,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, only
 from p2pfl.rounds.server.round_rules import RoundRules
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 from p2pfl.rounds.server.wrappers.apart import NOTHING, ModellessServer, OwnModelTraining, everything, served_by
 
@@ -34,7 +34,7 @@ class LocalSettings(FedAvgSettings):
     """The settings of local, in the table [course] of a course file."""
 
     name: str = "local"
-    evaluate: str = "clients"
+    evaluate: Evaluators = "clients"
 
 
 class Holding(ModellessServer):

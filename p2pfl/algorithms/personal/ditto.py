@@ -14,7 +14,7 @@ from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, PersonalModelTraining, Strategy, Trained
 
 __all__ = ["DITTO", "Ditto", "DittoSettings"]
@@ -25,7 +25,7 @@ class DittoSettings(FedAvgSettings):
     """The settings of ditto, in the table [course] of a course file."""
 
     name: str = "ditto"
-    evaluate: str = "both"
+    evaluate: Evaluators = "both"
     pull: float = bounded(0.1, least=0)
     """lambda: how strongly a client's own model is pulled towards the global one; 0: not at all."""
     personal_epochs: int = bounded(0, least=0)

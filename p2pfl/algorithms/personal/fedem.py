@@ -51,7 +51,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import Requirement, only
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
 __all__ = ["FEDEM", "WEIGHTS", "FedEmSettings", "mixture"]
@@ -67,7 +67,7 @@ class FedEmSettings(FedAvgSettings):
     """The settings of fedem, in the table [course] of a course file."""
 
     name: str = "fedem"
-    evaluate: str = "clients"
+    evaluate: Evaluators = "clients"
     components: int = bounded(3, least=1)
     """The number of models in the mixture. The first starts as the initial model, the others are drawn by seed."""
 

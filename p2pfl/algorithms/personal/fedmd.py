@@ -26,7 +26,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import SET, Requirement
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings, Weighting
 from p2pfl.rounds.server.strategy import Strategy, Trained
 from p2pfl.rounds.server.wrappers.apart import ModellessServer, OwnModelTraining, everything
 
@@ -51,8 +51,8 @@ class FedMdSettings(DistillingSettings):
     """The settings of fedmd, in the table [course] of a course file."""
 
     name: str = "fedmd"
-    evaluate: str = "clients"
-    weights: str = "equal"
+    evaluate: Evaluators = "clients"
+    weights: Weighting = "equal"
 
     @property
     def exposed(self) -> str:

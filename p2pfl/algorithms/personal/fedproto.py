@@ -18,18 +18,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Literal
 
 import torch
 from torch import Tensor
 
-from p2pfl.bounds import bounded, one_of
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.prototypes import LinearHead, PulledTask, class_sums
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, Trained
 from p2pfl.rounds.server.wrappers.apart import ModellessServer, OwnModelTraining, everything, served_by
 
@@ -41,10 +42,10 @@ class FedProtoSettings(FedAvgSettings):
     """The settings of fedproto, in the table [course] of a course file."""
 
     name: str = "fedproto"
-    evaluate: str = "clients"
+    evaluate: Evaluators = "clients"
     pull: float = bounded(1.0, least=0)
     """lambda: how strongly examples are pulled towards the prototype of their class."""
-    predict: str = one_of("outputs", "prototype")
+    predict: Literal["outputs", "prototype"] = "outputs"
     """`outputs`: by the model's last layer. `prototype`: by the nearest prototype, as in the paper. The last layer of
     a client's final model then computes that."""
 

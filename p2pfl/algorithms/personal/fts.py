@@ -35,6 +35,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.arms import EQUAL_ROUNDS, ArmSettings, trained_by, try_arm
+from p2pfl.rounds.server.settings import Evaluators
 from p2pfl.rounds.server.strategy import Seatwise, SingleUpdate, Strategy, Trained
 from p2pfl.rounds.server.wrappers.apart import NOTHING, OwnModelTraining, everything, served_by
 
@@ -51,7 +52,7 @@ class FtsSettings(ArmSettings):
     """The settings of fts, in the table [course] of a course file."""
 
     name: str = "fts"
-    evaluate: str = "clients"
+    evaluate: Evaluators = "clients"
     alone: int = bounded(3, least=1)
     """The number of trials after which a client shares its draw. One round is one trial."""
 

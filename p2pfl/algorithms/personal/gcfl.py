@@ -27,7 +27,7 @@ from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import Seatwise, SingleUpdate, Strategy, Trained, Training, mean_of
 from p2pfl.topology.communities import minimum_cut
 
@@ -39,7 +39,7 @@ class GcflSettings(FedAvgSettings):
     """The settings of gcfl, in the table [course] of a course file."""
 
     name: str = "gcfl"
-    evaluate: str = "clients"
+    evaluate: Evaluators = "clients"
     split_after: int = bounded(20, least=0)
     """No cluster splits in the first so many rounds."""
     settled: float = bounded(0.05, least=0)

@@ -23,7 +23,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner, seed_of
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import Requirement, only
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 from p2pfl.wire.tensor import Tensors
 
@@ -35,7 +35,7 @@ class IfcaSettings(FedAvgSettings):
     """The settings of ifca, in the table [course] of a course file."""
 
     name: str = "ifca"
-    evaluate: str = "clients"
+    evaluate: Evaluators = "clients"
     clusters: int = bounded(2, least=1)
     """The number of models. The first is the initial model, the others are drawn by seed."""
 

@@ -28,7 +28,7 @@ from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import BY_BATCH, by_batch, step_on_a_batch
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
 __all__ = ["PERFEDAVG", "PerFedAvgSettings"]
@@ -39,7 +39,7 @@ class PerFedAvgSettings(FedAvgSettings):
     """The table [course] of a course file. `train.lr` is the learning rate of the global model, beta."""
 
     name: str = "perfedavg"
-    evaluate: str = "both"
+    evaluate: Evaluators = "both"
     inner_lr: float = bounded(0.1, above=0)
     """alpha: the learning rate of the step that adapts the model to a client."""
     delta: float = bounded(0.0, least=0)

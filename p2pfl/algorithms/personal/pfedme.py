@@ -32,7 +32,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.batchwise import PLAIN_SGD
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import UNSET, Requirement
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings, Weighting
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
 __all__ = ["PFEDME", "PFedMeSettings"]
@@ -43,8 +43,8 @@ class PFedMeSettings(FedAvgSettings):
     """The table [course] of a course file. `train.lr` is the learning rate of the personal model."""
 
     name: str = "pfedme"
-    evaluate: str = "both"
-    weights: str = "equal"
+    evaluate: Evaluators = "both"
+    weights: Weighting = "equal"
     pull: float = bounded(1.0, above=0)
     """lambda: how strongly the personal model is pulled towards the local one. The paper uses 15, with a small
     train.lr.

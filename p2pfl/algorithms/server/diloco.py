@@ -24,6 +24,7 @@ from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.server.settings import Weighting
 from p2pfl.rounds.server.strategy import PersistentOptimizerTraining, Strategy, Training
 
 __all__ = ["DILOCO", "DilocoSettings"]
@@ -34,7 +35,7 @@ class DilocoSettings(FedAvgMSettings):
     """The settings of diloco, in the table [course] of a course file."""
 
     name: str = "diloco"
-    weights: str = "equal"
+    weights: Weighting = "equal"
     """`equal`, as in the paper: all updates count the same. `examples`: an update counts by its client's number of
     examples.
     """

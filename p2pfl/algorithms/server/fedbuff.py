@@ -29,11 +29,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import Literal
 
 import torch
 from torch import Tensor
 
-from p2pfl.bounds import bounded, one_of
+from p2pfl.bounds import bounded
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -57,7 +58,7 @@ class FedBuffSettings(AsyncSettings):
     """The number of updates that ends a round."""
     time_seconds: float = bounded(0.0, least=0)
     """A round also ends after this time, if it has an update by then; 0: no limit."""
-    broadcast: str = one_of("after_receiving", "after_aggregating")
+    broadcast: Literal["after_receiving", "after_aggregating"] = "after_receiving"
     """When the server asks further clients to train: `after_receiving` an update, or `after_aggregating` the updates of
     a round.
     """

@@ -28,7 +28,7 @@ from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import UNSET, Requirement, only
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import FedAvgSettings, Weighting
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
 __all__ = ["FEDDYN", "FedDynSettings"]
@@ -39,7 +39,7 @@ class FedDynSettings(FedAvgSettings):
     """The settings of feddyn, in the table [course] of a course file."""
 
     name: str = "feddyn"
-    weights: str = "equal"
+    weights: Weighting = "equal"
     """`equal`, as in the paper: all updates count the same. `examples`: an update counts by its client's number of
     examples.
     """

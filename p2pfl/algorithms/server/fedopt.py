@@ -18,12 +18,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
 
-from p2pfl.bounds import bounded, one_of
+from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.specs import TrainSpec
@@ -58,7 +58,7 @@ class FedAvgMSettings(FedAvgSettings):
     name: str = "fedavgm"
     server_lr: float = bounded(1.0, above=0)
     """The server's learning rate in the first round."""
-    server_schedule: str = one_of("constant", "step", "cosine")
+    server_schedule: Literal["constant", "step", "cosine"] = "constant"
     """The schedule of the learning rate over the rounds: `constant`, `step` or `cosine`."""
     server_schedule_rounds: int = bounded(10, least=1)
     """`step`: the number of rounds between two drops. `cosine`: the number of rounds until the lowest rate."""
@@ -100,7 +100,7 @@ class FedOptSettings(FedAvgMSettings):
 
     name: str = "fedopt"
     server_lr: float = 0.1
-    server_optimizer: str = one_of("sgd", "adagrad", "adam", "yogi", default="adam")
+    server_optimizer: Literal["sgd", "adagrad", "adam", "yogi"] = "adam"
     """The server's optimizer: `sgd`, `adagrad`, `adam` or `yogi`."""
     server_momentum: float = _AS_PUBLISHED
     """The share of the last direction that is kept in the next one. -1: as in the paper, 0 for adagrad and 0.9 for the

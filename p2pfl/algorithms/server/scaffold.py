@@ -30,7 +30,7 @@ from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.requirement import ABOVE_ZERO, UNSET, Requirement, Values, only
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import FedAvgSettings, Weighting
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training
 
 __all__ = ["SCAFFOLD", "ScaffoldSettings"]
@@ -41,7 +41,7 @@ class ScaffoldSettings(FedAvgSettings):
     """The settings of scaffold, in the table [course] of a course file."""
 
     name: str = "scaffold"
-    weights: str = "examples"
+    weights: Weighting = "examples"
     """`examples`: an update counts by its client's number of examples. `equal`, as in the paper: all updates count the
     same.
     """

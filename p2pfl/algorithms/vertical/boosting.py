@@ -31,11 +31,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import KW_ONLY, dataclass
+from typing import Literal
 
 import numpy as np
 import torch
 
-from p2pfl.bounds import bounded, one_of
+from p2pfl.bounds import bounded
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.block_logistic import Floats, sigmoid
 from p2pfl.learn.columns.boosted_trees import Integers
@@ -63,7 +64,7 @@ class BoostSettings(VerticalTreeSettings):
     """The smallest sum of second derivatives on each side of a split, as in XGBoost. At first, 1 means four rows of two
     classes, and one row in a regression."""
     _: KW_ONLY
-    loss: str = one_of("squared", "absolute")
+    loss: Literal["squared", "absolute"] = "squared"
     """The error that a regression minimises: `squared` or `absolute`."""
     patience: int = bounded(0, least=0)
     """Stop when the loss on the test rows has not fallen for so many rounds, and keep the trees up to the best round.

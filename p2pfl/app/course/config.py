@@ -28,6 +28,7 @@ from p2pfl.app.course.run_files import host_trains
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.terminal.options import Hidden
 from p2pfl.attacks.spec import AttackSpec
+from p2pfl.bounds import choices_of, choose
 from p2pfl.crypto.identity import is_peer_id
 from p2pfl.data.specs import DataSpec, Option, PartitionSpec, SiteSpec
 from p2pfl.errors import ConfigError, require
@@ -467,7 +468,9 @@ def _section(name: str, kind: Any, value: Any) -> Any:
 
 
 def _tables(name: str, kind: Any, value: Any) -> None:
-    """Raises ConfigError for a name that is not known, in a table or in one of the tables in it."""
+    """Raises ConfigError for a name or a choice that is not known, in a table or in one of the tables in it."""
+    if isinstance(value, str) and (choices := choices_of(kind)):
+        choose(name, value, choices)
     if typing.get_origin(kind) is dict and isinstance(value, Mapping):
         for key, inner in value.items():
             _tables(f"{name}.{key}", typing.get_args(kind)[1], inner)

@@ -184,7 +184,7 @@ def as_begun(config: Config[Any], before: StoredRun | None) -> tuple[Config[Any]
         return config, None
     older = Agreement(DataSchema(), config.data.standardise is True)  # an older p2pfl stored none, and knew no "auto"
     agreement = Agreement.of(before.journal) or older
-    data = replace(config.data, standardise=agreement.standardise, prepare=agreement.prepare)
+    data = replace(config.data, standardise=agreement.standardise, prepare=agreement.prepare)  # type: ignore[arg-type]  # DataSpec checks it
     return replace(config, data=data), ExpectedSchema(agreement.kind, "the hub") if agreement.kind.shape else None
 
 

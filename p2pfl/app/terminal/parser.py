@@ -16,6 +16,7 @@ from typing import Any, Literal, TypeVar, get_args, get_origin
 
 from p2pfl.app.terminal.help import HelpPage, placeholder
 from p2pfl.app.terminal.options import SHORT, Given, Option, alternatives, options_of, with_values
+from p2pfl.bounds import choices_of, choose
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["given_options", "last_value", "parse", "values_of", "wants_help"]
@@ -138,6 +139,8 @@ def _checked(option: Option, words: Sequence[str]) -> Any:
     try:
         return _converted(option.hint, words)
     except ValueError:
+        if "." in option.name and (choices := choices_of(option.hint)):  # the same sentence as for a course file
+            choose(option.name[2:].replace("-", "_"), " ".join(words), choices)
         shown, expected = repr(" ".join(words)), placeholder(option.hint)
         if any(get_origin(each) is Literal for each in (option.hint, *get_args(option.hint))):
             raise ConfigError(f"invalid choice {shown} for argument '{option.name}'; choose from {expected}") from None

@@ -14,13 +14,14 @@ import math
 import zlib
 from bisect import bisect_left
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol, get_args
 
 from p2pfl.errors import ConfigError, pip_install
 
-__all__ = ["ENTROPY", "ByteCount", "Codec", "EntropyCoder", "codec"]
+__all__ = ["ENTROPY", "ByteCount", "Codec", "Entropy", "EntropyCoder", "codec"]
 
-ENTROPY = ("none", "zlib", "zstandard")
+Entropy = Literal["none", "zlib", "zstandard"]
+ENTROPY = get_args(Entropy)
 _STEPS = 128  # number of agreed lengths: padding adds at most a hundredth of the original size
 _WINDOW = 1 << 23  # bytes of memory that expanding zstandard may use: as much as its usual levels need
 

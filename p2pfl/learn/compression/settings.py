@@ -5,21 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, Literal
 
-from p2pfl.bounds import bounded, check_bounds, one_of
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import ConfigError, require
-from p2pfl.learn.compression.entropy import ENTROPY
+from p2pfl.learn.compression.entropy import Entropy
 
 if TYPE_CHECKING:
     from p2pfl.learn.compression.pipeline import Stage, Transform
     from p2pfl.learn.params import Layout
 
 __all__ = ["CompressSpec", "DownSpec", "UpSpec"]
-
-_SELECT = ("all", "top-k", "random-k", "low-rank")
-_VALUES = ("float32", "float16", "bfloat16", "uniform", "qsgd", "sign", "ternary", "codebook")
-_MEMORIES = ("error", "ef21")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,14 +24,14 @@ class DownSpec:
 
     _table: ClassVar[str] = "compress.down"
 
-    select: str = one_of(*_SELECT, default="all")
+    select: Literal["all", "top-k", "random-k", "low-rank"] = "all"
     """The numbers that are sent: `all`, the largest (`top-k`), a random draw (`random-k`), or two factors of each
     matrix (`low-rank`)."""
     fraction: float = bounded(0.01, above=0, most=1)
     """The share of the numbers that top-k and random-k send."""
     rank: int = bounded(2, least=1)
     """The rank of the factors of low-rank."""
-    values: str = one_of(*_VALUES, default="float32")
+    values: Literal["float32", "float16", "bfloat16", "uniform", "qsgd", "sign", "ternary", "codebook"] = "float32"
     """The number format: `float32`, `float16`, `bfloat16`, `uniform` (the nearest point of a grid), `qsgd` (a random
     neighbour on a grid), `codebook` (the nearest of levels that fit the numbers; best after top-k), `sign`, or after
     top-k `ternary`, which is signs with one magnitude."""
@@ -43,7 +39,7 @@ class DownSpec:
     """Bits for each number, in uniform, qsgd and codebook: 2, 3, 4 or 8."""
     bucket: int = bounded(512, least=1)
     """The number of values that share a scale, in uniform, qsgd, codebook and sign."""
-    entropy: str = one_of(*ENTROPY, default="none")
+    entropy: Entropy = "none"
     """The compressor for the encoded bytes: `none`, `zlib`, or `zstandard` (pip install zstandard)."""
 
     def __post_init__(self) -> None:
@@ -113,7 +109,7 @@ class UpSpec(DownSpec):
     """Add the error of the earlier updates to each update. Clients then keep a state, and do not sleep. Needed where
     compression withholds the same numbers each time, as top-k and sign do. random-k and qsgd are right in the mean, and
     learn faster without it."""
-    memory: str = one_of(*_MEMORIES, default="error")
+    memory: Literal["error", "ef21"] = "error"
     """The state that feedback keeps: `error`, the compression error; or `ef21`, the server's estimate of this client's
     update, to which the client then sends the differences. With ef21 the server builds the next model from its
     estimates of all clients, not only of the cohort, and no update may be lost."""

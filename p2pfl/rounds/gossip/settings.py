@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass, field, replace
 from functools import cache
+from typing import Literal
 
 from torch import Tensor
 
 from p2pfl.aggregators.spec import RobustSpec
-from p2pfl.bounds import bounded, check_bounds, one_of
+from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import ComputeError
 from p2pfl.learn.specs import CLIENT
 from p2pfl.learn.training.per_seat import check_allowance
@@ -18,8 +19,8 @@ from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.endless import lift_rounds
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import number
-from p2pfl.rounds.secure_settings import HOOD, HoodSpec
-from p2pfl.rounds.stopping import BETTER, Goal
+from p2pfl.rounds.secure_settings import HoodSpec
+from p2pfl.rounds.stopping import Better, Goal
 
 __all__ = ["DefendedSettings", "DpsgdSettings", "GossipSettings", "MixingSettings"]
 
@@ -41,7 +42,7 @@ class GossipSettings:
     """The least time from the start of one round to the start of the next; 0: no pause."""
     evaluate_every: int = bounded(1, least=1)
     """Evaluate after every so many rounds."""
-    evaluate: str = one_of("test", "clients", "both", "none")
+    evaluate: Literal["test", "clients", "both", "none"] = "test"
     """The examples on which each node evaluates its own model. `test`: the test examples. `clients`: its held-out
     examples, or all of its own if it holds none out. `both`. `none`.
     """
@@ -51,7 +52,7 @@ class GossipSettings:
     """The time to wait for missing neighbours at the beginning. After that, the others start. A node that is cut off
     near the end has the same time to return and learn the result.
     """
-    finish: str = one_of("own", "agree", kw_only=True)
+    finish: Literal["own", "agree"] = field(default="own", kw_only=True)
     """`own`: each node ends with its own model, so their hashes differ. `agree`: after the last round, all connected
     nodes take the mean of their models, and end with the same bytes.
     """
@@ -188,11 +189,11 @@ class MixingSettings(GossipSettings):
     """A node stops as soon as it reaches this accuracy; 0: never."""
     target: float = field(default=0.0, kw_only=True)
     """A node stops as soon as its metric `best_by` reaches this; 0: never."""
-    keep: str = one_of("last", "best", kw_only=True)
+    keep: Literal["last", "best"] = field(default="last", kw_only=True)
     """The model that a node ends with, or brings to the agreement: that of its `last` round, or its `best`."""
     best_by: str = field(default="", kw_only=True)
     """The metric that `keep`, `patience` and `target` use. Empty: accuracy, or loss if there is no accuracy."""
-    best_is: str = one_of(*BETTER, default="auto", kw_only=True)
+    best_is: Better = field(default="auto", kw_only=True)
     """Whether the `highest` or the `lowest` value is best; `auto`: as the name of the metric says."""
 
     @property
@@ -213,9 +214,9 @@ class DpsgdSettings(MixingSettings):
     """The settings of dpsgd, in the table [course] of a course file."""
 
     name: str = "dpsgd"
-    order: str = one_of("adapt", "combine")
+    order: Literal["adapt", "combine"] = "adapt"
     """`adapt`: train first, then mix the trained models. `combine`: mix the models from before the training."""
-    missing: str = one_of("self", "renormalise")
+    missing: Literal["self", "renormalise"] = "self"
     """The replacement for a missing model. `self`: the receiver's own model gets its weight. This keeps the mean of all
     models, provided that both ends of a link miss each other. `renormalise`: all available models share its weight.
     With the topology family moshpit, this is Moshpit SGD: the members of a group that are present average, which keeps
@@ -230,9 +231,9 @@ class DpsgdSettings(MixingSettings):
     """Report, for each evaluation, how similar the mixed models are, as differences to the node's own earlier model:
     dissimilarity, gradient diversity, norm, and distance to their mean.
     """
-    privacy: str = one_of("plain", HOOD)
+    privacy: Literal["plain", "secagg-hood"] = "plain"
     """`plain`: a node sees its neighbours' models. `secagg-hood`: it sees only their sum."""
-    personal: str = one_of("none", "ditto", kw_only=True)
+    personal: Literal["none", "ditto"] = field(default="none", kw_only=True)
     """`ditto`: each node also trains a model that is never sent, and is pulled towards the node's gossip model. It is
     evaluated on the node's own examples, and is the node's final model.
     """

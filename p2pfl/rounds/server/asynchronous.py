@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pfl.bounds import bounded, one_of
+from p2pfl.bounds import bounded
 from p2pfl.errors import P2pflError
 from p2pfl.node.events import RoundStarted
 from p2pfl.node.node import Node
@@ -24,7 +24,7 @@ from p2pfl.rounds.server.clients import LATE, Clients, Cohort, seat_of
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.staleness import DISCOUNTS, Staleness
+from p2pfl.rounds.staleness import Discount, Staleness
 
 __all__ = ["OF_ROUNDS", "AsyncRoundEnd", "AsyncServer", "AsyncSettings"]
 
@@ -44,7 +44,7 @@ class AsyncSettings(FedAvgSettings):
 
     concurrency: int = bounded(0, least=0)
     """The number of clients that train at the same time; 0: all."""
-    discount: str = one_of(*DISCOUNTS)
+    discount: Discount = "polynomial"
     """The rule by which an update loses weight, if it began t versions of the model ago. `polynomial`: (1 +
     t)^-a. `hinge`: the full weight until t = b, then 1 / (a (t - b) + 1). `exponential`: e^(-a t). `constant`: always
     the full weight.

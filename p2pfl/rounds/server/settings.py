@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 from p2pfl.aggregators.spec import RobustSpec
-from p2pfl.bounds import bounded, check_bounds, choose, one_of
+from p2pfl.bounds import bounded, check_bounds, choose
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import check_allowance
 from p2pfl.rounds.endless import lift_rounds
-from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.client_sampling import SAMPLERS, SamplerSpec
 from p2pfl.rounds.server.round_rules import RoundRules
-from p2pfl.rounds.stopping import BETTER, Goal
+from p2pfl.rounds.stopping import Better, Goal
 
-__all__ = ["FedAvgSettings"]
+__all__ = ["Evaluators", "FedAvgSettings", "Weighting"]
+
+Evaluators = Literal["server", "clients", "both", "none"]
+Weighting = Literal["examples", "equal"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +40,7 @@ class FedAvgSettings:
     together. `power-of-choice`: clients with a high loss. `oort`: by loss and speed. Or a function of your own:
     `./mine.py:choose`.
     """
-    favour: str = one_of("fast", "slow")
+    favour: Literal["fast", "slow"] = "fast"
     """With `responsiveness`: prefer `fast` clients, or `slow` ones, so that all send updates equally often."""
     candidates: float = bounded(2.0, least=1)
     """With `power-of-choice`: draw so many times the cohort as candidates, and take those with the highest loss."""
@@ -54,7 +58,7 @@ class FedAvgSettings:
     """Each training and each evaluation ends after this time, with what has arrived. 0: once half of the clients have
     answered, the others have ten times the longest recent round, and at least five minutes.
     """
-    deadline: str = one_of("fixed", "adaptive", kw_only=True, repr=False)
+    deadline: Literal["fixed", "adaptive"] = field(default="fixed", kw_only=True, repr=False)
     """`fixed`, or `adaptive`: begin with `deadline_seconds`, double it and repeat a round that has fewer updates than
     `min_clients` and the quorum, and shorten it after five good rounds.
     """
@@ -70,11 +74,11 @@ class FedAvgSettings:
     """
     most_examples: int = bounded(100_000_000, least=1)
     """The most examples that an update may claim. The server rejects updates that claim more."""
-    weights: str = one_of("examples", "equal")
+    weights: Weighting = "examples"
     """`examples`: an update counts by its client's number of examples. `equal`: all updates count the same. That is
     the default in a course file with [privacy].
     """
-    coordinator: str = one_of("fixed", "elect")
+    coordinator: Literal["fixed", "elect"] = "fixed"
     """`fixed`: seat 0 is the server, and all wait while it is away. `elect`: all nodes hold the server's
     state, and elect another server when theirs is lost. A round counts once a majority has saved and signed it.
     """
@@ -90,7 +94,7 @@ class FedAvgSettings:
     """Every round waits until so many clients are linked, and is repeated if it loses too many. 0: the first round
     waits for all, and later ones need one.
     """
-    evaluate: str = one_of("server", "clients", "both", "none")
+    evaluate: Evaluators = "server"
     """`server`: on the test examples. `clients`: each client on its own examples. `both`. `none`."""
     evaluate_every: int = bounded(1, least=1)
     """Evaluate after every so many rounds."""
@@ -112,13 +116,13 @@ class FedAvgSettings:
     """Stop as soon as this accuracy is reached; 0: never."""
     target: float = 0.0
     """Stop as soon as the metric `best_by` reaches this; 0: never."""
-    keep: str = one_of("last", "best")
+    keep: Literal["last", "best"] = "last"
     """The result of the course: the model of the `last` round, or the `best` model."""
     best_by: str = ""
     """The metric that `keep`, `patience` and `target` use: any metric that a round reports. Empty: accuracy, or loss if
     there is no accuracy.
     """
-    best_is: str = one_of(*BETTER, default="auto")
+    best_is: Better = "auto"
     """Whether the `highest` or the `lowest` value is best; `auto`: the lowest for a loss or an error, the highest for
     other built-in metrics. A metric of your own needs this setting, unless it has a usual name such as `error` or `f1`.
     """
@@ -126,7 +130,7 @@ class FedAvgSettings:
     """Report for each round how similar the updates are: dissimilarity, gradient diversity, norm, and distance to their
     mean. This costs one pass over each update.
     """
-    privacy: str = one_of(*PRIVACY, default="plain")
+    privacy: Literal["plain", "secagg", "secagg+consistency", "additive", "threshold"] = "plain"
     """`plain`: the server sees the update of each client. `secagg`: it sees only their sum, if it follows the protocol.
     `secagg+consistency`: it sees only their sum even if it does not. `additive` and `threshold`: it sees only their
     sum, with at most 16 clients; `additive` needs all of them, `threshold` tolerates the loss of a third.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import KW_ONLY, dataclass
+from typing import Literal
 
-from p2pfl.bounds import bounded, one_of
+from p2pfl.bounds import bounded
 from p2pfl.data.specs import Option
 from p2pfl.errors import require
 from p2pfl.learn.columns.boosted_trees import TREES
@@ -28,7 +29,7 @@ class VerticalTreeSettings(VerticalSettings):
     bins: int = bounded(16, least=2, most=256)
     """The number of bins into which the values of a column are sorted. Splits lie between two bins."""
     _: KW_ONLY
-    send: str = one_of("sums", "bins")
+    send: Literal["sums", "bins"] = "sums"
     """What a passive party sends. `sums`: encrypted sums by bin, for each node. `bins`: the bin number of each cell,
     once, without names and cuts. That gives the same trees much faster, and seat 0 knows the order of the bins."""
     column_epsilon: float = bounded(0.0, least=0, below=math.inf)

@@ -70,7 +70,7 @@ def test_its_settings_are_the_table(name: str, tmp_path: Path) -> None:
     assert load_config("course.toml") == config
     with pytest.raises(ConfigError, match=r"^course.pul is not known; did you mean pull\?$"):
         from_mapping({"course": {"name": name, "pul": 1}})
-    with pytest.raises(ConfigError, match=r"^course.kind: invalid enum value 'firm'"):
+    with pytest.raises(ConfigError, match=r"^course.kind is 'firm'"):
         from_mapping({"course": {"name": name, "kind": "firm"}})
     assert from_mapping({"course": {"name": name, "coordinator": "elect"}}).shape.settings.is_elected
 

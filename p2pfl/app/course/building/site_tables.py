@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
@@ -82,7 +82,7 @@ def _read(spec: DataSpec, frame: Any) -> SiteTable:
             is_table(path), f"data.source is {spec.source!r}, but this course reads a table; name a file, as a .csv"
         )
         require(path.is_file(), f"data.source: there is no file {path}; the path is relative to {Path.cwd()}")
-    missing = "refuse" if spec.missing == "refuse" else "fill"  # either keeps all rows that have a person
+    missing: Final = "refuse" if spec.missing == "refuse" else "fill"  # either keeps all rows that have a person
     whole = replace(spec, label="", labels=(), text="", tokenizer="", task="regression", missing=missing)
     if isinstance(whole, SiteSpec):
         whole = replace(whole, own=replace(whole.own, missing=""))

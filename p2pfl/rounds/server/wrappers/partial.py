@@ -14,7 +14,7 @@ from p2pfl.learn.subset import Pieces
 from p2pfl.rounds.algorithm import RoleState, below, prefixed
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
 from p2pfl.rounds.server.strategy import (
     Averaging,
     Seatwise,
@@ -35,7 +35,7 @@ _PREFIX = "inner."  # prefix for the state of the wrapped half
 class PartialSettings(FedAvgSettings):
     """The settings of algorithms in which a part of the model stays at each client."""
 
-    evaluate: str = "clients"
+    evaluate: Evaluators = "clients"
     private: tuple[str, ...] = ()
     """Tensors of the model that never leave a client, as patterns of their names, such as `["head.*"]`; empty: the
     algorithm's default.

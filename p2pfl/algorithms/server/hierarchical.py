@@ -4,7 +4,7 @@ L. Liu, J. Zhang, S. H. Song, K. B. Letaief: "Client-Edge-Cloud Hierarchical Fed
 https://arxiv.org/abs/1905.06641. `edge_rounds` is kappa_2 in the paper.
 
 The root is the server of federated averaging, with the edges as its clients. The clients are also those of federated
-averaging. Only the edge is new.
+averaging. Only the edge is new. With secure sums, each edge has sessions with its clients, and passes on their mean.
 """
 
 from __future__ import annotations
@@ -16,20 +16,21 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from p2pfl.bounds import bounded
-from p2pfl.errors import CourseError
+from p2pfl.errors import CourseError, require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.rounds.algorithm import AVERAGING, Algorithm, Remembering, RoleState, SeatContext, Traits, as_tensor
-from p2pfl.rounds.assembly.assemble import WRAPPERS, check_robust
+from p2pfl.rounds.assembly.assemble import WRAPPERS, check_robust, other_roles
+from p2pfl.rounds.assembly.summing import secure_parts
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.compatibility_table import VARIED
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.layers import layered
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update
+from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update, number
 from p2pfl.rounds.requirement import UNSET, Requirement, only
-from p2pfl.rounds.server.aggregation import PlainAggregation
+from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.server import Server
@@ -66,12 +67,14 @@ class Edge(Remembering):
         clients: Iterable[int],
         server: int,
         journal: Journal | None = None,
+        aggregation: MakeAggregation = PlainAggregation,
     ) -> None:
         """`clients`: the seats that train; `server`: the seat whose requests it accepts."""
         self.params: Tensor = learner.model.initial
         self._learner = learner
         self._edge_rounds = settings.edge_rounds
         self._clients = Clients(clients, replace(settings.rules, min_clients=0), learner)  # that counts edges
+        self._aggregation = aggregation(self._clients)
         self.server = server
         self._durable = RoundStore(journal)
         self._rounds = 0  # set when the course is over
@@ -112,14 +115,15 @@ class Edge(Remembering):
             round = request.round * self._edge_rounds + edge_round
             cohort = await self._clients.cohort(node, round, self._learner.seat)
             step = Train(round, await self._learner.encoded(params))
-            collected = await PlainAggregation(self._clients).collect(node, cohort, step)
+            collected = await self._aggregation.collect(node, cohort, step)
             while collected.must_repeat:
                 cohort = await self._clients.cohort(node, round, self._learner.seat)
-                collected = await PlainAggregation(self._clients).collect(node, cohort, step)
+                collected = await self._aggregation.collect(node, cohort, step)
             if collected.mean is None:
                 raise CourseError("no client of this edge sent an update")
             params = collected.mean
-        return Update(request.round, await self._learner.encoded(params), collected.num_examples, collected.loss)
+        examples = collected.num_examples or collected.count  # a secure sum with equal weights does not count them
+        return Update(request.round, await self._learner.encoded(params), examples, number(collected.loss))
 
     @Evaluate.handler
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
@@ -147,6 +151,8 @@ def _roles_of(context: SeatContext) -> tuple[object, ...]:
     if parent is not None and not children:
         strategy = layered(averaging(context.learner), context, WRAPPERS)
         each = context.settings.edge_rounds ** _edges_above(tree, context.seat)
+        if context.settings.privacy != "plain":
+            return (secure_parts(context, strategy, parent, each).client(),)
         return (Trainer(context.learner, parent, context.journal, strategy, duties_of(context, each)),)
     rounds = _rounds_below(tree, context.seat, context.settings.edge_rounds)
     # an edge reports the examples of all its clients together
@@ -160,7 +166,25 @@ def _roles_of(context: SeatContext) -> tuple[object, ...]:
         _check(context)
         strategy = layered(averaging(context.learner), context, WRAPPERS)
         return (Server(context.learner, settings, children, context.stop, context.journal, strategy),)
-    return (Edge(context.learner, settings, children, parent, context.journal),)
+    return (Edge(context.learner, settings, children, parent, context.journal, _aggregation(context, context.seat)),)
+
+
+def _aggregation(context: SeatContext, seat: int) -> MakeAggregation:
+    """The way in which a seat combines the updates of those below it. Raises ConfigError."""
+    tree, settings = context.topology.union, context.settings
+    if settings.privacy == "plain":
+        return PlainAggregation
+    are_edges = [bool(tree.children(child)) for child in tree.children(seat)]
+    if all(are_edges):  # the robust rule compares them, and not groups
+        plain = replace(settings, privacy="plain", robust=replace(settings.robust, groups=0))
+        check_robust(replace(context, settings=plain), averaging(context.learner), settings.enough(len(are_edges)))
+        return PlainAggregation
+    require(
+        seat > 0 and not any(are_edges),
+        f"course.privacy is {settings.privacy!r}, but seat {seat} would see single clients; choose a topology in which "
+        "each client is below an edge that has only clients",
+    )
+    return secure_parts(context, averaging(context.learner), seat).aggregation
 
 
 def _check(context: SeatContext) -> None:
@@ -169,6 +193,8 @@ def _check(context: SeatContext) -> None:
     tree: Topology = context.topology.union
     fewest = min(len(below) for seat in range(tree.n) if (below := tree.children(seat)))
     check_robust(context, averaging(context.learner), context.settings.enough(fewest))
+    for seat in filter(tree.children, range(tree.n)):
+        _aggregation(context, seat)
 
 
 def _edges_above(tree: Topology, seat: int) -> int:
@@ -206,7 +232,6 @@ _REQUIRES = (
     Requirement({}, {"course.coordinator": only("fixed")}, "its tree has a fixed root"),
     Requirement({}, {"course.unseen": only(0)}, "all clients train"),
     Requirement({}, {"course.server_trains": only(False)}, "its server combines the models of edges, not of clients"),
-    Requirement({}, {"course.privacy": only("plain")}, "edges see each update"),
     Requirement({}, {"course.deadline": only("fixed")}, "the deadline of the server must cover those of its edges"),
     Requirement({}, {"course.ask": UNSET}, "its server draws edges, which have no examples"),
     Requirement({}, {VARIED: UNSET}, "it mixes the metrics of all seats"),
@@ -221,5 +246,6 @@ HIERARCHICAL = Algorithm(
     _needs,
     traits=Traits(requires=_REQUIRES, invariants=AVERAGING),
     check=_check,
+    others=lambda settings: () if settings.privacy == "plain" else (*other_roles(settings), Edge),
 )
 """Edge servers average their own clients, and one server averages the edges. https://arxiv.org/abs/1905.06641"""

@@ -18,7 +18,7 @@ class Disclosure:
     """One thing that can leave a site."""
 
     what: str
-    sender: Literal["node", "trainer", "server", "first", "hub"]
+    sender: Literal["node", "trainer", "server", "first", "hub", "edge"]
     """`first`: the hub, the first client of a hub without data, and all sites that prepare their data together."""
     to: str
     """`{receiver}` stands for the nodes that get its update."""
@@ -105,7 +105,11 @@ def _metrics(terms: Terms) -> str:
 
 
 def _summed_metrics(terms: Terms) -> str:
-    return "in a masked sum of all sites" if terms.sends_metrics and terms.sums else ""
+    return "in a masked sum" if terms.sends_metrics and terms.sums else ""
+
+
+def _edge_means(terms: Terms) -> str:
+    return "yes" if terms.sums and terms.entry.receivers == "edge" else ""
 
 
 def _host_train(terms: Terms) -> str:
@@ -208,6 +212,7 @@ DISCLOSURES = (
         (),
         _held_out,
     ),
+    Disclosure("Means of an edge's secure sums", "edge", "its server", (Reveals.UPDATE, Reveals.METRICS), _edge_means),
     Disclosure("The training settings that it has chosen for itself", "trainer", "the hub", (), _host_train),
     Disclosure(
         "The number of its rows or the time of a training, before it is first drawn",
@@ -372,7 +377,7 @@ def leaving(terms: Terms) -> list[tuple[Disclosure, str]]:
     return [(each, how) for each in (*UPDATES, *DISCLOSURES) if (how := each.how(terms))]
 
 
-def barred(policy: Policy, terms: Terms) -> frozenset[Reveals | None]:
+def barred(policy: Policy, terms: Terms, *, trains: bool = True) -> frozenset[Reveals | None]:
     """The kinds of messages that a course does not have. None stands for types without a declaration.
 
     A user's own algorithm may send anything, unless it promises protection. Even then it may have messages without a
@@ -380,7 +385,8 @@ def barred(policy: Policy, terms: Terms) -> frozenset[Reveals | None]:
     """
     if terms.family == "own" and not terms.sums and terms.noise.plain:
         return frozenset()
-    allowed: set[Reveals | None] = {Reveals.NOTHING, *(kind for each, _ in leaving(terms) for kind in each.kinds)}
+    own = (each for each, _ in leaving(terms) if not (trains and each.sender == "edge"))
+    allowed: set[Reveals | None] = {Reveals.NOTHING, *(kind for each in own for kind in each.kinds)}
     if not (policy.require or policy.sum_rules or policy.epsilon_rules):
         allowed.add(None)
     return frozenset({*Reveals, None} - allowed)

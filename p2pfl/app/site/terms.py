@@ -128,6 +128,8 @@ class Terms(CourseShape):
             return self.seats - 1
         seats = self.least if self.is_open else self.seats
         others = seats - (not (self.settings.server_trains or self.all_add))
+        if self.entry.receivers == "edge" and self.topology_family in ("", "hierarchy") and not self.topology_text:
+            others = max(1, others // max(1, self.topology_edges) - 1)  # the clients of the smallest edge
         expected = max(1, round(self.settings.fraction * others))
         asked = min(others, math.ceil(expected * (1 + self.settings.over_selection) - 1e-9))
         return math.ceil(asked / (self.settings.robust_groups or 1))

@@ -100,6 +100,7 @@ def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
     anybody = terms.all_add or terms.family in ("gossip", "own") or terms.settings.is_elected
     serves = anybody or not site.trains or _is_server(terms, site)
     parts = {"node": True, "trainer": site.trains, "server": serves, "first": site.describes, "hub": site.is_hub}
+    parts["edge"] = not (site.trains or site.is_hub)
     passed_on = {Reveals.COURSE, Reveals.FIRST_MODEL} if terms.is_hubless else set()  # to newcomers, by every node
     receiver = _RECEIVERS.get(terms.family, "the server" + ", which is this site" * _is_server(terms, site))
     if terms.settings.is_elected:

@@ -27,9 +27,14 @@ SECURE_SUMS: Mapping[str, tuple[type[SecureAggregation[Any]], type[PledgedTraine
 }
 
 
-def secure_parts(context: SeatContext, strategy: Strategy) -> SeatParts:
-    """The parts of a course with secure sums. Raises ConfigError if the strategy does not allow them."""
-    secrecy = SecAggContext.of(context, strategy)
+def secure_parts(context: SeatContext, strategy: Strategy, server: int = 0, each: int = 1) -> SeatParts:
+    """The parts of a course with secure sums. Raises ConfigError if the strategy does not allow them.
+
+    `server`: the seat that gets the sums; `each`: its rounds in one round of the course.
+    """
+    secrecy = SecAggContext.of(context, strategy, server)
     aggregation, client = SECURE_SUMS[context.settings.privacy]
-    member = partial(client, context.learner, 0, context.journal, secrecy, context.floors, duties_of(context))
+    member = partial(
+        client, context.learner, server, context.journal, secrecy, context.floors, duties_of(context, each)
+    )
     return SeatParts(strategy, partial(aggregation, secrecy), member, secrecy.opening, secrecy)

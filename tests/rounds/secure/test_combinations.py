@@ -14,7 +14,12 @@ import torch
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
+from p2pfl.app.host.options import host_command
+from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.simulation.run import Outcome, simulate
+from p2pfl.app.site.disclosures import barred
+from p2pfl.app.site.terms import Terms
+from p2pfl.app.status.sent import read_sent
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import AggregationAborted, ComputeError, ConfigError
 from p2pfl.link.memory import MemoryNetwork
@@ -22,6 +27,7 @@ from p2pfl.node.events import RoundEnded, Trouble
 from p2pfl.privacy import sum_record
 from p2pfl.privacy.encoding import Encoding, PartEncoding
 from p2pfl.privacy.minimums import SiteMinimums
+from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.protocols.exact import SumWords
 from p2pfl.rounds.election import sliced
 from p2pfl.rounds.messages import Rating, Score, Update
@@ -37,6 +43,8 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sim.world import World
 from p2pfl.wire.codec import decode, unpack
+from p2pfl.wire.reveals import Reveals
+from tests.end_to_end.process import free_port, places
 from tests.test_endless import entries_of
 
 ELECTED = {"coordinator": "elect"}
@@ -240,3 +248,53 @@ def test_an_endless_course_keeps_nothing_for_each_sum(course: Any, monkeypatch: 
     plain = simulate(prepare(from_mapping({**tables, "course": {**settings, "rounds": rounds}})))
     torch.testing.assert_close(model, plain.params, atol=2e-3, rtol=0)
     assert rounds >= 29 and held[30] - held[10] < 10
+
+
+@pytest.mark.parametrize(("privacy", "weights"), [("secagg+consistency", "examples"), ("threshold", "equal")])
+def test_each_edge_has_its_own_sums(privacy: str, weights: str) -> None:
+    course = {"edge_rounds": 2, "evaluate": "both", "weights": weights, "secagg": {"bits": 24}}
+    found = compared("hierarchical", privacy, {"topology": {"n": 10}}, **course)
+    assert (len(found.senders(Masked)), len(found.senders(Update, Score))) == (7, 2)
+
+
+def test_edges_compare_groups_and_the_root_compares_edges() -> None:
+    tables = {"topology": {"n": 31, "parameters": {"edges": 3}}}
+    found = tapped("hierarchical", tables, privacy="secagg", robust={"rule": "median", "groups": 3})
+    first, *_, last = (each.metrics["loss"] for each in found.outcome.rounds)
+    assert last < first and not found.troubles
+
+
+@pytest.mark.parametrize("topology", [{"n": 8}, {"n": 5, "family": "star"}])
+def test_each_client_needs_an_edge_with_three(topology: Any) -> None:
+    with pytest.raises(ConfigError, match="topology"):
+        tapped("hierarchical", {"topology": topology}, privacy="secagg")
+
+
+def test_the_terms_of_a_hierarchy_are_those_of_its_smallest_edge() -> None:
+    terms = Terms({"course": {"name": "hierarchical", "privacy": "secagg", "evaluate": "both"}, "topology": {"n": 10}})
+    assert terms.cohort == 3 and {Reveals.UPDATE, Reveals.METRICS} <= barred(Policy(), terms)
+
+
+@pytest.mark.sockets(patient=True)
+@pytest.mark.parametrize(
+    ("course", "topology", "nodes"),
+    [
+        ('name = "hierarchical"', "parameters.edges = 1", 5),
+        ('name = "ditto", coordinator = "elect", server_trains = true', 'family = "full"', 3),
+    ],
+)
+async def test_hosts_send_only_masked_updates_and_metrics(
+    tmp_path: Path, course: str, topology: str, nodes: int
+) -> None:
+    (file := tmp_path / "course.toml").write_text(
+        f'course = {{{course}, rounds = 2, privacy = "secagg", evaluate = "both"}}\n[topology]\nn = {nodes}\n{topology}'
+    )
+    hub = f"127.0.0.1:{free_port()}"
+    async with asyncio.timeout(50), asyncio.TaskGroup() as group:
+        for seat in range(nodes):
+            joins = ["--peers", hub, "--seat", str(seat), "--listen", f"127.0.0.1:{free_port()}"]
+            options = joins if seat else ["--course", str(file), "--listen", hub]
+            group.create_task(TrainerNode(*host_command([*options, *places(tmp_path / str(seat))])).run())
+    assert any("client_accuracy" in (tmp_path / f"{at}/runs/run/metrics.jsonl").read_text() for at in range(nodes))
+    sent = {item.what for seat in range(nodes - 3, nodes) for item in read_sent(tmp_path / f"{seat}/runs/run")}
+    assert Reveals.MASKED_SUMS.value in sent and not sent & {Reveals.UPDATE.value, Reveals.METRICS.value}

@@ -59,7 +59,7 @@ class PolicyCheck:
             self.trial = offered.trial
         found = breaches(self.options, terms.with_train(self.own_train), site)
         if not any(breach.binding for breach in found):
-            self.node.dispatch.barred = barred(self.options, terms)
+            self.node.dispatch.barred = barred(self.options, terms, trains=site.trains)
         return [breach for breach in found if breach.binding or site.seat is not None]
 
     def check(self, terms: Terms, site: SiteFacts) -> None:

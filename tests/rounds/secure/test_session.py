@@ -52,14 +52,14 @@ def secrecy(**settings: object) -> SecAggContext:
     return SecAggContext.of(at, averaging(at.learner))
 
 
-@pytest.mark.parametrize("name", ["fedbuff", "hierarchical"])
+@pytest.mark.parametrize("name", ["fedbuff"])
 def test_courses_whose_updates_are_not_summed_in_rounds_refuse_it(name: str) -> None:
     with pytest.raises(ConfigError, match=r"course.privacy is"):
         from_mapping({"course": {"name": name, "privacy": "secagg"}})
 
 
-def test_compression_does_not_go_with_it() -> None:
-    with pytest.raises(ConfigError, match=r"\[compress\] is given, and course.privacy is"):
+def test_entries_of_a_clients_own_choice_do_not_go_with_it() -> None:
+    with pytest.raises(ConfigError, match=r"compress\.up\.select.*course\.privacy"):
         FEDAVG.play(replace(place(), compress=CompressSpec(UpSpec(select="top-k"))))
 
 

@@ -7,7 +7,7 @@ comes before them, in the learner, and only masks after them, in the aggregation
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from enum import Enum, auto
+from enum import Enum
 from typing import TypeVar
 
 from p2pfl.rounds.algorithm import SeatContext
@@ -20,12 +20,12 @@ StrategyT = TypeVar("StrategyT")
 class Layer(Enum):
     """The layers, from the algorithm to the wire."""
 
-    SERVER_OPTIMIZER = auto()  # steps towards the algorithm's next model
-    FINE_TUNING = auto()
-    SHARED_SELECTION = auto()  # before the clipping, which then bounds all that is sent
-    NOISE = auto()
-    PRIVATE_TENSORS = auto()
-    COMPRESSION = auto()  # after the noise, so that it costs no privacy
+    SERVER_OPTIMIZER = 1  # steps towards the algorithm's next model
+    FINE_TUNING = 2
+    SHARED_SELECTION = 3  # before the clipping, which then bounds all that is sent
+    NOISE = 4
+    PRIVATE_TENSORS = 5
+    COMPRESSION = 6  # after the noise, so that it costs no privacy
 
 
 def layered(

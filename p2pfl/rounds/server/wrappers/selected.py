@@ -47,7 +47,9 @@ class _Selection:
         self.spec, self._strategy, self._seed = spec, strategy, seed_of(learner.seed, "selection")
         self._coded = coded_lengths(strategy.up, learner.model)
         sizes = {name: strategy.up.sizes[name] - coded + spec.count(coded) for name, coded in self._coded.items()}
-        self.up = Payload(learner.model, **sizes)
+        rounds = math.ceil(1 / spec.fraction) if spec.stateful else 1  # whose updates one entry adds up
+        bounds = {name: rounds * bound for name, bound in strategy.up.bounds.items()}
+        self.up = Payload(learner.model, **sizes).bounded(**bounds)
 
     def at(self, round: int) -> tuple[Tensor, Tensor]:
         """The places of a round's entries, and the sizes of their groups."""

@@ -12,14 +12,14 @@ import random
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import numpy as np
 
 __all__ = [
-    "SecretSeed", "device_generators", "drawn_from", "reseed", "restart_loaders", "secret_seed", "seed_words", "seeded",
-    "seeded_in_case", "set_device_generators",
+    "SecretSeed", "branching", "device_generators", "drawn_from", "reseed", "restart_loaders", "secret_seed",
+    "seed_words", "seeded", "seeded_in_case", "set_device_generators",
 ]  # fmt: skip
 
 # A thread that has seeded the generators blocks all others until it has restored them. It may seed them again.
@@ -91,6 +91,24 @@ def seeded_in_case(seed: int, note: Callable[[bool], None], *, wait: bool) -> It
         note(drawn[0])
     finally:
         _generators.release()
+
+
+def branching() -> Callable[[str], AbstractContextManager[None]]:
+    """Give a function like `seeded`, whose seeds follow from a name and the present state of each default generator.
+
+    So the blocks repeat their numbers from exactly those generators that the program has seeded.
+    """
+    roots = [hashlib.blake2b(repr(state).encode()).digest() for state in _drawn()]
+
+    @contextmanager
+    def branch(name: str) -> Iterator[None]:
+        python, legacy, default = (int(secret_seed(roots[at], 0, name)) for at in (0, 1, -1))
+        with seeded(default):
+            random.seed(python)
+            np.random.seed(seed_words(legacy))
+            yield
+
+    return branch
 
 
 def reseed(seed: int) -> None:

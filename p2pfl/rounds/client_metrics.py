@@ -16,6 +16,7 @@ from p2pfl.rounds.messages import Rating, Score, number
 
 __all__ = ["ClientScores", "ClientsEvaluated", "weighted_mean"]
 
+_HUGE = 1e150  # counts as infinite, because sums of its squares would overflow
 _MAX_FURTHER = 32  # metrics that the course does not name
 _PLAIN = re.compile(r"[A-Za-z][A-Za-z0-9_./-]{0,47}")  # the name of such a metric
 
@@ -94,11 +95,14 @@ class ClientScores:
 
 def _finite(rating: Rating, names: Iterable[str]) -> dict[str, float]:
     found = {name: number(rating.metrics.get(name)) for name in names}
-    return {name: value for name, value in found.items() if value is not None}
+    return {name: value for name, value in found.items() if value is not None and abs(value) < _HUGE}
 
 
 def weighted_mean(weighted: Iterable[tuple[float | None, int]]) -> float | None:
     """The weighted mean of the values that are not None. The sum is exact, so the order does not matter."""
     there = [(value, weight) for value, weight in weighted if value is not None and weight > 0]
     total = sum(weight for _, weight in there)
-    return math.fsum(value * weight for value, weight in there) / total if total else None
+    try:
+        return number(math.fsum(value * weight for value, weight in there) / total) if total else None
+    except (OverflowError, ValueError):  # finite values, but too large to add
+        return None

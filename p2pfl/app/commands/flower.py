@@ -45,7 +45,7 @@ class FlowerSimulateOptions:
     nodes: int = 10
     """The number of clients."""
     run_config: tuple[str, ...] = ()
-    """Settings for the app, such as num-server-rounds=5. They replace those in its pyproject.toml."""
+    """Settings for the app, such as num-server-rounds=5, or a TOML file. They replace those in its pyproject.toml."""
     node_config: tuple[str, ...] = ()
     """Settings for every client, besides partition-id and num-partitions."""
     runs: Path = Path("runs")

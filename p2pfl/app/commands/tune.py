@@ -21,6 +21,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.words import command_line
+from p2pfl.app.tuning.inputs import inputs_of
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
@@ -48,6 +49,7 @@ def tune_command(arguments: list[str]) -> int:
     planned = plan(options, variants)
     configs = [variants.config(point) for point in planned.points]
     _check(options, planned, variants.space, configs)
+    inputs = _prepare(planned, variants.space, configs)
     search = {
         "course": to_mapping(options.config),
         "over": {name: str(some) for name, some in variants.space.items()},
@@ -61,7 +63,8 @@ def tune_command(arguments: list[str]) -> int:
         _workers(options.workers, record.lock) as workers,
         Display(as_json=options.json, total=planned.rounds, verbose=options.verbose) as display,
     ):
-        notes = (*code_notes(options.config), *warnings_of(options.config, options.goal))
+        record.check_inputs(inputs)
+        notes = (*code_notes(options.config), *variants.notes(), *warnings_of(options.config, options.goal))
         for line in (*planned.lines(), *(f"note: {note}" for note in notes)):
             display.line(line)
         if record.findings:
@@ -77,7 +80,7 @@ def tune_command(arguments: list[str]) -> int:
 
 
 def _check(options: TuneOptions, planned: SearchPlan, space: Space, configs: Sequence[Config[Any]]) -> None:
-    """Raise ConfigError for settings that a simulation would reject, and for trials that cannot be compared."""
+    """Raise ConfigError for trials that cannot be compared."""
     for name in {config.course.name for config in configs}:
         require(
             entry_of(name).kind != "tables", f"course.name is {name!r}, which has no metric to tune; use p2pfl simulate"
@@ -102,10 +105,17 @@ def _check(options: TuneOptions, planned: SearchPlan, space: Space, configs: Seq
         late = [rounds for rounds in paused if rounds % every]
         fix = f"course.evaluate_every is {every}; set --rounds to a multiple of it"
         require(not late, f"trials are compared after round {min(late, default=0)}, and {fix}")
+
+
+def _prepare(planned: SearchPlan, space: Space, configs: Sequence[Config[Any]]) -> dict[str, str]:
+    """Raise ConfigError for settings that a simulation would reject. Returns hashes of the trials' code and data."""
+    inputs: dict[str, str] = {}
     for number in _corners(planned.points, space):
         check_end(configs[number])
         setup = prepare(configs[number])
         Availability(setup.config.availability, setup.config.seed, setup.topology.n)
+        inputs |= inputs_of(setup)
+    return inputs
 
 
 def _corners(points: Sequence[Point], space: Space) -> list[int]:

@@ -34,8 +34,8 @@ from p2pfl.app.host.source_files import SourceServer, common_code, sources_of
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import BUILT_IN_DATA
-from p2pfl.errors import ConfigError, PolicyError, require
+from p2pfl.data.specs import BUILT_IN_DATA, is_import_path
+from p2pfl.errors import ConfigError, require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.topology.file import Member, loads
 
@@ -114,16 +114,15 @@ class Founder:
             return await self.opener.bare(config, seat, first, like)
         if blank:
             return None if like is None else await self.site.read(config, seat, like, blank=True)
-        try:
+        if before is not None or not (self.site.data.unnamed and is_import_path(config.model.name)):
             return await self.opener.prepared(config, seat, like or ExpectedSchema.unknown(), describes=like is None)
-        except ConfigError as error:  # a server does without the default data set if the model is not made for it
-            may = self.site.data.unnamed and seat not in holders and not isinstance(error, PolicyError)
-            may = may and not seat_tables(config).varied
-            if not may or (first := await asyncio.to_thread(_named_model, config)) is None:
-                raise
-        setup = await self.opener.bare(config, seat, first)
-        self.display.line(f"the course has no [data], and {config.model.name} is not for digits: sites bring their own")
-        return setup
+        lack = f"the course has the model {config.model.name} and no [data]"
+        needs_data = seat in holders or seat_tables(config).varied
+        if needs_data or (first := await asyncio.to_thread(_named_model, config)) is None:
+            server = "" if needs_data else ", or give --without-data"
+            raise ConfigError(f"{lack}; set data.source to your examples or to 'digits'{server}")
+        self.display.line(f"{lack}: sites bring their own, and this node tests nothing")
+        return await self.opener.bare(config, seat, first)
 
     async def _found_with_others(self, config: Config[Any], raw: Setup | None, seated: Seated) -> Enrolled:
         """Be the hub and give seats before there is a model, because others must tell of their data first.

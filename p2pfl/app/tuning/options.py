@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -11,6 +12,7 @@ from typing import Any
 from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_topology
 from p2pfl.app.tuning.space import Choices, Point, Range, Space
 from p2pfl.errors import require
+from p2pfl.learn.import_path import load_callable
 from p2pfl.rounds.common_settings import value_at
 
 __all__ = ["Variants", "read_over"]
@@ -51,6 +53,16 @@ def _number(text: str) -> float | None:
     return None
 
 
+def _is_float(tables: Mapping[str, Any], name: str) -> bool:
+    """Whether a setting is a float in a course, or in the constructor of the user's model."""
+    table, _, last = name.rpartition(".")
+    if table == "model.parameters" and ":" in (model := from_mapping(tables).model.name):
+        found = inspect.signature(load_callable("model.name", model)).parameters.get(last)
+        if found is not None and (isinstance(found.default, float) or found.annotation in (float, "float")):
+            return True
+    return isinstance(value_at(tables, *name.split(".")), float)
+
+
 class Variants:
     """Makes the configuration of each trial: that of the command line, with the values of a point."""
 
@@ -83,10 +95,18 @@ class Variants:
 
         Two integers would mean a range of integers.
         """
-        values = (value_at(base, *name.split(".")) for base in self._bases.values())
-        if isinstance(some, Range) and any(isinstance(value, float) for value in values):
+        if isinstance(some, Range) and some.is_whole and any(_is_float(base, name) for base in self._bases.values()):
             return Range(float(some.low), float(some.high))
         return some
+
+    def notes(self) -> list[str]:
+        """A line for each range of integers whose setting may take fractions, too."""
+        whole = {name: some for name, some in self.space.items() if isinstance(some, Range) and some.is_whole}
+        return [
+            f"--over {name}={some} tries only integers; for fractions, write {float(some.low)}..{float(some.high)}"
+            for name, some in whole.items()
+            if "parameters." in name or all(value_at(base, *name.split(".")) is None for base in self._bases.values())
+        ]
 
     def fitted(self, point: Point) -> Point:
         """The point without settings that only other algorithms of the search have."""

@@ -2,6 +2,7 @@
 
 runs/tune-fedavg-1a2b3c/
     search.json     the settings of the search
+    inputs.json     hashes of the data and the code that its trials use
     trials.jsonl    one object for each step of a trial
     proposed.json   the settings that a guide has proposed, by trial
     trial-1/ ...    the run folder of each trial
@@ -97,6 +98,14 @@ class Record:
     def lock(self) -> int:
         """The descriptor of the file that locks the folder."""
         return self._lines.fileno()
+
+    def check_inputs(self, inputs: Mapping[str, str]) -> None:
+        """Store hashes of data and code, by name. Raises ConfigError if earlier trials had others."""
+        before = object_of(self.path / "inputs.json")
+        changed = next((name for name, digest in inputs.items() if before.get(name, digest) != digest), "")
+        require(not changed, f"{changed} changed since {self.path} began; delete that folder, or give --run a new name")
+        with writing("--runs", self.path):
+            write_owned(self.path / "inputs.json", orjson.dumps({**before, **inputs}))
 
     def propose(self, trial: int, point: Point) -> None:
         """Store the settings of a trial before it begins, because its checkpoint fits no others."""

@@ -28,6 +28,7 @@ from p2pfl.errors import ConfigError, RemoteError, RemoteProtocolError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import rows_of
+from p2pfl.learn.seeded import reseed
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
@@ -295,7 +296,63 @@ async def test_the_wrong_command_for_a_hub_names_the_right_one(name, flower, nam
 
 
 def test_a_hub_keeps_the_texts_of_its_file_to_itself(project):
-    assert AppCourse.of(FlowerProject.read(Path(project())), 2).run_config == {"num-server-rounds": 3, "step": 1.0}
+    told = AppCourse.of(FlowerProject.read(Path(project())), 2).run_config
+    assert told == {"num-server-rounds": 3, "step": 1.0, "data.shuffled": False}
+
+
+def test_a_switch_in_the_file_of_the_hub_needs_consent(project):
+    site = FlowerProject.read(Path(project()))
+    course = AppCourse.of(replace(site, defaults={**site.defaults, "data.shuffled": True}), 2)
+    with pytest.raises(ConfigError, match=r"data\.shuffled"):
+        course.run_config_at(site)
+
+
+def test_settings_come_from_a_file(project):
+    folder = Path(project())
+    Path("step=2.toml").write_text("step = 2.0\n[data]\nshuffled = true\n")
+    found = FlowerProject.read(folder, ["step=2.toml", "fails=a.toml"]).overrides
+    assert found == {"step": 2.0, "data.shuffled": True, "fails": "a.toml"}
+    with pytest.raises(ConfigError, match=r"--run-config.*absent"):
+        FlowerProject.read(folder, ["absent.toml"])
+
+
+SEEDING = """
+import json, pathlib, random
+import numpy as np, torch
+from flwr.app import Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
+client, server = ClientApp(), ServerApp()
+def draw():
+    return [random.random(), np.random.rand(), torch.rand(1).item()]
+@client.train()
+def train(message, context):
+    found = MetricRecord({"drawn": draw(), "num-examples": 1, "loss": 1e308, "small": 2.0})
+    random.seed(1), np.random.seed(1), torch.manual_seed(1)
+    return Message(RecordDict({"found": found}), reply_to=message)
+@server.main()
+def main(grid, context):
+    drawn = []
+    for _ in range(3):
+        replies = grid.send_and_receive([Message(RecordDict(), node, "train") for node in sorted(grid.get_node_ids())])
+        drawn += [draw(), *(reply.content["found"]["drawn"] for reply in replies)]
+    pathlib.Path("model.json").write_text(json.dumps(drawn))
+"""
+
+
+def test_the_seed_of_a_client_reaches_nobody_and_that_of_the_program_repeats_the_run(project):
+    app, runs = project(SEEDING), []
+    FlowerProject.read(Path(app)).load("clientapp")
+    for name in "ab":
+        reseed(5)
+        assert main(["flower", "simulate", app, "--nodes", "2", "--run", name]) == 0
+        runs.append(model())
+    assert runs[0] == runs[1] and [len(set(column)) for column in zip(*runs[0], strict=True)] == [9, 9, 9]
+
+
+def test_a_mean_that_overflows_is_left_out(project):
+    assert simulate(project(SEEDING), 2, "step=1") == 0
+    assert rounds()[-1]["metrics"] == {"train_small": 2.0}
 
 
 @pytest.mark.parametrize(

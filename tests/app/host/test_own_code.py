@@ -41,9 +41,9 @@ TASK = "from torch import nn\ndef Net():\n    return nn.Conv2d(3, 2, 2)\n"
 
 
 @asynccontextmanager
-async def hub(home: Path, course: str, *options: str) -> AsyncIterator[tuple[str, asyncio.Task[Any]]]:
+async def hub(home: Path, course: str, *options: str, task: str = TASK) -> AsyncIterator[tuple[str, asyncio.Task[Any]]]:
     """The address of `p2pfl node`, and its run."""
-    (home / "task.py").write_text(TASK)
+    (home / "task.py").write_text(task)
     (file := home / "course.toml").write_text(course.replace("{home}", str(home)))
     usual = ["--course", str(file), "--listen", ":0", *places(home / "0"), "--compute", "inline"]
     host = TrainerNode(*host_command([*usual, "--code", f"{home}/task.py:Net", *options]))
@@ -98,6 +98,27 @@ async def test_a_server_needs_no_data(course: str, options: list[str], from_scri
         p2pfl.load_run(folder, code=[f"{tmp_path}/task.py:Net"])
 
 
+FITS_DIGITS = "from torch import nn\ndef Net():\n    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))\n"
+
+
+@sockets
+async def test_a_server_never_tests_on_digits_that_the_course_does_not_name(tmp_path: Path) -> None:
+    model = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+    async with hub(tmp_path, STAR.replace("clients", "both") + NAMED, task=FITS_DIGITS) as (address, run):
+        async with p2pfl.join(address, model, evaluate=lambda _: (20, {"loss": 1}), **files(tmp_path, 1)) as rounds:
+            async for round in rounds:
+                round.done(20)
+        metrics = json.loads(((await run).path / "report.json").read_bytes())["metrics"]
+    assert metrics["client_loss"] == 1 and not {"accuracy", "loss"} & metrics.keys()
+
+
+@sockets
+async def test_a_peer_never_trains_on_digits_that_the_course_does_not_name(tmp_path: Path) -> None:
+    async with hub(tmp_path, PEERS + NAMED, task=FITS_DIGITS) as (_, run):
+        with pytest.raises(ConfigError, match=r"data\.source"):
+            await run
+
+
 @sockets
 async def test_a_function_without_a_model_ends_both_with_a_message(tmp_path: Path) -> None:
     async with hub(tmp_path, STAR, "--without-data") as (address, run):
@@ -118,7 +139,7 @@ async def test_a_function_gossips_with_an_ordinary_node_and_imports_nothing(tmp_
         seen.append(params.copy())
         return params, 20, {"loss": 0.5, "mine": round}
 
-    course = PEERS + NAMED.replace("task", "net")
+    course = PEERS + NAMED.replace("task", "net") + '[data]\nsource = "digits"\n'
     async with hub(tmp_path, course, "--code", f"{tmp_path}/net.py:Net") as (address, run):
         options = SiteOptions(identity=tmp_path / "key", peers=(address,), runs=tmp_path / "1" / "runs")
         ours, theirs = await ArrayClient(options, fit, None).run(), await run

@@ -100,3 +100,12 @@ def test_mistakes_are_those_of_a_course_file(over: list[str], sentence: str) -> 
         found = variants(*over)
         found.config({name: some.at(0) for name, some in found.space.items()})
     assert sentence in str(caught.value)
+
+
+def test_the_constructor_of_a_model_says_which_parameters_are_floats(tmp_path: Path) -> None:
+    (file := tmp_path / "net.py").write_text("def net(a=0.5, b: float = 0, depth=2): ...")
+    over = (f"model.parameters.{name}=0..3" for name in ("a", "b", "depth"))
+    found = variants(*over, "train.epochs=1..3", given=["--model.name", f"{file}:net"])
+    assert [some.at(0.5) for some in found.space.values()] == [1.5, 1.5, 2, 2]
+    [note] = found.notes()
+    assert "model.parameters.depth" in note

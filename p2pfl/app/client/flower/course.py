@@ -37,14 +37,16 @@ class AppCourse(Struct, frozen=True, kw_only=True):
     rounds: Annotated[int, Meta(ge=0)]
     """The number of rounds, if a setting of the app tells it; else 0."""
     run_config: dict[str, Setting]
-    """The numbers in the hub's run_config, and all settings of its command line."""
+    """The numbers and switches in the hub's run_config, and all settings of its command line."""
 
     @classmethod
     def of(cls, project: FlowerProject, nodes: int) -> AppCourse:
         """The course of the app in this project."""
         config = project.run_config
         rounds = next((value for name in _ROUNDS if type(value := config.get(name)) is int), 0)
-        told = {name: value for name, value in config.items() if _is_number(value) or name in project.overrides}
+        told = {
+            name: value for name, value in config.items() if not isinstance(value, str) or name in project.overrides
+        }
         for name, value in told.items():
             require(not _is_number(value) or abs(float(value)) < 2**63, f"{name} is {value}; give a smaller number")
         return cls(app=project.name, version=project.version, nodes=nodes, rounds=max(0, int(rounds)), run_config=told)

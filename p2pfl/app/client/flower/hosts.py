@@ -96,7 +96,10 @@ class AppHub:
     def _invite(self) -> None:
         self._process.board.command = "p2pfl flower join INVITATION APP"
         invitation = offer(self._options, self.node.id, self.node.given_addresses)
-        needed = (self._project.folder.resolve().name, *arguments_of(self._course.needs_consent))
+        given = {name: value for name, value in self._course.needs_consent.items() if name in self._project.overrides}
+        needed = (self._project.folder.resolve().name, *arguments_of(given))
+        if texts := ", ".join(name for name in self._project.run_config if name not in self._course.run_config):
+            self._display.line(f"note: each site uses its own {texts}; to ask for one value, give it with --run-config")
         lines = ["others join with `p2pfl flower join` and the invitation that `p2pfl invite` prints in this folder"]
         if self._display.is_terminal:  # other output may be stored, and the invitation has the network's key
             lines = directions(invitation, needed, command="p2pfl flower join")

@@ -45,7 +45,7 @@ class FlowerProject:
         """Read the folder's pyproject.toml. `run_config`: settings that replace its own. Raises ConfigError."""
         app, file = app_table(folder), folder / _FILE
         require(bool(app), f"APP is {str(folder)!r}, which has no {_FILE} with [tool.flwr.app]; name the app's folder")
-        about, components, config = _tables(folder).get("project", {}), app.get("components", {}), app.get("config", {})
+        about, components, config = _tables(file).get("project", {}), app.get("components", {}), app.get("config", {})
         for name, table in {"project": about, "components": components, "config": config}.items():
             require(isinstance(table, Mapping), f"{file}: {name} is no table; write it as Flower's examples do")
         defaults, overrides = dict(flat(config)), read_settings("--run-config", run_config)
@@ -99,13 +99,17 @@ def import_flower(needed_by: str) -> None:
 
 
 def read_settings(option: str, lines: Sequence[str]) -> dict[str, Any]:
-    """Read settings as Flower's command line has them. Raises ConfigError.
+    """Read settings as Flower's command line has them: in words, or as the name of a TOML file. Raises ConfigError.
 
     >>> read_settings("--run-config", ["local-epochs=3 data='a b.csv'", "debug=true"])
     {'local-epochs': 3, 'data': 'a b.csv', 'debug': True}
     """
-    found = {}
+    found: dict[str, Any] = {}
     for line in lines:
+        if line.endswith(".toml") and (Path(line).is_file() or "=" not in line):
+            require(Path(line).is_file(), f"{option}: there is no file {line}; the path is relative to {Path.cwd()}")
+            found.update(flat(_tables(Path(line))))
+            continue
         if _SETTING.sub("", line).strip():
             raise ConfigError(f"{option} is {line!r}; write settings as name=value, with quotes around spaces")
         for name, value in _SETTING.findall(line):
@@ -128,14 +132,13 @@ def arguments_of(settings: Mapping[str, Setting]) -> list[str]:
 
 def app_table(folder: Path) -> dict[str, Any]:
     """The table [tool.flwr.app] of the folder's pyproject.toml; empty if there is none. Raises ConfigError."""
-    table: object = _tables(folder)
+    table: object = _tables(folder / _FILE)
     for name in ("tool", "flwr", "app"):
         table = table.get(name) if isinstance(table, dict) else None
     return table if isinstance(table, dict) else {}
 
 
-def _tables(folder: Path) -> dict[str, Any]:
-    file = folder / _FILE
+def _tables(file: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(decode_text(file.read_bytes())) if file.is_file() else {}
     except (OSError, ValueError) as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, field
@@ -17,6 +18,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.words import measured, round_of
 from p2pfl.compute.daemons import Daemons
+from p2pfl.learn.seeded import branching
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.memory import MemoryNetwork
 from p2pfl.node.events import Event, RoundEnded, Trouble
@@ -42,6 +44,13 @@ async def simulate_app(
     (server_app, client_app), (run_config, node_config) = apps, configs
     register, network = Register(course.nodes + 1), MemoryNetwork(limits=LinkLimits(links=course.nodes))
     run_id, began, thread = run_id_of(secrets.token_hex(8)), time.monotonic(), Daemons(1)
+    branch, calls = branching(), Counter[int]()
+
+    def isolated(message: Any, context: Any) -> Any:
+        """Run the ClientApp with random generators of its own, as in a process of its own."""
+        calls[context.node_id] += 1
+        with branch(f"{context.node_id}/{calls[context.node_id]}"):
+            return client_app(message, context)
 
     def node_in(seat: int, *roles: object) -> Node:
         members = register.membership(seat)
@@ -52,7 +61,7 @@ async def simulate_app(
         running.callback(thread.shutdown, wait=False)
         for seat in range(1, course.nodes + 1):
             context = {"run_config": run_config, "node_config": course.node_config(seat, node_config)}
-            client = AppClient(ClientRunner(client_app, run_id, seat, context), thread)
+            client = AppClient(ClientRunner(isolated, run_id, seat, context), thread)
             await running.enter_async_context(node_in(seat, client))
         node = await running.enter_async_context(node_in(0))
         node.observe(recording := _Recording(folder, display, course.rounds))

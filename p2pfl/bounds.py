@@ -80,13 +80,13 @@ def choices_of(hint: object) -> tuple[str, ...]:
 
 @cache
 def _declared(kind: type) -> dict[str, _Interval | tuple[str, ...]]:
-    """The bounds of each field. A subclass that only changes a default keeps them."""
+    """The bounds of each field. A subclass that only changes a default keeps them, unless `checked_by` is set."""
     found = {}
     for base in reversed(kind.__mro__):
         for name, each in vars(base).get("__dataclass_fields__", {}).items():
             if "bounds" in each.metadata:
                 found[name] = each.metadata["bounds"]
-            elif isinstance(each.default, str) and name in base.__annotations__:
+            elif isinstance(each.default, str) and name in base.__annotations__ and "checked_by" not in each.metadata:
                 with suppress(NameError):  # a user's class may name a type that only type checkers see
                     alone = type(name, (), {"__annotations__": {name: each.type}, "__module__": base.__module__})
                     if choices := choices_of(get_type_hints(alone)[name]):

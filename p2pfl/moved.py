@@ -198,6 +198,7 @@ MOVED = {
     "data.tables:{Column,Table,read_columns,read_csv,read_texts,repeated}": "data.tables.features:*",
     "link.websocket:WebSocketTransport": ":WebSocketTransport",
     "privacy.floors:Floors": "privacy.minimums:SiteMinimums",
+    "algorithms.server.fedopt:{Memory,adagrad,adam,momentum_sgd,yogi}": "rounds.server.wrappers.optimized:*",
     "rounds.gossip.assemble:mixing": "algorithms:gossip_algorithm",
     "rounds.secure.masked_server:Play": "rounds.secure.masked_server:SessionState",
     "rounds.secure.session:Secrecy": "rounds.secure.session:SecAggContext",

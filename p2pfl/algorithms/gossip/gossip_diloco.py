@@ -30,7 +30,6 @@ import torch
 from torch import Tensor
 
 from p2pfl.aggregators.spec import RobustSpec
-from p2pfl.algorithms.server.fedopt import ServerDescent, momentum_sgd
 from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.compression.settings import CompressSpec
@@ -43,6 +42,7 @@ from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, only
+from p2pfl.rounds.server.wrappers.optimized import ServerDescent, momentum_sgd
 from p2pfl.rounds.streaming.combination import STREAMING_RULES, needed_changes
 from p2pfl.rounds.streaming.common_model import CommonModel
 from p2pfl.rounds.streaming.exchange import ChangeExchange

@@ -132,6 +132,7 @@ def _copies(schema: Laid, count: int) -> Laid:
 class Components(Averaging):
     """The server's half: averages all components."""
 
+    broadcasts_mean = True
     _remembered = ("_components",)
 
     def __init__(self, components: Tensor) -> None:

@@ -54,7 +54,7 @@ class PFedMeSettings(FedAvgSettings):
     outer_lr: float = bounded(0.5, above=0)
     """eta: after each batch, the local model moves by `outer_lr * pull` of its distance to the personal one."""
     server_lr: float = bounded(1.0, above=0)
-    """beta: how far the server moves towards the mean of the clients' models; 1: all the way."""
+    """beta: how far the server moves towards the mean; 1: all the way. With `server_optimizer`, as in `fedavg`."""
 
     def __post_init__(self) -> None:
         FedAvgSettings.__post_init__(self)
@@ -97,7 +97,7 @@ def _pfedme(learner: Learner, settings: PFedMeSettings) -> Strategy:
     way = settings.outer_lr * settings.pull
     train = replace(learner.train, proximal=settings.pull, repeat=settings.inner_steps, follow=way)
     local = partial(Enveloped, train)
-    return Strategy(learner.parts, learner.parts, partial(Nearing, settings.server_lr), local)
+    return Strategy(learner.parts, learner.parts, partial(Nearing, settings.own_step()), local)
 
 
 _REQUIRES = (PLAIN_SGD, Requirement({}, {"train.function": UNSET}, "it trains two models as one"))

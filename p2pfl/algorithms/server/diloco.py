@@ -19,13 +19,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pfl.algorithms.server.fedopt import PARTIAL, FedAvgMSettings, descending, momentum_sgd
+from p2pfl.algorithms.server.fedopt import PARTIAL, FedAvgMSettings, descending
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import Weighting
 from p2pfl.rounds.server.strategy import PersistentOptimizerTraining, Strategy, Training
+from p2pfl.rounds.server.wrappers.optimized import optimizer_of
 
 __all__ = ["DILOCO", "DilocoSettings"]
 
@@ -54,9 +55,8 @@ class DilocoSettings(FedAvgMSettings):
 
 
 def _rule(learner: Learner, settings: DilocoSettings) -> Strategy:
-    outer = momentum_sgd(settings.server_momentum, nesterov=settings.server_nesterov)
     inner = PersistentOptimizerTraining if settings.carry and is_mindful(learner.train) else Training
-    return descending(learner, settings, outer, inner)
+    return descending(learner, settings, optimizer_of(settings.optimizer_spec()), inner)
 
 
 _TRAITS = Traits(only_fits=True, requires=(PARTIAL,), invariants=("I1", "I2", "I9", "I10"))

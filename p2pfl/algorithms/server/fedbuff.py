@@ -63,7 +63,7 @@ class FedBuffSettings(AsyncSettings):
     a round.
     """
     server_lr: float = bounded(1.0, above=0, below=math.inf)
-    """The step size: how far the model moves along the mean of the updates."""
+    """How far the model moves along the mean of the updates. With `server_optimizer`, as in `fedavg`."""
 
     @property
     def pace(self) -> AsyncRoundEnd:
@@ -89,7 +89,7 @@ class Buffering(AsyncServer):
     _settings: FedBuffSettings
 
     def _step(self, mean: Tensor, discount: float, share: float) -> Tensor:
-        return torch.add(self.params, mean, alpha=self._settings.server_lr * discount)
+        return torch.add(self.params, mean, alpha=self._settings.own_step() * discount)
 
 
 class FedAsyncServer(AsyncServer):

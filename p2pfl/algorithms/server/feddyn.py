@@ -38,6 +38,8 @@ __all__ = ["FEDDYN", "FedDynSettings"]
 class FedDynSettings(FedAvgSettings):
     """The settings of feddyn, in the table [course] of a course file."""
 
+    _lags = True
+
     name: str = "feddyn"
     weights: Weighting = "equal"
     """`equal`, as in the paper: all updates count the same. `examples`: an update counts by its client's number of

@@ -16,39 +16,25 @@ clients, as in `fedper`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Any, Literal
-
-import torch
-from torch import Tensor
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import Literal
 
 from p2pfl.bounds import bounded
 from p2pfl.errors import require
-from p2pfl.learn.memory import duplicate
-from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.subset import Pieces
-from p2pfl.rounds.algorithm import RoleState, Traits, as_tensor
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, Requirement, only
+from p2pfl.rounds.server.optimizer_settings import DEFAULTS, OptimizerSpec, RateSchedule
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Averaging, Strategy, Training
+from p2pfl.rounds.server.strategy import Strategy, Training
+from p2pfl.rounds.server.wrappers.optimized import Optimizer, ServerDescent, optimizer_of
 from p2pfl.rounds.server.wrappers.partial import shared
 
-__all__ = [
-    "FEDAVGM", "FEDOPT", "PARTIAL", "FedAvgMSettings", "FedOptSettings", "Optimizer", "ServerDescent", "adagrad",
-    "adam", "descending", "momentum_sgd", "yogi",
-]  # fmt: skip
-
-_AS_PUBLISHED = -1.0  # stands for a momentum that depends on the optimizer
-Memory = Mapping[str, Tensor]
-"""The state of an optimizer, by name. It is empty before the first step."""
-Optimizer = Callable[[Tensor, Memory], tuple[Tensor, Memory]]
-"""Computes the direction to descend along and the next state, from a gradient and the state. It does not write
-to them.
-"""
+__all__ = ["FEDAVGM", "FEDOPT", "PARTIAL", "FedAvgMSettings", "FedOptSettings", "descending"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,12 +44,9 @@ class FedAvgMSettings(FedAvgSettings):
     name: str = "fedavgm"
     server_lr: float = bounded(1.0, above=0)
     """The server's learning rate in the first round."""
-    server_schedule: Literal["constant", "step", "cosine"] = "constant"
-    """The schedule of the learning rate over the rounds: `constant`, `step` or `cosine`."""
-    server_schedule_rounds: int = bounded(10, least=1)
-    """`step`: the number of rounds between two drops. `cosine`: the number of rounds until the lowest rate."""
-    server_schedule_factor: float = bounded(0.1, least=0)
-    """`step`: the factor of each drop. `cosine`: the lowest rate, as a factor of the first one."""
+    server_schedule: RateSchedule = "constant"
+    server_schedule_rounds: int = 10
+    server_schedule_factor: float = 0.1
     server_momentum: float = 0.9
     """The share of the last direction that is kept in the next one: beta of FedAvgM, beta_1 of the adaptive
     optimizers.
@@ -72,26 +55,20 @@ class FedAvgMSettings(FedAvgSettings):
     """Whether to use Nesterov momentum, or else heavy-ball momentum."""
     private: tuple[str, ...] = ()
     """Tensors of the model that never leave a client, as patterns of their names, such as `["user.*"]`; empty: none."""
+    server_optimizer: Literal["sgd"] = field(default="sgd", kw_only=True, repr=False)
+    """Always `sgd`; `fedopt` has the others."""
 
-    def __post_init__(self) -> None:
-        FedAvgSettings.__post_init__(self)
-        momentum = self.momentum
-        require(0 <= momentum < 1, f"course.server_momentum is {momentum}; it must lie in [0, 1)")
+    def optimizer_spec(self) -> OptimizerSpec:
+        return OptimizerSpec(**{name: getattr(self, name) for name in DEFAULTS})
+
+    def rate(self, round: int) -> float:
+        """The server's learning rate in a round (from 0)."""
+        return self.optimizer_spec().rate(round)
 
     @property
     def momentum(self) -> float:
         """The momentum that the server uses."""
-        return self.server_momentum
-
-    def rate(self, round: int) -> float:
-        """The server's learning rate in a round (from 0)."""
-        rates = TrainSpec(
-            lr=self.server_lr,
-            schedule=self.server_schedule,
-            schedule_rounds=self.server_schedule_rounds,
-            schedule_factor=self.server_schedule_factor,
-        )
-        return rates.rate(round)
+        return self.optimizer_spec().momentum
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,118 +77,26 @@ class FedOptSettings(FedAvgMSettings):
 
     name: str = "fedopt"
     server_lr: float = 0.1
-    server_optimizer: Literal["sgd", "adagrad", "adam", "yogi"] = "adam"
+    server_optimizer: Literal["sgd", "adagrad", "adam", "yogi"] = "adam"  # type: ignore[assignment]  # more choices
     """The server's optimizer: `sgd`, `adagrad`, `adam` or `yogi`."""
-    server_momentum: float = _AS_PUBLISHED
+    server_momentum: float = -1.0
     """The share of the last direction that is kept in the next one. -1: as in the paper, 0 for adagrad and 0.9 for the
     others.
     """
     server_nesterov: bool = False
     """Whether to use Nesterov momentum; only for sgd."""
-    server_beta2: float = bounded(0.99, least=0, below=1)
-    """For adam and yogi: how slowly the mean of the squared gradients changes."""
+    server_beta2: float = 0.99
     tau: float = bounded(1e-3, above=0)
-    """Added to the root in the denominator; not used by sgd. Smaller values make the steps of the parameters more
-    different.
-    """
+    """Another name for `server_tau`."""
 
-    @property
-    def momentum(self) -> float:
-        if self.server_momentum != _AS_PUBLISHED:
-            return self.server_momentum
-        return 0.0 if self.server_optimizer == "adagrad" else 0.9
+    def optimizer_spec(self) -> OptimizerSpec:
+        spec, usual = FedAvgMSettings.optimizer_spec(self), DEFAULTS["server_tau"]
+        require(usual in (self.tau, self.server_tau), "course.tau is another name for course.server_tau; give only one")
+        return spec if self.tau == usual else replace(spec, server_tau=self.tau)
 
 
-def momentum_sgd(momentum: float, *, nesterov: bool = False) -> Optimizer:
-    """Gradient descent with momentum: v <- momentum v + g.
-
-    Moves along v, or along momentum v + g with Nesterov's rule, as torch.
-    """
-
-    def step(gradient: Tensor, memory: Memory) -> tuple[Tensor, Memory]:
-        if not momentum:
-            return gradient, {}
-        velocity = torch.add(gradient, memory["v"], alpha=momentum) if memory else gradient
-        direction = torch.add(gradient, velocity, alpha=momentum) if nesterov else velocity
-        return direction, {"v": velocity}
-
-    return step
-
-
-def adagrad(momentum: float, tau: float) -> Optimizer:
-    """v <- v + g^2; see _adaptive."""
-    return _adaptive(momentum, tau, torch.add)
-
-
-def adam(momentum: float, beta2: float, tau: float) -> Optimizer:
-    """v <- beta2 v + (1 - beta2) g^2; see _adaptive."""
-    return _adaptive(momentum, tau, lambda v, squares: torch.lerp(v, squares, 1 - beta2))
-
-
-def yogi(momentum: float, beta2: float, tau: float) -> Optimizer:
-    """v <- v - (1 - beta2) g^2 sign(v - g^2); see _adaptive."""
-    return _adaptive(momentum, tau, lambda v, squares: v - (1 - beta2) * squares * torch.sign(v - squares))
-
-
-def _adaptive(momentum: float, tau: float, grown: Callable[[Tensor, Tensor], Tensor]) -> Optimizer:
-    """An adaptive optimizer: m <- momentum m + (1 - momentum) g.
-
-    Moves along m / (sqrt(v) + tau). `grown`: computes v from g^2.
-    """
-
-    def step(gradient: Tensor, memory: Memory) -> tuple[Tensor, Memory]:
-        if not memory:
-            memory = {"m": torch.zeros_like(gradient), "v": torch.full_like(gradient, tau**2)}
-        m = torch.lerp(memory["m"], gradient, 1 - momentum)
-        v = grown(memory["v"], gradient.square())
-        return m / (v.sqrt() + tau), {"m": m, "v": v}
-
-    return step
-
-
-_OPTIMIZERS: Mapping[str, Callable[[Any], Optimizer]] = {  # each function takes the settings
-    "sgd": lambda settings: momentum_sgd(settings.momentum, nesterov=settings.server_nesterov),
-    "adagrad": lambda settings: adagrad(settings.momentum, settings.tau),
-    "adam": lambda settings: adam(settings.momentum, settings.server_beta2, settings.tau),
-    "yogi": lambda settings: yogi(settings.momentum, settings.server_beta2, settings.tau),
-}
-
-
-class ServerDescent(Averaging):
-    """The server's half: descends along the pseudo-gradient.
-
-    This is the server's model minus the mean of the clients' models.
-    """
-
-    def __init__(self, trainable: int, optimizer: Optimizer, rate: Callable[[int], float]) -> None:
-        """`trainable`: the number of parameters with gradients, which come first; `rate`: the learning rate by round
-        (from 0).
-        """
-        self._trainable = trainable
-        self._optimizer = optimizer
-        self._rate = rate
-        self._memory: Memory = {}
-
-    def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
-        before, after = params[: self._trainable], duplicate(mean)
-        gradient = before - mean[: self._trainable]
-        direction, self._memory = self._optimizer(gradient, self._memory)
-        torch.add(before, direction, alpha=-self._rate(round), out=after[: self._trainable])
-        return after
-
-    def state(self) -> RoleState:
-        return dict(self._memory)
-
-    def resume(self, state: RoleState) -> None:
-        self._memory = {name: as_tensor(value) for name, value in state.items()}
-
-
-def _fedopt(learner: Learner, settings: FedOptSettings) -> Strategy:
-    return descending(learner, settings, _OPTIMIZERS[settings.server_optimizer](settings))
-
-
-def _fedavgm(learner: Learner, settings: FedAvgMSettings) -> Strategy:
-    return descending(learner, settings, _OPTIMIZERS["sgd"](settings))
+def _preset(learner: Learner, settings: FedAvgMSettings) -> Strategy:
+    return descending(learner, settings, optimizer_of(settings.optimizer_spec()))
 
 
 def descending(
@@ -239,8 +124,8 @@ PARTIAL = Requirement(
 )
 _NESTEROV = Requirement({"course.server_nesterov": SET}, {"course.server_optimizer": only("sgd")}, "others have none")
 FEDOPT = server_algorithm(
-    "fedopt", FedOptSettings, _fedopt, traits=Traits(only_fits=True, requires=(PARTIAL, _NESTEROV))
+    "fedopt", FedOptSettings, _preset, traits=Traits(only_fits=True, requires=(PARTIAL, _NESTEROV))
 )
 """The server uses Adam, Yogi, Adagrad or SGD. Often the fastest on skewed data. https://arxiv.org/abs/2003.00295"""
-FEDAVGM = server_algorithm("fedavgm", FedAvgMSettings, _fedavgm, traits=Traits(only_fits=True, requires=(PARTIAL,)))
+FEDAVGM = server_algorithm("fedavgm", FedAvgMSettings, _preset, traits=Traits(only_fits=True, requires=(PARTIAL,)))
 """The server uses momentum. https://arxiv.org/abs/1909.06335"""

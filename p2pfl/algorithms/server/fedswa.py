@@ -55,6 +55,8 @@ class FedSwaSettings(FedAvgSettings):
 class RunningAverage(Averaging):
     """The server's half: averages its models, once averaging has begun."""
 
+    broadcasts_mean = True
+
     def __init__(self, settings: FedSwaSettings) -> None:
         self._settings = settings
         self._count = 0  # the number of models in the average

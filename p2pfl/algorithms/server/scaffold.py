@@ -46,7 +46,7 @@ class ScaffoldSettings(FedAvgSettings):
     same.
     """
     server_lr: float = bounded(1.0, above=0)
-    """The server's step towards the mean of the clients' models; 1: all the way."""
+    """The server's step towards the mean; 1: all the way. With `server_optimizer`, as in `fedavg`."""
 
 
 class Controlling(Averaging):
@@ -100,7 +100,7 @@ def _rule(learner: Learner, settings: ScaffoldSettings) -> Strategy:
     size = learner.model.layout.trainable_numel
     parts = Payload(learner.model, control=size)
     return Strategy(
-        parts, parts, partial(Controlling, parts, settings.server_lr, size), partial(Controlled, parts, size)
+        parts, parts, partial(Controlling, parts, settings.own_step(), size), partial(Controlled, parts, size)
     )
 
 

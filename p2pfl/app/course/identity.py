@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -17,6 +18,7 @@ from p2pfl.app.course.catalogue import CATALOGUE, entry_of
 from p2pfl.errors import CourseError
 from p2pfl.rounds.endless import ENDLESS
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
+from p2pfl.rounds.server.optimizer_settings import DEFAULTS
 
 __all__ = [
     "ADDED", "FORMER", "agreed_hash", "as_released", "check_names", "chooses_bounds", "differences",
@@ -24,6 +26,7 @@ __all__ = [
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
+_MOMENTUM = dict.fromkeys({*DEFAULTS} - {"server_beta2", "server_tau"}) | {"server_optimizer": "sgd"}
 ADDED: Mapping[str, Any] = {
     "attack": {"every": 1, "examples": "", "lies": (), "only_round": 0, "radius": 0.0, "trigger": "square"},
     "availability": {"replaced": 0.0, "split": 0.0},
@@ -58,7 +61,11 @@ ADDED: Mapping[str, Any] = {
         "hosts_may_set": (),
         "round_seconds": 0.0,
         "server_trains": False,
+        **DEFAULTS,
     },
+    **dict.fromkeys(("diloco", "fedavgm"), _MOMENTUM),
+    **{name: {"server_lr": None} for name in ("fedbuff", "pfedme", "scaffold")},
+    "fedopt": dict.fromkeys({*DEFAULTS} - {"server_tau"}),
     "fedex": {"arms": 9, "around": 0.0, "personal": False},
     "fedproto": {"predict": "outputs"},
     "GossipSettings": {
@@ -90,7 +97,8 @@ ADDED: Mapping[str, Any] = {
 }
 """The settings that were added since protocol version 2, each with the value at which older hosts do the same.
 Those of [course] are listed under their algorithm, or under the shared class that has the field: FedAvgSettings,
-MixingSettings, GossipSettings or VerticalSettings. Such an entry covers all algorithms that inherit the field.
+MixingSettings, GossipSettings or VerticalSettings. Such an entry covers all algorithms that inherit the field,
+except those that list it with None, because they had it before.
 """
 FORMER: Mapping[str, Mapping[str, Any]] = {
     "apfl": {"adapt": True},
@@ -107,6 +115,7 @@ FORMER: Mapping[str, Mapping[str, Any]] = {
 }
 """Former defaults of the table [course] that have changed since 0.1.0, by algorithm."""
 _SETTLED = ((False, "auto"), ("alone", "together"))  # what the hub makes of a default that its data do not need
+_OWNERS = {"DpsgdSettings": "dpsgd", "BoostSettings": "vertical-boost", "FedAvgMSettings": "fedavgm"}
 _CHECKPOINTS = "checkpoint_seconds"
 _NAME = re.compile(r"[a-z0-9-]{1,64}", re.ASCII)
 
@@ -115,8 +124,8 @@ def portable(course: Mapping[str, Any]) -> dict[str, Any]:
     """A course, given as nested tables, without the newer settings that it does not use. This is sent and hashed."""
     kept = _without(_without(course, ADDED), {"data": {"former_split": True}})
     if isinstance(kept.get("course"), Mapping) and (name := kept["course"].get("name")) in CATALOGUE:
-        for owner in (*entry_of(name).bases, name):
-            kept["course"] = _without(kept["course"], ADDED.get(owner, {}))
+        added = ChainMap(*(ADDED.get(owner, {}) for owner in (name, *entry_of(name).bases)))
+        kept["course"] = _without(kept["course"], added)
     if _has_bounds(kept) and not chooses_bounds(kept):  # older hosts know no automatic values
         table = _without(kept["course"]["secagg"], dict.fromkeys(FIXED_BOUNDS, 0))
         kept["course"] = {**kept["course"], "secagg": table}
@@ -155,7 +164,7 @@ def own_table(table: Mapping[str, Any], settings: Any) -> dict[str, Any]:
     `portable` cannot leave them out: only the class shows whether a name is one of ours or one of the user's.
     """
     for base in (base for base in settings.__mro__ if base.__module__.startswith("p2pfl.")):
-        owner = {"DpsgdSettings": "dpsgd", "BoostSettings": "vertical-boost"}.get(base.__name__, base.__name__)
+        owner = _OWNERS.get(base.__name__, base.__name__)
         added, own = ADDED.get(owner, {}), settings.__dataclass_fields__
         table = _without(table, {name: added[name] for name in added if own[name] is base.__dataclass_fields__[name]})
     return dict(table)

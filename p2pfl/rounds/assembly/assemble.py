@@ -29,6 +29,7 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Seatwise, Strategy, Training
 from p2pfl.rounds.server.wrappers.compressed import compressed
 from p2pfl.rounds.server.wrappers.finetuned import tuned
+from p2pfl.rounds.server.wrappers.optimized import optimized
 from p2pfl.rounds.server.wrappers.selected import selected
 from p2pfl.topology.graph import Topology
 
@@ -84,6 +85,7 @@ def _noised(plain: Strategy, context: SeatContext) -> Strategy:
 
 
 WRAPPERS: dict[Layer, Callable[[Strategy, SeatContext], Strategy]] = {
+    Layer.SERVER_OPTIMIZER: optimized,
     Layer.FINE_TUNING: lambda strategy, context: tuned(strategy, context.learner, context.settings),
     Layer.SHARED_SELECTION: _selected,
     Layer.NOISE: _noised,

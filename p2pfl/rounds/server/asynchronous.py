@@ -42,6 +42,8 @@ class AsyncRoundEnd:
 class AsyncSettings(FedAvgSettings):
     """The settings that all asynchronous algorithms with a server share (table [course])."""
 
+    _lags = True
+
     concurrency: int = bounded(0, least=0)
     """The number of clients that train at the same time; 0: all."""
     discount: Discount = "polynomial"

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Literal
+from inspect import get_annotations
+from typing import ClassVar, Literal
 
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.bounds import bounded, check_bounds, choose
@@ -13,6 +14,7 @@ from p2pfl.learn.training.per_seat import check_allowance
 from p2pfl.rounds.endless import lift_rounds
 from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.client_sampling import SAMPLERS, SamplerSpec
+from p2pfl.rounds.server.optimizer_settings import DEFAULTS, KeepsPositions, OptimizerName, OptimizerSpec, RateSchedule
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.stopping import Better, Goal
 
@@ -20,11 +22,17 @@ __all__ = ["Evaluators", "FedAvgSettings", "Weighting"]
 
 Evaluators = Literal["server", "clients", "both", "none"]
 Weighting = Literal["examples", "equal"]
+_BY_SPEC = {"checked_by": OptimizerSpec}  # a user's field of the same name has its own choices
+
+_ADAPTIVE_LR = 0.02
+_LAGGING_MOMENTUM = 0.3
 
 
 @dataclass(frozen=True, slots=True)
-class FedAvgSettings:
+class FedAvgSettings(metaclass=KeepsPositions):
     """The settings of fedavg, in the table [course] of a course file."""
+
+    _lags: ClassVar[bool] = False  # whether old updates act on later steps, as momentum does
 
     name: str = "fedavg"
     rounds: int = bounded(30, least=1)
@@ -135,6 +143,24 @@ class FedAvgSettings:
     `secagg+consistency`: it sees only their sum even if it does not. `additive` and `threshold`: it sees only their
     sum, with at most 16 clients; `additive` needs all of them, `threshold` tolerates the loss of a third.
     """
+    server_optimizer: OptimizerName = field(default="none", metadata=_BY_SPEC, kw_only=True, repr=False)
+    """The server takes the algorithm's step as a gradient for `sgd`, `adagrad`, `adam` or `yogi`; or `none`."""
+    server_lr: float = field(default=1.0, kw_only=True, repr=False)
+    """The learning rate of this optimizer in the first round. For adagrad, adam and yogi, 1 stands for 0.02."""
+    server_schedule: RateSchedule = field(default="constant", metadata=_BY_SPEC, kw_only=True, repr=False)
+    """The schedule of the learning rate over the rounds: `constant`, `step` or `cosine`."""
+    server_schedule_rounds: int = field(default=10, kw_only=True, repr=False)
+    """`step`: the number of rounds between two drops. `cosine`: the number of rounds until the lowest rate."""
+    server_schedule_factor: float = field(default=0.1, kw_only=True, repr=False)
+    """`step`: the factor of each drop. `cosine`: the lowest rate, as a factor of the first one."""
+    server_momentum: float = field(default=-1.0, kw_only=True, repr=False)
+    """The share of the last direction that is kept. -1: 0 for adagrad, else 0.9; 0.3 in fedbuff, fedasync, feddyn."""
+    server_nesterov: bool = field(default=False, kw_only=True, repr=False)
+    """Whether to use Nesterov momentum; only for sgd."""
+    server_beta2: float = field(default=0.99, kw_only=True, repr=False)
+    """For adam and yogi: how slowly the mean of the squared gradients changes."""
+    server_tau: float = field(default=1e-3, kw_only=True, repr=False)
+    """Added to the root in the denominator; not for sgd. Smaller values make the parameters' steps more different."""
     secagg: SecAggSpec = field(default_factory=SecAggSpec)
     robust: RobustSpec = field(default_factory=RobustSpec)
 
@@ -146,6 +172,32 @@ class FedAvgSettings:
         check_bounds(self, "course")
         if ":" not in self.sampler:
             choose("course.sampler", self.sampler, SAMPLERS)
+        spec = self.optimizer_spec()
+        for name, default in DEFAULTS.items():
+            if self._declarer(name) is FedAvgSettings and getattr(self, name) != default:
+                spec.require_effect(name)
+
+    def _declarer(self, name: str) -> type:
+        """The class that has declared a field last."""
+        return next(base for base in type(self).__mro__ if name in get_annotations(base))
+
+    def optimizer_spec(self) -> OptimizerSpec:
+        """The settings of the server's optimizer. A field that a user's class declares is not among them."""
+        ours = (name for name in DEFAULTS if self._declarer(name).__module__.startswith("p2pfl."))
+        spec = OptimizerSpec(**{name: getattr(self, name) for name in ours})
+        if self._lags and spec.server_momentum == -1:
+            spec = replace(spec, server_momentum=min(spec.momentum, _LAGGING_MOMENTUM))
+        is_adaptive = spec.server_optimizer not in ("none", "sgd")
+        return replace(spec, server_lr=_ADAPTIVE_LR) if is_adaptive and spec.server_lr == 1 else spec
+
+    def optimizer_layer(self) -> OptimizerSpec | None:
+        """The optimizer that wraps the algorithm, if any. One that declares `server_optimizer` applies it itself."""
+        wraps = self.server_optimizer != "none" and self._declarer("server_optimizer") is FedAvgSettings
+        return self.optimizer_spec() if wraps else None
+
+    def own_step(self) -> float:
+        """The size of the algorithm's own step: `server_lr`, unless an optimizer applies that."""
+        return 1.0 if self.optimizer_layer() else self.server_lr
 
     @property
     def aim(self) -> Goal:

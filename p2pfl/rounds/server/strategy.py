@@ -114,6 +114,9 @@ class Averaging(Remembering):
     Vectors are flat float32; `params` is the whole model, of shape (layout.numel,).
     """
 
+    broadcasts_mean = False
+    """Whether it sends the last mean of whole models instead of `params`. A server optimizer then moves that mean."""
+
     def broadcast(self, params: Tensor, round: int) -> Tensor:
         """The vector that is sent to the clients of a round (from 0), made of the parts that go down."""
         return params

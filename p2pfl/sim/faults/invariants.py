@@ -24,7 +24,7 @@ def checked(
     - Clients that fine-tune end with models of their own, which cannot be compared.
     - Secure aggregation rounds at random in every run, so I10 does not hold to the last bit.
     - The noise of differential privacy hides the weights of all seats in a model.
-    - Compression changes these weights.
+    - Compression and a server optimizer change these weights.
     - Nodes that stream train with the changes that have arrived, so the result depends on timing.
     - The result of a robust rule is not the mean of the updates.
     """
@@ -37,7 +37,7 @@ def checked(
         names -= {"I9", "I12"}
     if not CommonSettings(settings).takes_plain_mean:
         names -= {"I1", "I2", "I12", "I12 in sum"}
-    if not compress.plain:
+    if not compress.plain or CommonSettings(settings).server_optimizer != "none":
         names -= {"I12"}
     if privacy is not None and not privacy.plain:
         names = (names & {*_ANY, "I9"}) | {"I5"}

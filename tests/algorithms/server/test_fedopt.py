@@ -7,23 +7,14 @@ import pytest
 import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
-from p2pfl.algorithms.server.fedopt import (
-    FEDAVGM,
-    FEDOPT,
-    FedAvgMSettings,
-    FedOptSettings,
-    ServerDescent,
-    adagrad,
-    adam,
-    momentum_sgd,
-    yogi,
-)  # fmt: skip
+from p2pfl.algorithms.server.fedopt import FEDAVGM, FEDOPT, FedAvgMSettings, FedOptSettings
 from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.wrappers.optimized import ServerDescent, adagrad, adam, momentum_sgd, yogi
 from p2pfl.topology.families import build
 from tests.rounds.by_hand import small
 from tests.rounds.kit import Played, fit

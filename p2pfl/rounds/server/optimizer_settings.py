@@ -1,0 +1,85 @@
+"""The settings of the server's optimizer. Algorithms may have fields of the same names, which keep their meaning."""
+
+from __future__ import annotations
+
+import math
+from abc import ABCMeta
+from dataclasses import dataclass, fields
+from inspect import get_annotations
+from typing import Any, Literal
+
+from p2pfl.bounds import bounded, check_bounds
+from p2pfl.errors import require
+from p2pfl.learn.specs import TrainSpec
+
+__all__ = ["DEFAULTS", "KeepsPositions", "OptimizerName", "OptimizerSpec", "RateSchedule"]
+
+OptimizerName = Literal["none", "sgd", "adagrad", "adam", "yogi"]
+RateSchedule = Literal["constant", "step", "cosine"]
+
+
+@dataclass(frozen=True, slots=True)
+class OptimizerSpec:
+    """The optimizer of one course. `FedAvgSettings` describes the fields."""
+
+    server_optimizer: OptimizerName = "none"
+    server_lr: float = bounded(1.0, above=0, below=math.inf)
+    server_schedule: RateSchedule = "constant"
+    server_schedule_rounds: int = bounded(10, least=1)
+    server_schedule_factor: float = bounded(0.1, least=0)
+    server_momentum: float = -1.0
+    server_nesterov: bool = False
+    server_beta2: float = bounded(0.99, least=0, below=1)
+    server_tau: float = bounded(1e-3, above=0)
+
+    def __post_init__(self) -> None:
+        check_bounds(self, "course")
+        require(0 <= self.momentum < 1, f"course.server_momentum is {self.momentum}; it must lie in [0, 1)")
+
+    @property
+    def momentum(self) -> float:
+        """The momentum that the server uses."""
+        published = 0.0 if self.server_optimizer == "adagrad" else 0.9
+        return published if self.server_momentum == -1 else self.server_momentum
+
+    def rate(self, round: int) -> float:
+        """The server's learning rate in a round (from 0)."""
+        rates = TrainSpec(
+            lr=self.server_lr,
+            schedule=self.server_schedule,
+            schedule_rounds=self.server_schedule_rounds,
+            schedule_factor=self.server_schedule_factor,
+        )
+        return rates.rate(round)
+
+    def require_effect(self, name: str) -> None:
+        """Raise ConfigError if the optimizer does not use this setting."""
+        kind = self.server_optimizer
+        scheduled = (self.server_schedule != "constant", "course.server_schedule")
+        is_used, fix = {
+            "server_schedule_rounds": scheduled,
+            "server_schedule_factor": scheduled,
+            "server_nesterov": (kind == "sgd" and self.momentum > 0, "course.server_optimizer to 'sgd', with momentum"),
+            "server_beta2": (kind in ("adam", "yogi"), "course.server_optimizer to 'adam' or 'yogi'"),
+            "server_tau": (kind not in ("none", "sgd"), "course.server_optimizer to 'adagrad', 'adam' or 'yogi'"),
+        }.get(name, (kind != "none", "course.server_optimizer"))
+        require(is_used, f"course.{name} is given, but has no effect; set {fix}, or leave it out")
+
+
+DEFAULTS: dict[str, Any] = {each.name: each.default for each in fields(OptimizerSpec)}
+
+
+class KeepsPositions(ABCMeta):
+    """A subclass that declares a field of `DEFAULTS` has it at that place among its positional arguments.
+
+    `dataclass` would move it to the place of the inherited keyword, and so change what released calls mean.
+    """
+
+    def __setattr__(cls, name: str, value: Any) -> None:
+        if name == "__dataclass_fields__":  # it is set before `__init__` is made from it
+            root = next(base for base in reversed(cls.__mro__) if isinstance(base, KeepsPositions))
+            later = reversed(cls.__mro__[: cls.__mro__.index(root)])
+            for each in dict.fromkeys(each for base in later for each in get_annotations(base) if each in value):
+                if each in DEFAULTS or each not in get_annotations(root):
+                    value[each] = value.pop(each)
+        super().__setattr__(name, value)

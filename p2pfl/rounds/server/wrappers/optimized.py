@@ -1,0 +1,149 @@
+"""The server's optimizer: it takes the algorithm's step as a gradient. algorithms/server/fedopt.py cites the papers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from p2pfl.errors import require
+from p2pfl.learn.memory import duplicate
+from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
+from p2pfl.rounds.server.optimizer_settings import OptimizerSpec
+from p2pfl.rounds.server.strategy import Averaging, Seatwise, Strategy, WrappedAveraging
+
+__all__ = ["Optimizer", "ServerDescent", "adagrad", "adam", "momentum_sgd", "optimized", "optimizer_of", "yogi"]
+
+_PREFIX = "optimizer."
+Memory = Mapping[str, Tensor]
+"""The state of an optimizer, by name. It is empty before the first step."""
+Optimizer = Callable[[Tensor, Memory], tuple[Tensor, Memory]]
+"""Computes the direction to descend along and the next state, from a gradient and the state. It does not write
+to them.
+"""
+
+
+def momentum_sgd(momentum: float, *, nesterov: bool = False) -> Optimizer:
+    """Gradient descent with momentum: v <- momentum v + g.
+
+    Moves along v, or along momentum v + g with Nesterov's rule, as torch.
+    """
+
+    def step(gradient: Tensor, memory: Memory) -> tuple[Tensor, Memory]:
+        if not momentum:
+            return gradient, {}
+        velocity = torch.add(gradient, memory["v"], alpha=momentum) if memory else gradient
+        direction = torch.add(gradient, velocity, alpha=momentum) if nesterov else velocity
+        return direction, {"v": velocity}
+
+    return step
+
+
+def adagrad(momentum: float, tau: float) -> Optimizer:
+    """v <- v + g^2; see _adaptive."""
+    return _adaptive(momentum, tau, torch.add)
+
+
+def adam(momentum: float, beta2: float, tau: float) -> Optimizer:
+    """v <- beta2 v + (1 - beta2) g^2; see _adaptive."""
+    return _adaptive(momentum, tau, lambda v, squares: torch.lerp(v, squares, 1 - beta2))
+
+
+def yogi(momentum: float, beta2: float, tau: float) -> Optimizer:
+    """v <- v - (1 - beta2) g^2 sign(v - g^2); see _adaptive."""
+    return _adaptive(momentum, tau, lambda v, squares: v - (1 - beta2) * squares * torch.sign(v - squares))
+
+
+def _adaptive(momentum: float, tau: float, grown: Callable[[Tensor, Tensor], Tensor]) -> Optimizer:
+    """An adaptive optimizer: m <- momentum m + (1 - momentum) g.
+
+    Moves along m / (sqrt(v) + tau). `grown`: computes v from g^2.
+    """
+
+    def step(gradient: Tensor, memory: Memory) -> tuple[Tensor, Memory]:
+        if not memory:
+            memory = {"m": torch.zeros_like(gradient), "v": torch.full_like(gradient, tau**2)}
+        m = torch.lerp(memory["m"], gradient, 1 - momentum)
+        v = grown(memory["v"], gradient.square())
+        return m / (v.sqrt() + tau), {"m": m, "v": v}
+
+    return step
+
+
+def optimizer_of(spec: OptimizerSpec) -> Optimizer:
+    """The optimizer that the settings name."""
+    return {
+        "sgd": momentum_sgd(spec.momentum, nesterov=spec.server_nesterov),
+        "adagrad": adagrad(spec.momentum, spec.server_tau),
+        "adam": adam(spec.momentum, spec.server_beta2, spec.server_tau),
+        "yogi": yogi(spec.momentum, spec.server_beta2, spec.server_tau),
+    }[spec.server_optimizer]
+
+
+class ServerDescent(Averaging):
+    """The server's half: descends along the pseudo-gradient.
+
+    This is the server's model minus the mean of the clients' models.
+    """
+
+    def __init__(self, trainable: int, optimizer: Optimizer, rate: Callable[[int], float]) -> None:
+        """`trainable`: the number of parameters with gradients, which come first; `rate`: the learning rate by round
+        (from 0).
+        """
+        self._trainable = trainable
+        self._optimizer = optimizer
+        self._rate = rate
+        self._memory: Memory = {}
+
+    def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
+        before, after = params[..., : self._trainable], duplicate(mean)
+        gradient = before - mean[..., : self._trainable]
+        direction, self._memory = self._optimizer(gradient, self._memory)
+        torch.add(before, direction, alpha=-self._rate(round), out=after[..., : self._trainable])
+        return after
+
+    def state(self) -> RoleState:
+        return dict(self._memory)
+
+    def resume(self, state: RoleState) -> None:
+        self._memory = {name: as_tensor(value) for name, value in state.items()}
+
+
+class _Optimizing(WrappedAveraging):
+    """Wraps a server's half, and descends towards its next model."""
+
+    def __init__(self, inner: Averaging, trainable: int, spec: OptimizerSpec) -> None:
+        super().__init__(inner)
+        self._descent = ServerDescent(trainable, optimizer_of(spec), spec.rate)
+
+    def absorb(self, params: Tensor, mean: Tensor, share: float, round: int) -> Tensor:
+        if self._inner.broadcasts_mean:
+            sent = self._inner.broadcast(params, round).view(-1, len(params))
+            moved = self._descent.absorb(sent, mean.view_as(sent), share, round)
+            return self._inner.absorb(params, moved.flatten(), share, round)
+        return self._descent.absorb(params, self._inner.absorb(params, mean, share, round), share, round)
+
+    def state(self) -> RoleState:
+        return {**self._inner.state(), **prefixed(_PREFIX, self._descent.state())}
+
+    def resume(self, state: RoleState) -> None:
+        self._descent.resume(below(_PREFIX, state))
+        self._inner.resume({name: value for name, value in state.items() if not name.startswith(_PREFIX)})
+
+
+def optimized(strategy: Strategy, context: SeatContext) -> Strategy:
+    """Wrap a strategy in course.server_optimizer, if any. Raises ConfigError if its steps would reach no client."""
+    spec, model = context.settings.optimizer_layer(), context.learner.model
+    if spec is None:
+        return strategy
+    if not context.seat:
+        half = strategy.central()
+        sends_model = not torch.equal(half.broadcast(model.initial, 0), half.broadcast(model.initial + 1, 0))
+        require(
+            not isinstance(half, Seatwise) and (sends_model or half.broadcasts_mean),
+            f"course.server_optimizer is {spec.server_optimizer!r}, but the server of {context.settings.name} makes no "
+            "common model from a mean of all updates; leave out course.server_optimizer",
+        )
+    return replace(strategy, central=lambda: _Optimizing(strategy.central(), model.layout.trainable_numel, spec))

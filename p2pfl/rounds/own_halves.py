@@ -73,7 +73,8 @@ def _copying(hook: Callable[..., Any]) -> Callable[..., Any]:
         return _copied(hook(half, *map(_copied, given), **_copied(named)))
 
     async def wait(half: object, *given: Any, **named: Any) -> Any:
-        return _copied(await call(half, *given, **named))
+        found = await hook(half, *map(_copied, given), **_copied(named))
+        return _copied(found) if getattr(half, "stateful", True) else found
 
     return wraps(hook)(wait if inspect.iscoroutinefunction(hook) else call)
 

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from p2pfl.app.course.catalogue import ALGORITHMS
     from p2pfl.app.course.config import Config, TopologySpec, from_mapping, load_config
     from p2pfl.app.inference.trained_model import load_run
-    from p2pfl.app.simulation.api import simulate
+    from p2pfl.app.simulation.api import simulate, sweep
+    from p2pfl.app.simulation.run import Outcome
+    from p2pfl.app.simulation.sweep import Sweep
     from p2pfl.crypto.identity import Identity, NetworkKey
     from p2pfl.errors import (
         ConfigError,
@@ -74,12 +76,12 @@ if TYPE_CHECKING:
 __all__ = [
     "ALGORITHMS", "Config", "ConfigError", "CourseEnded", "CourseError", "Event", "HandlerFailed", "HandshakeFailed",
     "Identity", "IdentityError", "LinkClosed", "LinkError", "Listening", "MemoryNetwork", "Message", "MessageError",
-    "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings", "P2pflError", "Peer",
-    "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached", "PolicyError",
-    "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Setup",
-    "Stream", "TensorSpec", "Tensors", "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest",
-    "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "from_mapping",
-    "join", "load_config", "load_run", "mount", "prepare", "simulate",
+    "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings", "Outcome",
+    "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached",
+    "PolicyError", "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted",
+    "Setup", "Stream", "Sweep", "TensorSpec", "Tensors", "Topology", "TopologySpec", "TrainingNode", "Trouble",
+    "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport",
+    "from_mapping", "join", "load_config", "load_run", "mount", "prepare", "simulate", "sweep",
 ]  # fmt: skip
 
 _HOMES = {
@@ -89,7 +91,9 @@ _HOMES = {
     "app.course.catalogue": "ALGORITHMS",
     "app.course.config": "Config TopologySpec from_mapping load_config",
     "app.inference.trained_model": "load_run",
-    "app.simulation.api": "simulate",
+    "app.simulation.api": "simulate sweep",
+    "app.simulation.run": "Outcome",
+    "app.simulation.sweep": "Sweep",
     "crypto.identity": "Identity NetworkKey",
     "errors": (
         "ConfigError CourseError HandshakeFailed IdentityError LinkClosed LinkError MessageError MessageMismatch "

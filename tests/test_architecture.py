@@ -255,7 +255,7 @@ def test_no_two_folders_import_each_other() -> None:
 
 
 APP = (
-    "commands", "audit", "report", "tuning", "client", "host", "status", "inference", "simulation", "verdict", "runs",
+    "commands", "audit", "report", "tuning", "client", "host", "status", "simulation", "inference", "verdict", "runs",
     "message_flow", "site", "course", "terminal",
 )  # fmt: skip
 

@@ -12,6 +12,7 @@ import sys
 import traceback
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import lru_cache
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -21,8 +22,8 @@ from typing import Any, TypeVar
 from p2pfl.errors import ConfigError
 
 __all__ = [
-    "USER_MODULE", "ended_by", "failure", "failure_of", "load_callable", "load_file", "load_instance", "named_files",
-    "source_hash", "taken",
+    "USER_MODULE", "ended_by", "failure", "failure_of", "load_callable", "load_file", "load_instance", "name_object",
+    "named_files", "source_hash", "taken",
 ]  # fmt: skip
 
 USER_MODULE = "p2pfl_user_"
@@ -31,6 +32,8 @@ USER_MODULE = "p2pfl_user_"
 _NAMED = "_p2pfl_named_files"  # of a top-level module: the files through which it was loaded
 _SOURCE = "_p2pfl_source"  # of a module in a package: the text that it was run with
 _PARSERS = frozenset({"absl", "argparse", "click", "docopt", "fire", "hydra", "optparse", "typer", "tyro"})
+_IN_PYTHON = "<python>"  # in place of a module, for the objects of `name_object`
+_objects: ContextVar[dict[str, object]] = ContextVar("objects")
 
 KindT = TypeVar("KindT")
 
@@ -93,9 +96,24 @@ def source_hash(module: str) -> str:
     return hashlib.blake2b(source.replace(b"\r\n", b"\n"), digest_size=16).hexdigest()
 
 
+def name_object(name: str, thing: object) -> str:
+    """An import path for an object of this program. It holds only in the current `contextvars` context.
+
+    Call this in a context of its own, in which no node has real peers. Their courses then cannot reach the object.
+    """
+    known, name = _objects.get({}), name.replace(":", "_")
+    while known.get(name, thing) is not thing:
+        name += "_"
+    _objects.set(known | {name: thing})
+    return f"{_IN_PYTHON}:{name}"
+
+
 def _load(field: str, path: str) -> tuple[ModuleType, str]:
     """The module of an import path, and the name after the colon."""
     where, _, name = path.rpartition(":")
+    if where == _IN_PYTHON:
+        vars(module := ModuleType(where)).update(_objects.get({}))
+        return module, name
     return load_file(field, Path(where)) if where.endswith(".py") else _load_module(field, where), name
 
 

@@ -13,11 +13,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from p2pfl import ALGORITHMS
 from tests.reference.fields import BLOCK, ROOT, cell
 
 WHOLE = ("p2pfl", "p2pfl.algorithms")
 """Modules whose whole `__all__` is public. Of the others, only what pages and examples import is."""
-TABLES = ("DataSpec", "FedAvgSettings", "MixingSettings", "ModelSpec", "PartitionSpec", "TrainSpec")
+TABLES = ("DataSpec", "FedAvgSettings", "FedProxSettings", "MixingSettings", "ModelSpec", "PartitionSpec", "TrainSpec")
 """Classes whose parameters are in docs/course-files.md."""
 MEMBERS = {
     "Node": "start run stop begin_stop add name seat addresses peers linked meet ask_all tell_all agree events observe "
@@ -29,6 +30,8 @@ MEMBERS = {
     "Averaging": "broadcast absorb state resume",
     "Training": "train state resume",
     "Setup": "algorithm",
+    "Outcome": "module frame plot",
+    "Sweep": "frame plot",
 }
 """The methods and properties that the page shows, by class."""
 
@@ -56,6 +59,10 @@ def api() -> str:
     for module, names in public().items():
         rows = [f"| `{cell(shown)}` | {text} |" for name in names for shown, text in _entries(module, name)]
         sections.append("\n".join([f"### `{module}`", "", "| name | description |", "|---|---|", *rows]))
+    rows = [
+        f"| `{name}` | `{each.settings.__module__}.{each.settings.__name__}` |" for name, each in ALGORITHMS.items()
+    ]
+    sections.append("\n".join(["### Settings classes", "", "| algorithm | class |", "|---|---|", *rows]))
     return "\n\n".join(sections)
 
 

@@ -10,7 +10,7 @@ from p2pfl.app.course.building.seats import AlreadyRead, build_topology, trainin
 from p2pfl.app.course.building.setup import Setup, TableSetup, with_budgets
 from p2pfl.app.course.building.site_tables import site_tables
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, check_config
+from p2pfl.app.course.config import Config, check_config, with_declared_settings
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import require
@@ -34,6 +34,7 @@ def prepare(
 
     Raises UserError if the configuration cannot work.
     """
+    config = with_declared_settings(config)
     check_config(config)
     require(
         config.model.name != OWN_MODEL,

@@ -48,9 +48,9 @@ from p2pfl.text import decode_text
 from p2pfl.topology.file import dumps, load, toml_value
 
 __all__ = [
-    "Config", "TopologySpec", "check_config", "check_end", "config_of", "course_hash", "course_text", "from_mapping",
-    "is_course_file", "load_config", "read_config", "seat_tables", "stored_course", "to_mapping", "with_host_trains",
-    "with_topology", "written_tables",
+    "Config", "TopologySpec", "as_table_of", "changed_fields", "check_config", "check_end", "config_of", "course_hash",
+    "course_text", "from_mapping", "is_course_file", "load_config", "read_config", "seat_tables", "stored_course",
+    "to_mapping", "with_declared_settings", "with_host_trains", "with_topology", "written_tables",
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
@@ -208,7 +208,7 @@ def read_config(path: Path, course: str, profile: str, *, check: bool, code: Col
     named, path = _located(path)
     given = _read(path)
     if course and isinstance(given.get("course"), dict):
-        given["course"] = _as_table_of(course, given["course"])
+        given["course"] = as_table_of(course, given["course"])
     if profile:
         filled = PROFILES.get(profile, {})
         given = {name: table for name, table in given.items() if name not in filled} | {"world": {"profile": profile}}
@@ -235,7 +235,7 @@ def _located(path: Path) -> tuple[Path, Path]:
     return path, path
 
 
-def _as_table_of(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
+def as_table_of(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
     """A file's table [course] for another algorithm.
 
     A method on tables takes the file of a training as it is, to describe its data. It leaves out the settings that are
@@ -362,6 +362,21 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
     if mistakes := [*reader.mistakes.values(), *dict.fromkeys(each.sentence for each in found)]:
         raise ConfigError("\n".join(mistakes))
     return config
+
+
+def changed_fields(settings: Any) -> dict[str, Any]:
+    """A settings object as a table, without the fields that have their default."""
+    given, usual = (msgspec.to_builtins(dataclasses.asdict(each)) for each in (settings, type(settings)()))
+    return {name: value for name, value in given.items() if name == "name" or value != usual[name]}
+
+
+def with_declared_settings(config: Config[Any]) -> Config[Any]:
+    """Complete settings that were made with the class of another algorithm. Raises ConfigError."""
+    algorithm = ALGORITHMS.get(config.course.name)
+    if algorithm and all(hasattr(config.course, each.name) for each in dataclasses.fields(algorithm.settings)):
+        return config
+    declared = from_mapping({"course": changed_fields(config.course)}, check=False)
+    return dataclasses.replace(config, course=declared.course)
 
 
 def check_config(config: Config[Any], *, checkpoints: bool = False) -> None:

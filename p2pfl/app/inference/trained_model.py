@@ -7,6 +7,7 @@ simulation of the course.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -35,12 +36,17 @@ from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.gradients import carry_hooks
 from p2pfl.learn.model import Model, build_model
+from p2pfl.learn.module_state import computed
 from p2pfl.learn.params import attach
 from p2pfl.learn.start import unsettled
 from p2pfl.rounds.vertical.column_noise import noise_sizes
 
-__all__ = ["TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part"]
+__all__ = [
+    "TrainedModel", "inputs_of", "load_run", "open_run", "prepared_again", "scaled", "trains_in_part", "with_scaling",
+    "without_scaling",
+]  # fmt: skip
 
 _MEND = "use the file of this run, and the code that the model had then"
 
@@ -282,14 +288,30 @@ def load_run(folder: str | Path, code: Collection[str] = (), seat: int | None = 
         if has_table_result(Path(folder)):
             return TableModule(open_table_run(Path(folder), seat)).eval()
         found = open_run(Path(folder), code, seat)
-    module = found.module()
-    if found.kind.features:
-        module.register_forward_pre_hook(partial(_encode_first, found.config.data, found.inputs))
-    for scaling in filter(None, (found.kind.scaling, found.inputs.standardised)):
+    return with_scaling(found.module(), found.config.data, found.inputs)
+
+
+def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs) -> nn.Module:
+    """Add the hooks by which a module takes raw examples, and predicts in the units of the label."""
+    if inputs.kind.features:
+        module.register_forward_pre_hook(partial(_encode_first, spec, inputs))
+    for scaling in filter(None, (inputs.kind.scaling, inputs.standardised)):
         module.register_forward_pre_hook(partial(_scale_first, scaling))
-    if (scale := found.kind.label_scale) is not None:
+    if (scale := inputs.kind.label_scale) is not None:
         module.register_forward_hook(partial(_scale_back, scale))
     return module
+
+
+def without_scaling(module: nn.Module) -> nn.Module:
+    """A copy of a module to train on. It lacks the hooks of `with_scaling`, as a course scales its own examples."""
+    copied = computed(module)
+    twin = deepcopy(module, copied)
+    carry_hooks(module, twin, copied)
+    for hooks in (twin._forward_pre_hooks, twin._forward_hooks):
+        for key, hook in [*hooks.items()]:
+            if isinstance(hook, partial) and hook.func in (_encode_first, _scale_first, _scale_back):
+                del hooks[key]
+    return twin.cpu()
 
 
 def _encode_first(spec: DataSpec, inputs: ModelInputs, module: nn.Module, given: tuple[Any, ...]) -> tuple[Any, ...]:

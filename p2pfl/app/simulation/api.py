@@ -1,20 +1,25 @@
-"""`p2pfl.simulate`: simulates a course for a program or a notebook."""
+"""`p2pfl.simulate` and `p2pfl.sweep`: simulate courses for a program or a notebook."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from contextvars import copy_context
+from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import Config, course_text, from_mapping, load_config
+from p2pfl.app.course.catalogue import CATALOGUE
+from p2pfl.app.course.config import Config
+from p2pfl.app.runs.method_results import result_entries, result_of
+from p2pfl.app.simulation.arguments import AlgorithmChoice, Course, ModelChoice, config_from
 from p2pfl.app.simulation.notebook import progress_line
 from p2pfl.app.simulation.run import simulate as simulate_setup
-from p2pfl.errors import CourseError
+from p2pfl.app.simulation.sweep import Sweep
+from p2pfl.errors import CourseError, require
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
 
@@ -23,13 +28,13 @@ if TYPE_CHECKING:
     from p2pfl.app.simulation.run import Outcome
     from p2pfl.compute.job import Compute
 
-__all__ = ["simulate"]
+__all__ = ["simulate", "sweep"]
 
-Course = Setup | Config[Any] | Mapping[str, Any] | Path | str
+ResultT = TypeVar("ResultT")
 
 
-def simulate(
-    course: Course,
+def simulate(  # noqa: PLR0913 - a public function, which has grown by options
+    course: Course = None,
     compute: Compute | None = None,
     ended: Callable[[Round], None] = lambda done: None,
     told: Observer = lambda seconds, seat, event: None,
@@ -37,11 +42,14 @@ def simulate(
     *,
     settings: Mapping[str, Any] | None = None,
     data: Any = None,
+    model: ModelChoice = None,
+    algorithm: AlgorithmChoice | None = None,
+    rounds: int | None = None,
     **more: Any,
 ) -> Outcome:
     """Simulate a course in this process, on virtual time.
 
-        outcome = p2pfl.simulate("digits", settings={"course.rounds": 5})
+        outcome = p2pfl.simulate(model=Net, data=(x, y), algorithm="fedprox", rounds=5)
         outcome = await p2pfl.simulate("digits")  # in a notebook or a coroutine
 
     In a running event loop, the simulation runs on a thread, and the result must be awaited. Cancelling it, or
@@ -50,42 +58,89 @@ def simulate(
     `course`: the name of an example, the path of a course file, its tables as a mapping, or the result of `load_config`
     or `prepare`. `settings`: replaces single settings, which are named as on the command line. `data`: your own
     examples, such as `(x, y)`, a data frame or a torch `Dataset`; see `prepare`. `ended`: is called after each round.
+    `model`: a name, a class, a function that makes a module, or a module, of which a copy is trained. `algorithm`: a
+    name, an `Algorithm`, a settings object, which replaces the table [course], or a pair of the last two.
     Other arguments are those of p2pfl.app.simulation.run.simulate.
 
     Raises ConfigError for a course that cannot be run.
     """
-    setup = _prepared(course, settings or {}, data)
-    work = partial(simulate_setup, setup, compute, told=told, start=start, **more)
-    try:
+    context, changes = copy_context(), _changes(course, model, data, settings, rounds)
+    config = context.run(config_from, course, algorithm, model, changes)
+    if not (isinstance(course, Setup) and course.config is config and data is None):
+        course = context.run(prepare, config, data=data)
+    work = partial(context.run, _outcome, course, compute=compute, told=told, start=start, **more)
+    return _run(work, ended, config.course.rounds)
+
+
+def sweep(
+    course: Course = None,
+    *,
+    algorithms: Iterable[AlgorithmChoice] | Mapping[str, AlgorithmChoice],
+    seeds: Iterable[int] = (0, 1, 2),
+    settings: Mapping[str, Any] | None = None,
+    data: Any = None,
+    model: ModelChoice = None,
+    rounds: int | None = None,
+) -> Sweep:
+    """Simulate each algorithm with each seed. All else is as for `simulate`, also the `await` in a notebook.
+
+    `algorithms`: a list, or a mapping whose keys are the labels. All settings are checked before the first run.
+    """
+    for name, given in (("algorithms", algorithms), ("seeds", seeds)):
+        require(isinstance(given, Iterable) and not isinstance(given, str), f"{name} is a single value; give a list")
+    context, changes = copy_context(), _changes(course, model, data, settings, rounds)
+    require("seed" not in changes, "settings has seed, which a sweep varies; give seeds instead")
+    configs, seeds = dict[str, list[Config[Any]]](), [*dict.fromkeys(seeds)]
+    for key, choice in algorithms.items() if isinstance(algorithms, Mapping) else (("", each) for each in algorithms):
+        runs = [context.run(config_from, course, choice, model, changes | {"seed": seed}) for seed in seeds]
+        named = choice[0] if isinstance(choice, tuple) else choice
+        label = key or getattr(named, "name", str(named))
+        require(label not in configs, f"algorithms has {label} twice; give a dict with a label for each")
+        configs[label] = runs
+    require(bool(configs and seeds), "algorithms or seeds is empty; give at least one of each")
+
+    def work(ended: Callable[[Round], None]) -> Sweep:
+        def by_seed(runs: list[Config[Any]]) -> dict[int, Outcome]:
+            return {each.seed: _outcome(prepare(each, data=data), ended=ended) for each in runs}
+
+        return Sweep({label: context.run(by_seed, runs) for label, runs in configs.items()})
+
+    return _run(work, lambda done: None, max(runs[0].course.rounds for runs in configs.values()))
+
+
+def _changes(
+    course: Course, model: ModelChoice, data: Any, settings: Mapping[str, Any] | None, rounds: int | None
+) -> dict[str, Any]:
+    """The settings that a call replaces. Raises ConfigError."""
+    mend = "give a dict such as {'train.lr': 0.1}, and the settings of an algorithm as algorithm="
+    require(isinstance(settings or {}, Mapping), f"settings is a {type(settings).__name__}; {mend}")
+    changes = dict(settings or {}) | ({} if rounds is None else {"course.rounds": rounds})
+    has_data = course is not None or data is not None or "data" in changes or "data.source" in changes
+    require(has_data or model is None, "model is given, but no data; give data=(x, y), or a course such as 'digits'")
+    return changes
+
+
+def _outcome(setup: Setup, **options: Any) -> Outcome:
+    """Simulate a course, and add the objects that only a program needs."""
+    outcome, name = simulate_setup(setup, **options), setup.config.course.name
+    if outcome.result and name in CATALOGUE:
+        return replace(outcome, method_result=result_of(result_entries(name, outcome.result.encode())))
+    if setup.parts or not setup.algorithm.has_model:
+        return outcome
+    from p2pfl.app.simulation.modules import ModuleMaker  # noqa: PLC0415 - loads torch
+
+    return replace(outcome, _modules=ModuleMaker(setup))
+
+
+def _run(work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int) -> ResultT:
+    """Do the work now or, in a running event loop, when the result is awaited."""
+    with suppress(RuntimeError):
         asyncio.get_running_loop()
-    except RuntimeError:
-        return work(ended=ended)
-    return cast("Outcome", _on_thread(work, ended, setup.config.course.rounds))  # an Outcome can be awaited, too
+        return cast("ResultT", _on_thread(work, ended, rounds))  # the results can be awaited, too
+    return work(ended=ended)
 
 
-def _prepared(course: Course, settings: Mapping[str, Any], data: Any) -> Setup:
-    if isinstance(course, Setup) and not settings and data is None:
-        return course
-    match course:
-        case Setup(config=config) | (Config() as config):
-            pass
-        case Mapping():
-            config = from_mapping(course)
-        case _:
-            config = load_config(course)
-    if settings:
-        tables = tomllib.loads(course_text(config))
-        for name, value in settings.items():
-            *path, last = name.split(".")
-            table = tables
-            for part in path:
-                table = table.setdefault(part, {})
-            table[last] = value
-        config = from_mapping(tables)
-    return prepare(config, data=data)
-
-
-async def _on_thread(work: Callable[..., Outcome], ended: Callable[[Round], None], rounds: int) -> Outcome:
+async def _on_thread(work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int) -> ResultT:
     """Simulate on a thread. `ended` is called there, and progress is shown from the event loop."""
     loop, stopped, show = asyncio.get_running_loop(), threading.Event(), progress_line(rounds)
 

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from html import escape
 from importlib import import_module
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import ConfigError, needs_package
 from p2pfl.learn.evaluation.fairness import spread_names
+from p2pfl.rounds.stopping import USUAL
 from p2pfl.sim.report import Round
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-__all__ = ["plot_rounds", "progress_line", "round_cells", "rounds_table"]
+__all__ = ["plot_rounds", "progress_line", "round_cells", "round_rows", "rounds_table"]
 
 _MAX_ROWS = 12
 
@@ -54,21 +56,35 @@ def rounds_table(rounds: Sequence[Round]) -> str:
     return f"<table><tr>{head}</tr>{''.join(f'<tr>{row}</tr>' for row in rows)}</table>"
 
 
-def plot_rounds(rounds: Sequence[Round], metric: str, axes: Axes | None, **style: Any) -> Axes:
-    """Draw a metric by round with matplotlib. Raises ConfigError if no round has it."""
+def round_rows(rounds: Sequence[Round]) -> Iterator[dict[str, Any]]:
+    """The rows of a data frame of the rounds."""
+    for done in rounds:
+        yield {key: getattr(done, key) for key in ("round", "virtual_seconds", "bytes", "participants")} | done.metrics
+
+
+def plot_rounds(groups: Mapping[str, Sequence[Sequence[Round]]], metric: str, axes: Axes | None, **style: Any) -> Axes:
+    """Draw a metric by round: the mean and range of the runs of each label. Raises ConfigError if one lacks it."""
     with needs_package("a plot", "matplotlib>=3.8"):
         from matplotlib import pyplot  # noqa: PLC0415 - an optional package
-    known = sorted({name for done in rounds for name in done.metrics})
-    metric = metric or next((name for name in ("accuracy", "client_accuracy", "loss") if name in known), "train_loss")
-    points = [(done.round, done.metrics[metric]) for done in rounds if metric in done.metrics]
-    if not points:
-        raise ConfigError(f"no round has the metric {metric!r}; there are {', '.join(known) or 'none'}")
+    every = (run for runs in groups.values() for run in runs)
+    known = sorted(set.intersection(*({name for done in run for name in done.metrics} for run in every)))
+    metric = metric or next((name for name in USUAL if name in known), "train_loss")
+    if metric not in known:
+        which = "no round" if len(groups) == 1 else "not every run"
+        raise ConfigError(f"{which} has the metric {metric!r}; there are {', '.join(known) or 'none'}")
     if axes is None:
         axes = pyplot.subplots()[1]
-    axes.plot(*zip(*points, strict=True), **style)
+        axes.locator_params("x", integer=True)
+    for label, runs in groups.items():
+        curves = [{done.round: done.metrics[metric] for done in run if metric in done.metrics} for run in runs]
+        rounds = [at for at in curves[0] if all(at in curve for curve in curves)]  # some seeds may stop early
+        values = [[curve[at] for curve in curves] for at in rounds]
+        [line] = axes.plot(rounds, [*map(fmean, values)], **{"label": label, **style})
+        if len(runs) > 1:
+            axes.fill_between(rounds, [*map(min, values)], [*map(max, values)], facecolor=line.get_color(), alpha=0.2)
     axes.set_xlabel("round")
     axes.set_ylabel(metric)
-    if "label" in style:
+    if "label" in style or any(groups):
         axes.legend()
     return axes
 

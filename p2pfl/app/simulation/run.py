@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import check_end, seat_tables
 from p2pfl.app.simulation.checkpoint import Checkpoint
-from p2pfl.app.simulation.notebook import plot_rounds, rounds_table
+from p2pfl.app.simulation.notebook import plot_rounds, round_rows, rounds_table
 from p2pfl.compute.inline import Inline
+from p2pfl.errors import ConfigError
+from p2pfl.learn.columns.results import MethodResult, data_frame
 from p2pfl.node.events import Event
 from p2pfl.rounds.algorithm import HoldsModel, Resumes
 from p2pfl.sim.loop import run_virtual
@@ -22,8 +24,10 @@ from p2pfl.sim.world import Observer, Seat, World
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
-    from torch import Tensor
+    from pandas import DataFrame
+    from torch import Tensor, nn
 
+    from p2pfl.app.simulation.modules import ModuleMaker
     from p2pfl.app.simulation.training import SimulatedTraining
     from p2pfl.compute.job import Compute
     from p2pfl.sim.balance import Balance
@@ -61,11 +65,25 @@ class Outcome:
     """The number of rounds that all honest nodes have skipped. If these are most, the run has failed."""
     warning: str = ""
     """A sentence if more than a quarter of the rounds brought a node nothing from the others."""
+    method_result: MethodResult | None = field(default=None, kw_only=True, compare=False)
+    """`result` as an object with typed fields; None unless a method of p2pfl has made it."""
+    _modules: ModuleMaker | None = field(default=None, kw_only=True, compare=False)
 
     @property
     def skipped_most(self) -> bool:
         """Whether more than half of the rounds were skipped."""
         return 2 * self.skipped > len(self.rounds)
+
+    def module(self, seat: int | None = None) -> nn.Module:
+        """A new torch module with the trained weights, as `load_run` gives it. `seat`: the model of this node."""
+        if self._modules is None:
+            why = "methods on tables, vertical courses and pickled outcomes have none"
+            raise ConfigError(f"this outcome has no module: {why}; use its method_result or params")
+        return self._modules.module(self.params, self.own, seat)
+
+    def frame(self) -> DataFrame:
+        """A pandas frame with a row for each round: its time, traffic, participants and metrics."""
+        return data_frame(round_rows(self.rounds))
 
     def plot(self, metric: str = "", axes: Axes | None = None, **style: Any) -> Axes:
         """Draw a metric by round; by default accuracy, or else the loss. It needs matplotlib.
@@ -73,7 +91,7 @@ class Outcome:
         Give the result to another plot as `axes`, with a `label` for each, to compare runs in one picture. `style`: any
         arguments of matplotlib's `plot`.
         """
-        return plot_rounds(self.rounds, metric, axes, **style)
+        return plot_rounds({"": [self.rounds]}, metric, axes, **style)
 
     def __repr__(self) -> str:
         last = self.rounds[-1].metrics if self.rounds else {}
@@ -81,7 +99,7 @@ class Outcome:
 
     def _repr_html_(self) -> str:
         """The table that a notebook shows."""
-        return rounds_table(self.rounds)
+        return rounds_table(self.rounds) if self.method_result is None else self.method_result._repr_html_()
 
     def __await__(self) -> Generator[None, None, Outcome]:
         """Return this result, so that programs can await it with or without a running event loop."""

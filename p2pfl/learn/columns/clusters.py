@@ -8,7 +8,7 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from p2pfl.learn.columns.design import Design
-from p2pfl.learn.columns.results import TableModel, csv_file
+from p2pfl.learn.columns.results import Sheet, TableModel
 from p2pfl.learn.columns.shown import ShownResult, TextTable, worded
 from p2pfl.learn.columns.site_table import Counts, Numbers, SiteTable
 
@@ -83,7 +83,7 @@ class Clusters(TableModel, kw_only=True):
             [TextTable("Centres", columns, [["rows", *(f"{size:,}" for size in self.sizes)], *rows])],
         )
 
-    def files(self) -> dict[str, bytes]:
+    def sheets(self) -> dict[str, Sheet]:
         """The centres in the units of the columns."""
         rows = [[at + 1, self.sizes[at], *centre] for at, centre in enumerate(self._in_units())]
-        return {"centres.csv": csv_file(["cluster", "rows", *self.design.terms()], rows)}
+        return {"centres": (["cluster", "rows", *self.design.terms()], rows)}

@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from datetime import date, timedelta
+from itertools import product
 
 from p2pfl.learn.columns.description import QUANTILES, ColumnPart, ColumnStatistics, Statistics
-from p2pfl.learn.columns.results import MethodResult
+from p2pfl.learn.columns.results import MethodResult, Sheet
 from p2pfl.learn.columns.shown import ShownResult, TextTable, worded
 from p2pfl.learn.columns.small_cells import HIDDEN, Count
 
@@ -18,6 +19,21 @@ _STRONGEST = 10  # pairs of columns
 
 class DescribedColumns(Statistics, MethodResult):
     """The result of `statistics`, which people see as tables."""
+
+    def sheets(self) -> dict[str, Sheet]:
+        """A line for each column and group, and one for each of its categories or bins. Hidden counts are text."""
+        numbers, counts = list[list[object]](), list[list[object]]()
+        for column, (at, group) in product(self.columns, enumerate(_group_names(self))):
+            if column.kind != "categories":
+                numbers.append([column.name, group, column.mean[at], column.deviation[at], *column.quantiles[at]])
+            counts += ([column.name, group, each.kind, each.name, each.upper, each.counts[at]] for each in column.parts)
+        return {
+            "numbers": (["column", "group", "mean", "deviation", *(f"{share:.0%}" for share in QUANTILES)], numbers),
+            "counts": (["column", "group", "kind", "value", "upper", "rows"], counts),
+        }
+
+    def files(self) -> dict[str, bytes]:
+        return {}
 
     def shown(self) -> ShownResult:
         rows, sites = self.rows[0], self.site_count

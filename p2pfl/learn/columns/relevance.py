@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from p2pfl.learn.columns.results import MethodResult, csv_file
+from p2pfl.learn.columns.results import MethodResult, Sheet
 from p2pfl.learn.columns.shown import Bars, Picture, ShownResult, TextTable
 from p2pfl.learn.columns.small_cells import is_small
 
@@ -121,7 +121,7 @@ class Relevance(MethodResult, kw_only=True):
         ]
         return TextTable("Bins", heads, [row[: len(heads)] for row in rows])
 
-    def files(self) -> dict[str, bytes]:
+    def sheets(self) -> dict[str, Sheet]:
         """A line for each column, and one for each bin."""
         columns = [(each.seat, each.name, each.correlation, each.information_value) for each in self.columns]
         bins = [
@@ -130,8 +130,8 @@ class Relevance(MethodResult, kw_only=True):
             for at, each in _numbered(column)
         ]
         return {
-            "columns.csv": csv_file(("seat", "column", "correlation", "information_value"), columns),
-            "bins.csv": csv_file(("seat", "column", "bin", "values", "rows", "positives", "weight_of_evidence"), bins),
+            "columns": (("seat", "column", "correlation", "information_value"), columns),
+            "bins": (("seat", "column", "bin", "values", "rows", "positives", "weight_of_evidence"), bins),
         }
 
 

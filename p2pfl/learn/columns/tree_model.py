@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from p2pfl.learn.columns.binned_rows import TreeNodes, binned_cells, held_rows, layout_of
 from p2pfl.learn.columns.design import Design, Feature
-from p2pfl.learn.columns.results import TableModel, csv_file
+from p2pfl.learn.columns.results import Sheet, TableModel
 from p2pfl.learn.columns.shown import MAX_BARS, Bars, ShownResult, TextTable
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.columns.tree_growing import BinLayout, importance
@@ -163,6 +163,9 @@ class TreeEnsemble(TableModel, kw_only=True):
             [Bars("Importance of columns", shares)] if any(shares.values()) else [],
         )
 
+    def sheets(self) -> dict[str, Sheet]:
+        return {} if self.drawn else {"importance": (["column", "importance"], self.importance().items())}
+
     def files(self) -> dict[str, bytes]:
         """The model for XGBoost, and the importance of the columns."""
         task, layout = self.task, layout_of(self.design)
@@ -171,6 +174,5 @@ class TreeEnsemble(TableModel, kw_only=True):
             nodes = each.nodes(layout, outputs)
             numbers = np.array([each.values, each.gains, each.weights]) * [[step], [step * step], [1]]
             trees += [xgboost_tree(self.design, nodes, root, numbers) for root in range(nodes.roots)]
-        ranked = {} if self.drawn else {"importance.csv": csv_file(["column", "importance"], self.importance().items())}
         loss = "squared" if self.averaged else task.objective.loss
-        return {"model.json": xgboost_model(self.design, trees, loss, outputs, base), **ranked}
+        return {"model.json": xgboost_model(self.design, trees, loss, outputs, base), **super().files()}

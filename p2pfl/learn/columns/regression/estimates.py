@@ -13,7 +13,7 @@ from msgspec import Struct
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.portable import combined, portable_exp, portable_log
 from p2pfl.learn.columns.regression.tails import critical_value, two_sided
-from p2pfl.learn.columns.results import TableModel, csv_file
+from p2pfl.learn.columns.results import Sheet, TableModel
 from p2pfl.learn.columns.shown import Estimate, ForestPlot, ShownResult, TextTable, worded
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 
@@ -195,7 +195,7 @@ class _Regression(TableModel, kw_only=True):
     def _of_kind(self, kind: str) -> list[Coefficient]:
         return [each for each in self.coefficients if each.kind == kind]
 
-    def files(self) -> dict[str, bytes]:
+    def sheets(self) -> dict[str, Sheet]:
         """The table of estimates, with all digits."""
         ratio = self.ratio.replace(" ", "_")
         ratios = [ratio, f"{ratio}_low", f"{ratio}_high"] * bool(ratio)
@@ -203,7 +203,7 @@ class _Regression(TableModel, kw_only=True):
         for each in self.coefficients:
             as_ratios = [*self._values(each), None, None][: len(ratios)]
             rows.append([each.name, each.estimate, each.error, each.low, each.high, each.p, *as_ratios])
-        return {"coefficients.csv": csv_file(["term", "estimate", "error", "low", "high", "p", *ratios], rows)}
+        return {"coefficients": (["term", "estimate", "error", "low", "high", "p", *ratios], rows)}
 
 
 class GlmResult(_Regression, kw_only=True):

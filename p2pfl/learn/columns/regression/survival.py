@@ -17,7 +17,7 @@ from p2pfl.learn.columns.portable import combined, gram, portable_exp, portable_
 from p2pfl.learn.columns.regression.estimates import event_of, worded_p
 from p2pfl.learn.columns.regression.tails import NORMAL_95, chi_squared_tail
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, merged_cells
-from p2pfl.learn.columns.results import MethodResult, csv_file
+from p2pfl.learn.columns.results import MethodResult, Sheet
 from p2pfl.learn.columns.shown import ShownResult, StepCurve, StepCurves, TextTable, worded
 from p2pfl.learn.columns.site_table import Counts, Numbers
 from p2pfl.learn.columns.small_cells import Count, is_small, shown_count
@@ -164,10 +164,10 @@ class SurvivalResult(MethodResult, kw_only=True):
             [StepCurves("Survival with 95 % bands", time, drawn, merged=self.design.min_rows > 1)] * bool(drawn),
         )
 
-    def files(self) -> dict[str, bytes]:
+    def sheets(self) -> dict[str, Sheet]:
         """The steps of all curves."""
         rows = ([curve.name, *astuple(step)] for curve in self.curves for step in curve.steps)
-        return {"survival.csv": csv_file(["group", "time", "events", "survival", "low", "high"], rows)}
+        return {"survival": (["group", "time", "events", "survival", "low", "high"], rows)}
 
 
 def _time(value: float | None) -> str:

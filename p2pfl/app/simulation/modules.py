@@ -1,0 +1,43 @@
+"""Turns the final vectors of a simulation into torch modules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import NoneType
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.model_inputs import WHOLE
+from p2pfl.app.inference.trained_model import inputs_of, trains_in_part, with_scaling
+from p2pfl.errors import require
+from p2pfl.learn.params import attach
+
+__all__ = ["ModuleMaker"]
+
+
+class ModuleMaker:
+    """Keeps the models of a course and the scaling of their inputs, but no examples."""
+
+    def __init__(self, setup: Setup) -> None:
+        self._inputs, self._seats = inputs_of(setup, whole=True), range(setup.topology.n)
+        views = {name: setup.at(None if name == WHOLE else int(name)) for name in self._inputs}
+        self._models = {name: (each.model, each.config.data) for name, each in views.items()}
+        self._in_part = trains_in_part(setup.config) or (setup.variants is not None and not setup.has_server)
+
+    def module(self, params: Tensor, own: Mapping[int, Tensor], seat: int | None) -> nn.Module:
+        """A new module with the weights that a seat has in `own`, or else with `params`. Raises ConfigError."""
+        require(seat is None or seat in own or seat in self._seats, f"seat is {seat!r}; give 0 to {self._seats[-1]}")
+        mend = f"choose a client's, as in module(seat={min(own, default=1)})"
+        require(seat in own or not self._in_part, f"the common model is trained only in part; {mend}")
+        name = str(seat) if str(seat) in self._models else WHOLE
+        model, data = self._models[name]
+        module, flat = model.copy().module, params if seat is None else own.get(seat, params)
+        for tensor, view in zip(model.layout.tensors(module), model.layout.views(flat), strict=True):
+            attach(tensor, view.clone(memory_format=torch.contiguous_format))
+        return with_scaling(module.eval(), data, self._inputs[name])
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        """Become None in a pickle, so that an outcome can be stored even if the class of its model cannot."""
+        return NoneType, ()

@@ -18,6 +18,7 @@ DESCRIPTION = {
     "app.course.shape",
     "rounds.common_settings",
     "app.course.config",  # reads a course file, before its tables have types
+    "app.simulation.arguments",  # puts the arguments of a call into such tables
     "app.course.identity",  # rewrites tables as earlier releases sent and hashed them
     "rounds.compatibility",  # reads the fields that the rows of its table name
     "app.course.references",  # walks the tables for paths, before the algorithm may be imported

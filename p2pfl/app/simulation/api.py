@@ -115,7 +115,8 @@ def _changes(
     mend = "give a dict such as {'train.lr': 0.1}, and the settings of an algorithm as algorithm="
     require(isinstance(settings or {}, Mapping), f"settings is a {type(settings).__name__}; {mend}")
     changes = dict(settings or {}) | ({} if rounds is None else {"course.rounds": rounds})
-    has_data = course is not None or data is not None or "data" in changes or "data.source" in changes
+    in_course = "data" in course if isinstance(course, Mapping) else course is not None
+    has_data = in_course or data is not None or "data" in changes or "data.source" in changes
     require(has_data or model is None, "model is given, but no data; give data=(x, y), or a course such as 'digits'")
     return changes
 

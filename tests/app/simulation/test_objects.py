@@ -53,7 +53,7 @@ def test_the_module_has_the_reported_metrics_in_plain_torch(algorithm):
             super().__init__(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.1), nn.Linear(8, outputs))
 
     x = X * 50 + 300
-    data = ((x[:300], Y[:300]), (x[300:], Y[300:]))
+    data = x[:300], Y[:300], x[300:], Y[300:]
     outcome = run(model=Net, data=data, algorithm=algorithm, settings={"data.standardise": True})
     module, last = outcome.module(), outcome.frame().iloc[-1]
     assert type(module) is Net
@@ -131,7 +131,15 @@ def test_a_personal_model_needs_a_seat():
 
 @pytest.mark.parametrize(
     "given",
-    [{"model": 3}, {"data": None}, {"rounds": 0}, {"settings": TrainSpec()}, {"seeds": 3}, {"seeds": []}]
+    [
+        {"model": 3},
+        {"data": None},
+        {"data": None, "course": {}},
+        {"rounds": 0},
+        {"settings": TrainSpec()},
+        {"seeds": 3},
+        {"seeds": []},
+    ]
     + [{"algorithms": each} for each in ("fedavg", [FedProxSettings], ["fedprox", FedProxSettings()])],
 )
 def test_a_mistake_names_its_argument(given):

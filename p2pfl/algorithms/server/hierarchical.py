@@ -26,16 +26,18 @@ from p2pfl.rounds.assembly.summing import secure_parts
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.compatibility_table import VARIED
 from p2pfl.rounds.durable import RoundStore
-from p2pfl.rounds.layers import layered
+from p2pfl.rounds.layers import Layer, layered
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update, number
+from p2pfl.rounds.offload import offload
 from p2pfl.rounds.requirement import UNSET, Requirement, only
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.clients import Clients
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import averaging
+from p2pfl.rounds.server.strategy import Strategy, averaging
+from p2pfl.rounds.server.wrappers.optimized import optimized
 from p2pfl.topology.graph import Topology
 
 __all__ = ["HIERARCHICAL", "Edge", "HierarchicalSettings"]
@@ -57,6 +59,10 @@ class HierarchicalSettings(FedAvgSettings):
     """The number of rounds that an edge runs with its clients in each round of the root."""
 
 
+_Level = tuple[Strategy | None, MakeAggregation]
+"""The strategy of an edge with those below it, unless that is plain averaging, and the way it adds their updates."""
+
+
 class Edge(Remembering):
     """An edge server: a client of its server, and the server of its own clients. It remembers only the result."""
 
@@ -67,13 +73,15 @@ class Edge(Remembering):
         clients: Iterable[int],
         server: int,
         journal: Journal | None = None,
-        aggregation: MakeAggregation = PlainAggregation,
+        level: _Level = (None, PlainAggregation),
     ) -> None:
         """`clients`: the seats that train; `server`: the seat whose requests it accepts."""
         self.params: Tensor = learner.model.initial
         self._learner = learner
         self._edge_rounds = settings.edge_rounds
-        self._clients = Clients(clients, replace(settings.rules, min_clients=0), learner)  # that counts edges
+        strategy, aggregation = level
+        rules = replace(settings.rules, min_clients=0)  # that counts edges
+        self._clients = Clients(clients, rules, learner, strategy=strategy)
         self._aggregation = aggregation(self._clients)
         self.server = server
         self._durable = RoundStore(journal)
@@ -83,7 +91,7 @@ class Edge(Remembering):
         self._passed_on = asyncio.Event()  # our clients have received the result
 
     async def run(self, node: Node) -> None:
-        node.agree(self._learner.schema)
+        node.agree(self._learner.schema, *self._clients.strategy.down.schemas, *self._clients.strategy.up.schemas)
         if self._over.is_set():
             await self._clients.reassemble(node)
         else:
@@ -111,17 +119,19 @@ class Edge(Remembering):
     async def train(self, request: Train, peer: Peer) -> Update:
         node = await self._obey(peer)
         params: Tensor = await self._learner.decoded(request.params)
+        central, down = self._clients.strategy.central(), self._clients.strategy.down
         for edge_round in range(self._edge_rounds):
             round = request.round * self._edge_rounds + edge_round
             cohort = await self._clients.cohort(node, round, self._learner.seat)
-            step = Train(round, await self._learner.encoded(params))
+            sent = await offload(len(params), central.broadcast, params, round)
+            step = Train(round, await offload(len(params), down.tensors, sent))
             collected = await self._aggregation.collect(node, cohort, step)
             while collected.must_repeat:
                 cohort = await self._clients.cohort(node, round, self._learner.seat)
                 collected = await self._aggregation.collect(node, cohort, step)
             if collected.mean is None:
                 raise CourseError("no client of this edge sent an update")
-            params = collected.mean
+            params = await offload(len(params), central.absorb, params, collected.mean, 1.0, round)
         examples = collected.num_examples or collected.count  # a secure sum with equal weights does not count them
         return Update(request.round, await self._learner.encoded(params), examples, number(collected.loss))
 
@@ -164,27 +174,30 @@ def _roles_of(context: SeatContext) -> tuple[object, ...]:
     )
     if parent is None:
         _check(context)
-        strategy = layered(averaging(context.learner), context, WRAPPERS)
+        strategy = optimized(averaging(context.learner), context)
         return (Server(context.learner, settings, children, context.stop, context.journal, strategy),)
-    return (Edge(context.learner, settings, children, parent, context.journal, _aggregation(context, context.seat)),)
+    return (Edge(context.learner, settings, children, parent, context.journal, _level(context, context.seat)),)
 
 
-def _aggregation(context: SeatContext, seat: int) -> MakeAggregation:
-    """The way in which a seat combines the updates of those below it. Raises ConfigError."""
+def _level(context: SeatContext, seat: int) -> _Level:
+    """Masks and compression are between clients and their edge, and all above is plain. Raises ConfigError."""
     tree, settings = context.topology.union, context.settings
-    if settings.privacy == "plain":
-        return PlainAggregation
+    if settings.privacy == "plain" and context.compress.plain:
+        return None, PlainAggregation
     are_edges = [bool(tree.children(child)) for child in tree.children(seat)]
     if all(are_edges):  # the robust rule compares them, and not groups
         plain = replace(settings, privacy="plain", robust=replace(settings.robust, groups=0))
         check_robust(replace(context, settings=plain), averaging(context.learner), settings.enough(len(are_edges)))
-        return PlainAggregation
+        return None, PlainAggregation
     require(
         seat > 0 and not any(are_edges),
-        f"course.privacy is {settings.privacy!r}, but seat {seat} would see single clients; choose a topology in which "
-        "each client is below an edge that has only clients",
+        f"course.privacy and [compress] are for the clients of an edge, unlike those of seat {seat}; choose a "
+        "topology in which each client is below an edge that has only clients",
     )
-    return secure_parts(context, averaging(context.learner), seat).aggregation
+    wrappers = {layer: WRAPPERS[layer] for layer in (Layer.SHARED_SELECTION, Layer.COMPRESSION)}
+    strategy = layered(averaging(context.learner), context, wrappers)
+    is_plain = settings.privacy == "plain"
+    return strategy, PlainAggregation if is_plain else secure_parts(context, strategy, seat).aggregation
 
 
 def _check(context: SeatContext) -> None:
@@ -194,7 +207,7 @@ def _check(context: SeatContext) -> None:
     fewest = min(len(below) for seat in range(tree.n) if (below := tree.children(seat)))
     check_robust(context, averaging(context.learner), context.settings.enough(fewest))
     for seat in filter(tree.children, range(tree.n)):
-        _aggregation(context, seat)
+        _level(context, seat)
 
 
 def _edges_above(tree: Topology, seat: int) -> int:
@@ -234,6 +247,7 @@ _REQUIRES = (
     Requirement({}, {"course.server_trains": only(False)}, "its server combines the models of edges, not of clients"),
     Requirement({}, {"course.deadline": only("fixed")}, "the deadline of the server must cover those of its edges"),
     Requirement({}, {"course.ask": UNSET}, "its server draws edges, which have no examples"),
+    Requirement({}, {"compress.up.incremental": UNSET}, "ef21 needs a state at the server, and edges keep none"),
     Requirement({}, {VARIED: UNSET}, "it mixes the metrics of all seats"),
 )
 HIERARCHICAL = Algorithm(
@@ -244,6 +258,7 @@ HIERARCHICAL = Algorithm(
     _leaves,
     "hierarchy",
     _needs,
+    compresses=True,
     traits=Traits(requires=_REQUIRES, invariants=AVERAGING),
     check=_check,
     others=lambda settings: () if settings.privacy == "plain" else (*other_roles(settings), Edge),

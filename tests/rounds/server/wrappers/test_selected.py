@@ -66,6 +66,7 @@ def test_the_budget_is_planned_for_the_entries_that_get_noise():
     ("name", "settings"),
     [
         ("fedbuff", {"goal": 3, "broadcast": "after_aggregating"}),
+        ("hierarchical", {"edge_rounds": 3}),
         ("fedavg", {"robust": {"rule": "median"}}),
         ("fedavg", {"robust": {"rule": "norm-bound", "radius": 0.1}, "diagnose": True}),
     ],

@@ -7,12 +7,13 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.config import Config, check_config, read_config, with_topology
+from p2pfl.app.course.config import Config, check_config, read_config, with_topology, written_tables
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import CodeOptions, Flat
 from p2pfl.app.terminal.parser import last_value, parse, values_of, wants_help
-from p2pfl.errors import ConfigError
+from p2pfl.data.specs import is_import_path
+from p2pfl.errors import ConfigError, require
 
 __all__ = ["CourseOptions", "parse_course", "parse_options"]
 
@@ -37,7 +38,13 @@ def parse_options(options: Any, arguments: list[str], program: str, page: HelpPa
     if at is None:
         raise ConfigError(f"the course file is missing; name one, or an example: {program} digits")
     rest = [*arguments[:at], *arguments[at + 1 :]]
-    return parse_course(options, Path(arguments[at]), rest, f"{program} {arguments[at]}", page)
+    parsed = parse_course(options, file := Path(arguments[at]), rest, f"{program} {arguments[at]}", page)
+    if issubclass(options, CourseOptions) and is_import_path(model := parsed.config.model.name) and file.exists():
+        require(  # or it would be measured on the digits, which nobody has asked for
+            "data" in written_tables(file) or any(each.startswith("--data") for each in rest),
+            f"the course has the model {model} and no [data]; set data.source to your examples or to 'digits'",
+        )
+    return parsed
 
 
 def _place_of_course(arguments: list[str]) -> int | None:

@@ -9,16 +9,18 @@ from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.config import Config
+from p2pfl.app.course.config import Config, written_tables
 from p2pfl.app.runs.method_results import result_entries, result_of
 from p2pfl.app.simulation.arguments import AlgorithmChoice, Course, ModelChoice, config_from
 from p2pfl.app.simulation.notebook import progress_line
 from p2pfl.app.simulation.run import simulate as simulate_setup
 from p2pfl.app.simulation.sweep import Sweep
+from p2pfl.data.specs import is_import_path
 from p2pfl.errors import CourseError, require
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
@@ -115,9 +117,14 @@ def _changes(
     mend = "give a dict such as {'train.lr': 0.1}, and the settings of an algorithm as algorithm="
     require(isinstance(settings or {}, Mapping), f"settings is a {type(settings).__name__}; {mend}")
     changes = dict(settings or {}) | ({} if rounds is None else {"course.rounds": rounds})
-    in_course = "data" in course if isinstance(course, Mapping) else course is not None
+    is_file = isinstance(course, Path | str) and Path(course).exists()
+    tables = written_tables(Path(str(course))) if is_file else course or {}
+    in_course = not isinstance(tables, Mapping) or "data" in tables
+    named = tables.get("model") if isinstance(tables, Mapping) else None
+    name = changes.get("model.name", named.get("name") if isinstance(named, Mapping) else "")
+    has_model = model is not None or is_import_path(str(name))
     has_data = in_course or data is not None or "data" in changes or "data.source" in changes
-    require(has_data or model is None, "model is given, but no data; give data=(x, y), or a course such as 'digits'")
+    require(has_data or not has_model, "model is given, but no data; give data=(x, y), or set data.source to 'digits'")
     return changes
 
 

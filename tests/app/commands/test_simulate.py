@@ -9,6 +9,7 @@ import orjson
 import pytest
 import torch
 
+import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.run_files import CHECKPOINT
 from p2pfl.privacy.gaussian import epsilon_of
@@ -240,3 +241,15 @@ def test_the_metrics_of_the_last_round_are_not_called_the_result_if_the_best_mod
     run(tmp_path, "best", "--course.keep", "best")
     shown = "".join(capsys.readouterr())
     assert "last round: accuracy" in shown and "result: accuracy" not in shown
+
+
+def test_an_own_model_is_measured_on_digits_only_if_the_course_names_them(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "net.py").write_text(
+        "from torch import nn\nNet = lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10))"
+    )
+    (tmp_path / "course.toml").write_text('[course]\nname = "fedavg"\nrounds = 1\n[model]\nname = "./net.py:Net"')
+    assert main(["simulate", "course.toml"]) == 2 and "data.source" in capsys.readouterr().err
+    with pytest.raises(p2pfl.ConfigError, match=r"data\.source"):
+        p2pfl.simulate("course.toml")
+    assert main(["simulate", "course.toml", "--data.source", "digits"]) == 0

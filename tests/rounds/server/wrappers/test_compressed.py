@@ -311,7 +311,7 @@ def test_every_rule_can_be_compressed():
 
 
 def test_courses_that_do_not_compress_say_so():
-    for name in ("hierarchical", "dpsgd"):
+    for name in ("fedasync", "dpsgd"):
         tables = {"course": {"name": name}, "compress": {"up": {"values": "sign"}}}
         with pytest.raises(ConfigError, match=rf"\[compress\] is given, which {name} does not support"):
             prepare(from_mapping(tables))

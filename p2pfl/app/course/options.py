@@ -39,7 +39,7 @@ def parse_options(options: Any, arguments: list[str], program: str, page: HelpPa
         raise ConfigError(f"the course file is missing; name one, or an example: {program} digits")
     rest = [*arguments[:at], *arguments[at + 1 :]]
     parsed = parse_course(options, file := Path(arguments[at]), rest, f"{program} {arguments[at]}", page)
-    if issubclass(options, CourseOptions) and is_import_path(model := parsed.config.model.name) and file.exists():
+    if is_import_path(model := parsed.config.model.name) and file.exists():
         require(  # or it would be measured on the digits, which nobody has asked for
             "data" in written_tables(file) or any(each.startswith("--data") for each in rest),
             f"the course has the model {model} and no [data]; set data.source to your examples or to 'digits'",

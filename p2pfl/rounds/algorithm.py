@@ -202,9 +202,9 @@ class Traits:
     kept: Callable[[Model, Any], Collection[str]] | None = None
     """The names of a model's tensors that are never sent, given the settings. They may differ between seats. None:
     those of course.private."""
-    only_fits: bool = False
-    """Whether a node reads its examples only by one `Learner.fit` in each round, with the model's own task and at most
-    the steps of [train]. Only then can privacy.unit be "example"."""
+    only_fits: bool = True
+    """False if a node reads its examples in other ways than by the steps of [train] in `Learner.fit`. DP-SGD is then
+    refused before the run, and not at the first such read."""
     mixes_tasks: bool = False
     """Whether seats with different tasks can share the examples of data.public."""
     contrastive: bool = False
@@ -259,8 +259,8 @@ class Algorithm:
 
     @property
     def only_fits(self) -> bool:
-        """The trait of this name; false for an algorithm without traits."""
-        return self.traits is not None and self.traits.only_fits
+        """The trait of this name; without traits, true unless it works on columns or tables."""
+        return self.traits.only_fits if self.traits else self.party_model is None and not self.of_tables
 
     def holders(self, topology: Topology, settings: Any) -> Sequence[int]:
         """The seats that hold examples with these settings: the learners, and a server that trains too."""

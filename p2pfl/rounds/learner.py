@@ -27,7 +27,7 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.privacy.account import Account
 from p2pfl.rounds.offload import offload
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.private_training import PrivateTraining
+from p2pfl.rounds.private_training import PrivateTraining, SealedShard, refuse_read, sealed, unsealed
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.wire.tensor import Schema, Tensors
 
@@ -147,6 +147,8 @@ class Learner:
         """The learner with its examples as they are in this round (from 0), for data that change over time."""
         if self.model.is_external:
             return replace(self, round=round)
+        if isinstance(self.shard, SealedShard):  # `fit` takes the examples of its round
+            return self
         if self.newer and self.seat in self.newer:
             return replace(self, **self.newer[self.seat]._asdict(), newer=None).at(round)
         parts = (self.shard, self.validation, self.own_test)
@@ -161,8 +163,10 @@ class Learner:
             not self.model.is_external,
             "privacy.unit is 'example', but your own code would train without clipping and noise; let p2pfl train",
         )
-        check_private(self.model, self.shard, self.model.task)
-        return replace(self, private=PrivateTraining(account)) if in_steps else self
+        check_private(self.model, None if self.shard is None else unsealed(self.shard), self.model.task)
+        shard, validation, own_test = map(sealed, (self.shard, self.validation, self.own_test))
+        private = PrivateTraining(account) if in_steps else None
+        return replace(self, shard=shard, validation=validation, own_test=own_test, private=private)
 
     async def digest(self, vector: Tensor) -> str:
         """The hash of a model; see model_hash. Large models are hashed on another thread."""
@@ -194,7 +198,9 @@ class Learner:
         """
         spec, seed = train or self.train, seed_of(self.seed, use, round, self.seat)
         newer = self.newer.get(self.seat) if self.newer else None
-        shard, limit = ((newer and newer.shard) or self.training_shard).at(round), spec.limit_seconds
+        if isinstance(self.shard, SealedShard) and (self.private is None or task is not None):
+            refuse_read("a training outside of the secure sum" if task is None else "a task of its own")
+        shard, limit = unsealed((newer and newer.shard) or self.training_shard).at(round), spec.limit_seconds
         private = None if self.private is None else self.private.charged(shard, spec, round, seed)
         job = FitJob(params, self.model, shard, spec, seed, round, drift, memory, task=task, private=private)
         watchdog = asyncio.timeout(limit) if limit else None
@@ -236,6 +242,8 @@ class Learner:
         return await self._run(FeaturesJob(params, self.model, shard, layer, seed), "computing the model's outputs")
 
     async def _run(self, job: Job[ResultT], what: str) -> ResultT:
+        if isinstance(getattr(job, "shard", None), SealedShard):
+            refuse_read(what)
         try:
             return await self.compute.run(job)
         except P2pflError:

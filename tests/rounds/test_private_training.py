@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import math
+from collections import Counter, defaultdict
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
+from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent
+from dp_accounting.pld import PLDAccountant
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
@@ -18,8 +22,12 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, PrivacySpent
 from p2pfl.learn.bare_model import BareModel, first_of
+from p2pfl.learn.training.private import Clipper
 from p2pfl.privacy.host_ledgers import USUAL_DATA
 from p2pfl.privacy.ledger import PrivacyLedger
+from p2pfl.rounds.assembly.assemble import server_algorithm
+from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.strategy import Training, averaging
 from tests.app.host.kit import Sites, course, patients, played
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
@@ -32,6 +40,7 @@ MORE: dict[str, dict[str, Any]] = {
     "secagg": {"course": {"privacy": "secagg"}},
     "median among peers": {"course": {"name": "dpsgd", "robust": {"rule": "median"}}},
     "agreeing": {"course": {"name": "dpsgd", "finish": "agree"}},
+    "sums at edges": {"course": {"name": "hierarchical", "privacy": "secagg"}, "topology": {"n": 13}},
     "sums among peers": {"course": {"name": "dpsgd", "privacy": "secagg-hood"}, "topology": {"family": "full"}},
 }
 
@@ -60,6 +69,7 @@ def charges(setup: Setup) -> list[int]:
 def test_examples_act_only_through_their_clipped_gradients(name: str) -> None:
     """With a tiny clip, other labels give the same model, which the noise has moved."""
     alone = {"evaluate": "none"} if name in CATALOGUE and CATALOGUE[name].kind == "personal" else {}
+    alone |= {"fedbn": {"private": ["*.bias"]}}.get(name, {})
     tables = MORE.get(name, {"course": {"name": name, **alone}}) | {
         "privacy": {"clip": 1e-12, "noise_multiplier": 1e12}
     }
@@ -69,7 +79,8 @@ def test_examples_act_only_through_their_clipped_gradients(name: str) -> None:
     one, other = simulate(first), simulate(second)
     torch.testing.assert_close(one.params, other.params, atol=1e-6, rtol=0)
     assert float((one.params - first.model.initial).std()) > 1e-3
-    assert charges(first) == [2] * len(first.shards)
+    skips_rounds = name in ("fedasync", "gossip-learning", "plexus", "teleportation")
+    assert set(charges(first)) <= ({1, 2} if skips_rounds else {2})
     assert not any("train_loss" in done.metrics for done in one.rounds)
 
 
@@ -97,6 +108,80 @@ def test_a_course_learns_within_its_epsilon() -> None:
     assert 2.95 < report.epsilon <= 3.0
 
 
+@pytest.mark.parametrize(
+    ("name", "more", "least"),
+    [
+        ("hierarchical", {"edge_rounds": 3}, 2.95),
+        ("fedbuff", {"goal": 2}, 1.0),
+        ("adpsgd", {}, 2.95),
+        *(
+            pytest.param(name, {}, 1.0, marks=pytest.mark.full)
+            for name in ("fedasync", "choco", "swift", "epidemic", "gossip-learning", "gossip-diloco", "plexus")
+        ),
+    ],
+)
+def test_the_epsilon_is_that_of_the_steps_taken(name, more, least, monkeypatch) -> None:
+    taken, noisy_mean = defaultdict(Counter), Clipper.noisy_mean
+
+    def counted(self, size, source):
+        taken[tuple(self._shard.indices.tolist())][size / len(self._shard), self._steps.multiplier] += 1
+        return noisy_mean(self, size, source)
+
+    setup = setup_of(
+        course={"name": name, "rounds": 4, **more},
+        topology={"n": 7},
+        partition={"scheme": "iid"},
+        devices={"examples_per_second": 10.0, "spread": 1.0},
+        privacy={"noise_multiplier": 0.0, "epsilon": 3.0},
+    )
+    monkeypatch.setattr(Clipper, "noisy_mean", counted)
+    simulate(setup)
+    report, epsilons = setup.report(), []
+    for (((rate, multiplier), steps),) in {tuple(each.items()) for each in taken.values()}:
+        step = PoissonSampledDpEvent(rate, GaussianDpEvent(multiplier))
+        epsilons.append(
+            PLDAccountant(value_discretization_interval=1e-3).compose(step, steps).get_epsilon(report.delta)
+        )
+    assert report.epsilon == pytest.approx(max(epsilons), rel=0.005)
+    assert least < report.epsilon <= 3.0
+
+
+def simulate_own(before):
+    """A course whose clients await `before(learner, model)`, and then train. It declares nothing."""
+
+    class Mine(Training):
+        async def train(self, learner, received, round):
+            await before(learner, received)
+            return await super().train(replace(learner, train=replace(learner.train, steps=1)), received, round)
+
+    mine = server_algorithm("mine", FedAvgSettings, lambda learner, _: replace(averaging(learner), local=Mine))
+    with patch.object(Setup, "algorithm", mine):
+        setup = setup_of(course={"server_optimizer": "adam"})
+        simulate(setup)
+    return setup
+
+
+def test_an_own_algorithm_pays_for_each_of_its_trainings() -> None:
+    setup = simulate_own(lambda learner, x: learner.fit(x, 0, train=replace(learner.train, steps=1)))
+    assert charges(setup) == [4] * 4
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda learner, x: learner.evaluate(x, learner.measured),
+        lambda learner, x: learner.outputs(x, learner.shard),
+        lambda learner, x: learner.clipped_sum(x, learner.shard, None),
+        lambda learner, x: learner.fit(x, 0, task=learner.model.task),
+        lambda learner, x: replace(learner, private=None).fit(x, 0),
+        lambda learner, x: learner.training_shard.labels,
+    ],
+)
+def test_an_own_algorithm_cannot_read_examples_in_another_way(read) -> None:
+    with pytest.raises(ConfigError, match=r"privacy\.unit"):
+        simulate_own(read)
+
+
 async def test_each_training_is_charged_and_has_noise_of_its_own() -> None:
     setup = setup_of(privacy={"deterministic_noise": False})
     learner = setup.context(1, Inline()).learner
@@ -111,7 +196,7 @@ async def test_each_training_is_charged_and_has_noise_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("field", "tables"),
     [
-        *(("privacy.unit", {"course": {"name": name}}) for name in ("fedproto", "ifca", "qfedavg", "pens", "swift")),
+        *(("privacy.unit", {"course": {"name": name}}) for name in ("fedproto", "ifca", "qfedavg", "pens", "ditto")),
         ("train.function", {"train": {"function": "math:sqrt"}}),
         ("train.sam_rho", {"train": {"sam_rho": 0.1}}),
         ("model.name", {"model": {"name": "own"}}),

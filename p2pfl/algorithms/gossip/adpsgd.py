@@ -143,6 +143,6 @@ class AdpsgdNode(AsyncGossip):
         return Swapped(await self._learner.encoded(mine))
 
 
-_TRAITS = Traits(only_fits=True, opens=True, invariants=("I12 in sum",))
+_TRAITS = Traits(opens=True, invariants=("I12 in sum",))
 ADPSGD = async_gossip_algorithm("adpsgd", AdpsgdSettings, AdpsgdNode, "ring", _TRAITS)
 """Asynchronous: nodes average in pairs. For devices of different speed. https://arxiv.org/abs/1710.06952"""

@@ -108,6 +108,6 @@ def _steps(context: SeatContext) -> Replicated:
 
 
 _UP = Requirement({}, {"compress.down": UNSET}, "there is no server that sends models down; set compress.up")
-_TRAITS = Traits(only_fits=True, splits=False, requires=(OWN_FORMAT, _UP))
+_TRAITS = Traits(splits=False, requires=(OWN_FORMAT, _UP))
 CHOCO = gossip_algorithm("choco", ChocoSettings, _steps, symmetric, compresses=True, traits=_TRAITS)
 """Sends compressed differences. https://arxiv.org/abs/1902.00340"""

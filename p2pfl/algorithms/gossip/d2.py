@@ -28,7 +28,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.errors import require
-from p2pfl.rounds.algorithm import SeatContext, Traits
+from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.assemble import gossip_algorithm, require_fixed, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -104,5 +104,5 @@ def _least_eigenvalue(graph: Topology) -> float:
 
 
 # no I12: a weight can be negative for a while
-D2 = gossip_algorithm("d2", D2Settings, _steps, symmetric, traits=Traits(only_fits=True))
+D2 = gossip_algorithm("d2", D2Settings, _steps, symmetric)
 """Corrects for different data at the nodes. https://arxiv.org/abs/1803.07068"""

@@ -93,6 +93,6 @@ def _steps(context: SeatContext) -> Squeezing:
     return Squeezing(context.learner, context.compress.up, gamma, context.tally)
 
 
-_TRAITS = Traits(only_fits=True, splits=False, requires=(OWN_FORMAT, *WITH_FEEDBACK), invariants=("I10", "I12 in sum"))
+_TRAITS = Traits(splits=False, requires=(OWN_FORMAT, *WITH_FEEDBACK), invariants=("I10", "I12 in sum"))
 DEEPSQUEEZE = gossip_algorithm("deepsqueeze", DeepSqueezeSettings, _steps, compresses=True, traits=_TRAITS)
 """Sends compressed models. https://arxiv.org/abs/1907.07346"""

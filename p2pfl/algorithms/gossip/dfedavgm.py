@@ -59,6 +59,6 @@ def _steps(context: SeatContext) -> Rolling:
 
 
 _SGD = Requirement({}, {"train.optimizer": only("sgd")}, "its momentum is that of SGD")
-_TRAITS = Traits(only_fits=True, requires=(_SGD,), invariants=("I10", "I12", "I12 in sum"))
+_TRAITS = Traits(requires=(_SGD,), invariants=("I10", "I12", "I12 in sum"))
 DFEDAVGM = gossip_algorithm("dfedavgm", DfedavgmSettings, _steps, traits=_TRAITS)
 """Momentum within each node. https://arxiv.org/abs/2104.11375"""

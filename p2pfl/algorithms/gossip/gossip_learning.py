@@ -152,7 +152,8 @@ class Forwarder(AsyncGossip):
             heard.append(letter.params)
             useful = letter.age >= self.age
             await self._merge(await self._judged(node, seat, letter))
-            fitted = await self._update(node, round, len(heard)) or fitted
+            if fitted is None or self._learner.private is None:  # DP-SGD is planned for one training in a round
+                fitted = await self._update(node, round, len(heard)) or fitted
             self.account.spend(await self._send(node, self.account.reaction(draw, useful=useful), draw))
         if self.account.grant(draw):
             await self._send(node, 1, draw)

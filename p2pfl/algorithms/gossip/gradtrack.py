@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pfl.bounds import bounded
-from p2pfl.rounds.algorithm import SeatContext, Traits
+from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.gossip.assemble import gossip_algorithm, symmetric
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt
@@ -71,5 +71,5 @@ def _steps(context: SeatContext) -> Tracked:
     return Tracked(Payload(model, step=model.layout.numel), restart_every=context.settings.restart_every)
 
 
-GRADTRACK = gossip_algorithm("gradtrack", GradtrackSettings, _steps, symmetric, traits=Traits(only_fits=True))
+GRADTRACK = gossip_algorithm("gradtrack", GradtrackSettings, _steps, symmetric)
 """Follows the mean gradient of all nodes. Also works on changing graphs. https://arxiv.org/abs/1607.03218"""

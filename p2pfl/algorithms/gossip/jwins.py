@@ -192,6 +192,6 @@ class JwinsStrategy(Adapt):
         return parts["params"] + (1 - parts["chosen"]) * self._own
 
 
-_TRAITS = Traits(only_fits=True, splits=False, requires=(OWN_FORMAT,))
+_TRAITS = Traits(splits=False, requires=(OWN_FORMAT,))
 JWINS = gossip_algorithm("jwins", JwinsSettings, lambda at: JwinsStrategy(at.learner, at.settings), traits=_TRAITS)
 """Sends only what has changed most. https://arxiv.org/abs/2306.04377"""

@@ -85,5 +85,5 @@ def _steps(context: SeatContext) -> Steered:
 
 
 _PLAIN = Requirement({}, {"train.optimizer": only("sgd"), "train.momentum": only(0)}, "it is for plain SGD")
-LED = gossip_algorithm("led", LedSettings, _steps, symmetric, traits=Traits(only_fits=True, requires=(_PLAIN,)))
+LED = gossip_algorithm("led", LedSettings, _steps, symmetric, traits=Traits(requires=(_PLAIN,)))
 """Corrects for different data, with several local steps in a round. https://arxiv.org/abs/2302.00620"""

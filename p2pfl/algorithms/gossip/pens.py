@@ -179,5 +179,5 @@ class PensNode(AsyncGossip):
             self._mail[seat] = Letter(vector, self._round)
 
 
-PENS = async_gossip_algorithm("pens", PensSettings, PensNode, traits=Traits(invariants=()))
+PENS = async_gossip_algorithm("pens", PensSettings, PensNode, traits=Traits(only_fits=False, invariants=()))
 """Nodes look for neighbours with similar data. https://arxiv.org/abs/2107.08517"""

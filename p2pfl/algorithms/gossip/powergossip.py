@@ -197,6 +197,6 @@ POWERGOSSIP = gossip_algorithm(
     PowerGossipSettings,
     _steps,
     symmetric,
-    traits=Traits(only_fits=True, splits=False, requires=(OWN_FORMAT,)),
+    traits=Traits(splits=False, requires=(OWN_FORMAT,)),
 )
 """Sends differences as small matrices. https://arxiv.org/abs/2008.01425"""

@@ -431,6 +431,6 @@ def _roles_of(context: SeatContext) -> tuple[object, ...]:
     return (PushSumNode(context.learner, context.settings, context.topology, context.stop, context.journal),)
 
 
-_TRAITS = Traits(only_fits=True, server=False, rounds=False, opens=True, invariants=("I12 of weights",))
+_TRAITS = Traits(server=False, rounds=False, opens=True, invariants=("I12 of weights",))
 PUSHSUM = Algorithm("pushsum", PushsumSettings, (PushSumNode,), _roles_of, everybody, "ring", connected, traits=_TRAITS)
 """Works over one-way links, and over links that lose messages. https://arxiv.org/abs/1811.10792"""

@@ -71,6 +71,6 @@ class Heavy(Adapt):
 _PLAIN = Requirement(
     {}, {"train.optimizer": only("sgd"), "train.momentum": only(0)}, "it has a momentum of its own, course.momentum"
 )
-_TRAITS = Traits(only_fits=True, requires=(_PLAIN,), invariants=("I10", "I12", "I12 in sum"))
+_TRAITS = Traits(requires=(_PLAIN,), invariants=("I10", "I12", "I12 in sum"))
 QGM = gossip_algorithm("qgm", QgmSettings, lambda at: Heavy(at.learner.parts, at.settings.momentum), traits=_TRAITS)
 """Momentum that follows all nodes, without more traffic. https://arxiv.org/abs/2102.04761"""

@@ -139,7 +139,5 @@ def _needs(topology: Topology) -> str | None:
     return None if topology.is_tree else "the graph must be a tree, such as a chain, a star or a hierarchy"
 
 
-RELAYSGD = gossip_algorithm(
-    "relaysgd", RelaysgdSettings, _steps, _needs, _FAMILY, traits=Traits(only_fits=True, splits=False)
-)
+RELAYSGD = gossip_algorithm("relaysgd", RelaysgdSettings, _steps, _needs, _FAMILY, traits=Traits(splits=False))
 """Passes models on along a tree, so each node's data count alike. https://arxiv.org/abs/2110.04175"""

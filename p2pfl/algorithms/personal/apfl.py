@@ -104,5 +104,5 @@ def _apfl(learner: Learner, settings: ApflSettings) -> Strategy:
     return Strategy(learner.parts, learner.parts, Averaging, local)
 
 
-APFL = server_algorithm("apfl", ApflSettings, _apfl, remembers=True, traits=Traits(requires=BY_BATCH))
+APFL = server_algorithm("apfl", ApflSettings, _apfl, remembers=True, traits=Traits(only_fits=False, requires=BY_BATCH))
 """Mixes the common model with one of the client's own. https://arxiv.org/abs/2003.13461"""

@@ -251,6 +251,6 @@ _NEEDS = (
     Requirement({"course.contrast": SET}, {"data.public": SET}, "clients summarise texts that all hosts have"),
     Requirement({}, {"privacy": UNSET}, "noise would hide which updates are alike"),
 )
-_TRAITS = Traits(needs_each_update=True, whole=False, mixes_tasks=True, kept=_kept, requires=_NEEDS)
+_TRAITS = Traits(only_fits=False, needs_each_update=True, whole=False, mixes_tasks=True, kept=_kept, requires=_NEEDS)
 ATC = server_algorithm("atc", AtcSettings, _atc, remembers=True, compresses=False, traits=_TRAITS)
 """Each client follows the updates of the most similar clients, which may have other tasks. https://arxiv.org/abs/2212.05789"""

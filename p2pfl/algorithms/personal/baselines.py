@@ -99,7 +99,7 @@ LOCAL = server_algorithm(
     LocalSettings,
     _local,
     remembers=True,
-    traits=Traits(whole=False, comparable_updates=False, kept=everything),
+    traits=Traits(only_fits=False, whole=False, comparable_updates=False, kept=everything),
 )
 """To compare with: each client trains alone."""
 _REQUIRES = (
@@ -110,5 +110,7 @@ _REQUIRES = (
     Requirement({}, {"course.privacy": only("plain")}, "each round has the update of one client"),
     Requirement({"course.robust": SET}, {"course.robust.byzantine": UNSET}, "each round has the update of one client"),
 )
-POOLED = server_algorithm("pooled", PooledSettings, _pooled, traits=Traits(requires=_REQUIRES, invariants=AVERAGING))
+POOLED = server_algorithm(
+    "pooled", PooledSettings, _pooled, traits=Traits(only_fits=False, requires=_REQUIRES, invariants=AVERAGING)
+)
 """To compare with: all data are in one place."""

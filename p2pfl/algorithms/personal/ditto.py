@@ -12,6 +12,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.learn.specs import TrainSpec
+from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import Evaluators, FedAvgSettings
@@ -59,5 +60,5 @@ def _ditto(learner: Learner, settings: DittoSettings) -> Strategy:
     return Strategy(learner.parts, learner.parts, Averaging, lambda: Ditto(train))
 
 
-DITTO = server_algorithm("ditto", DittoSettings, _ditto, remembers=True)
+DITTO = server_algorithm("ditto", DittoSettings, _ditto, remembers=True, traits=Traits(only_fits=False))
 """Each client also trains its own model, pulled towards the common one. https://arxiv.org/abs/2012.04221"""

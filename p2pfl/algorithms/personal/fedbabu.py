@@ -64,5 +64,7 @@ def _fedbabu(learner: Learner, settings: FedBabuSettings) -> Strategy:
     )
 
 
-FEDBABU = server_algorithm("fedbabu", FedBabuSettings, _fedbabu, traits=Traits(whole=False, kept=head_of))
+FEDBABU = server_algorithm(
+    "fedbabu", FedBabuSettings, _fedbabu, traits=Traits(only_fits=False, whole=False, kept=head_of)
+)
 """Trains everything but the last layer. Clients tune the whole model at the end. https://arxiv.org/abs/2106.06042"""

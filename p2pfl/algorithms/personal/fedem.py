@@ -210,7 +210,9 @@ def _fedem(learner: Learner, settings: FedEmSettings) -> Strategy:
 _LAST = Requirement(
     {}, {"course.keep": only("last"), "course.finetune_epochs": only(0)}, "it has many models at a time"
 )
-FEDEM = server_algorithm("fedem", FedEmSettings, _fedem, remembers=True, traits=Traits(whole=False, requires=(_LAST,)))
+FEDEM = server_algorithm(
+    "fedem", FedEmSettings, _fedem, remembers=True, traits=Traits(only_fits=False, whole=False, requires=(_LAST,))
+)
 """Each client mixes several common models. For clients that call equal examples by different classes.
 https://arxiv.org/abs/2108.10252
 """

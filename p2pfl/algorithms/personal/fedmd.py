@@ -118,6 +118,6 @@ def _fedmd(learner: Learner, settings: FedMdSettings) -> Strategy:
     return Strategy(parts, parts, lambda: MeanLogits(size), lambda: Digesting(settings), served=parts)
 
 
-_TRAITS = Traits(whole=False, kept=everything, requires=(NEEDS_PUBLIC,))
+_TRAITS = Traits(only_fits=False, whole=False, kept=everything, requires=(NEEDS_PUBLIC,))
 FEDMD = server_algorithm("fedmd", FedMdSettings, _fedmd, remembers=True, compresses=False, traits=_TRAITS)
 """Clients with any models share only their predictions for public examples. https://arxiv.org/abs/1910.03581"""

@@ -97,9 +97,9 @@ _HOLD = ("I1", "I2", "I10", "I12")  # I12 is about the shared part
 _BN = Traits(whole=False, kept=_normalising, invariants=_HOLD)
 FEDBN = server_algorithm("fedbn", FedBnSettings, partial(_keeping, _normalising), remembers=True, traits=_BN)
 """Normalisation layers stay at the client. Helps if features have different scales. https://arxiv.org/abs/2102.07623"""
-_PER = Traits(only_fits=True, whole=False, kept=head_of, invariants=_HOLD)
+_PER = Traits(whole=False, kept=head_of, invariants=_HOLD)
 FEDPER = server_algorithm("fedper", FedPerSettings, partial(_keeping, head_of), remembers=True, traits=_PER)
 """The last layers stay at the client. https://arxiv.org/abs/1912.00818"""
-_LG = Traits(only_fits=True, whole=False, kept=_first)
+_LG = Traits(whole=False, kept=_first)
 LGFEDAVG = server_algorithm("lgfedavg", LgFedAvgSettings, partial(_keeping, _first), remembers=True, traits=_LG)
 """The first layers stay at the client. https://arxiv.org/abs/2001.01523"""

@@ -132,6 +132,6 @@ def _fedproto(learner: Learner, settings: FedProtoSettings) -> Strategy:
     return Strategy(parts, parts, central, local, served or parts, comparable=False)
 
 
-_TRAITS = Traits(sends_extra_state=True, whole=False, comparable_updates=False, kept=everything)
+_TRAITS = Traits(only_fits=False, sends_extra_state=True, whole=False, comparable_updates=False, kept=everything)
 FEDPROTO = server_algorithm("fedproto", FedProtoSettings, _fedproto, remembers=True, traits=_TRAITS)
 """Clients keep their models, and share what the classes look like to them. https://arxiv.org/abs/2105.00243"""

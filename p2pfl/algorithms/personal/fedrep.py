@@ -71,7 +71,7 @@ def _fedrep(learner: Learner, settings: FedRepSettings) -> Strategy:
     return shared(model, private, lambda: HeadThenBody(body, head, train))
 
 
-_TRAITS = Traits(whole=False, kept=head_of, invariants=("I1", "I2", "I10", "I12"))
+_TRAITS = Traits(only_fits=False, whole=False, kept=head_of, invariants=("I1", "I2", "I10", "I12"))
 FEDREP = server_algorithm("fedrep", FedRepSettings, _fedrep, remembers=True, traits=_TRAITS)
 """The last layers stay at the client, and are trained first. For many clients with few classes each.
 https://arxiv.org/abs/2102.07078

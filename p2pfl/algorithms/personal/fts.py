@@ -174,6 +174,7 @@ def _fts(learner: Learner, settings: FtsSettings) -> Strategy:
 
 
 _TRAITS = Traits(
+    only_fits=False,
     needs_each_update=True,
     sends_extra_state=True,
     whole=False,

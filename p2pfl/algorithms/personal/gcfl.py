@@ -166,5 +166,7 @@ def _gcfl(learner: Learner, settings: GcflSettings) -> Strategy:
     return Strategy(learner.parts, Payload(learner.model, norm=1), lambda: Splitting(settings, trainable), NormTelling)
 
 
-GCFL = server_algorithm("gcfl", GcflSettings, _gcfl, traits=Traits(needs_each_update=True, sends_extra_state=True))
+GCFL = server_algorithm(
+    "gcfl", GcflSettings, _gcfl, traits=Traits(only_fits=False, needs_each_update=True, sends_extra_state=True)
+)
 """Splits the clients into clusters when their updates pull apart. https://arxiv.org/abs/2106.13423"""

@@ -135,7 +135,11 @@ def _ifca(learner: Learner, settings: IfcaSettings) -> Strategy:
 _LAST = Requirement({}, {"course.keep": only("last")}, "it has many models at a time")
 _PLAIN = Requirement({}, {"course.privacy": only("plain")}, "the sum of a cluster with one client is its model")
 _TRAITS = Traits(
-    sends_extra_state=True, comparable_updates=False, requires=(_LAST, _PLAIN), invariants=("I1", "I2", "I10", "I12")
+    only_fits=False,
+    sends_extra_state=True,
+    comparable_updates=False,
+    requires=(_LAST, _PLAIN),
+    invariants=("I1", "I2", "I10", "I12"),
 )
 IFCA = server_algorithm("ifca", IfcaSettings, _ifca, compresses=False, traits=_TRAITS)
 """Finds groups of clients, and trains a model for each. https://arxiv.org/abs/2006.04088"""

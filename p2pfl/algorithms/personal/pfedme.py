@@ -101,5 +101,7 @@ def _pfedme(learner: Learner, settings: PFedMeSettings) -> Strategy:
 
 
 _REQUIRES = (PLAIN_SGD, Requirement({}, {"train.function": UNSET}, "it trains two models as one"))
-PFEDME = server_algorithm("pfedme", PFedMeSettings, _pfedme, remembers=True, traits=Traits(requires=_REQUIRES))
+PFEDME = server_algorithm(
+    "pfedme", PFedMeSettings, _pfedme, remembers=True, traits=Traits(only_fits=False, requires=_REQUIRES)
+)
 """Each client trains its own model, and the common one follows these. https://arxiv.org/abs/2006.08848"""

@@ -59,7 +59,7 @@ def _rule(learner: Learner, settings: DilocoSettings) -> Strategy:
     return descending(learner, settings, optimizer_of(settings.optimizer_spec()), inner)
 
 
-_TRAITS = Traits(only_fits=True, requires=(PARTIAL,), invariants=("I1", "I2", "I9", "I10"))
+_TRAITS = Traits(requires=(PARTIAL,), invariants=("I1", "I2", "I9", "I10"))
 DILOCO = server_algorithm("diloco", DilocoSettings, _rule, remembers=True, traits=_TRAITS)
 """Clients take many steps, the server uses momentum. For large models and slow links.
 https://arxiv.org/abs/2311.08105

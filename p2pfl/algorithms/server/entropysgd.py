@@ -82,5 +82,7 @@ def _entropysgd(learner: Learner, settings: EntropySgdSettings) -> Strategy:
     return Strategy(learner.parts, learner.parts, Averaging, lambda: Wandering(step, settings))
 
 
-ENTROPYSGD = server_algorithm("entropysgd", EntropySgdSettings, _entropysgd, traits=Traits(requires=BY_BATCH))
+ENTROPYSGD = server_algorithm(
+    "entropysgd", EntropySgdSettings, _entropysgd, traits=Traits(only_fits=False, requires=BY_BATCH)
+)
 """Looks for wide minima, where nearby models are good, too. https://arxiv.org/abs/1611.01838"""

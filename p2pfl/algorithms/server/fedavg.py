@@ -16,6 +16,6 @@ from p2pfl.rounds.server.strategy import averaging
 
 __all__ = ["FEDAVG"]
 
-_TRAITS = Traits(only_fits=True, invariants=AVERAGING)
+_TRAITS = Traits(invariants=AVERAGING)
 FEDAVG = server_algorithm("fedavg", FedAvgSettings, lambda learner, _: averaging(learner), traits=_TRAITS)
 """Clients train, the server averages their models. The baseline. https://arxiv.org/abs/1602.05629"""

@@ -101,7 +101,11 @@ def _feddf(learner: Learner, settings: FedDfSettings) -> Strategy:
 
 
 _TRAITS = Traits(
-    needs_each_update=True, kept=everything, requires=(NEEDS_PUBLIC,), invariants=("I1", "I2", "I9", "I10")
+    only_fits=False,
+    needs_each_update=True,
+    kept=everything,
+    requires=(NEEDS_PUBLIC,),
+    invariants=("I1", "I2", "I9", "I10"),
 )
 FEDDF = server_algorithm("feddf", FedDfSettings, _feddf, traits=_TRAITS)
 """The server distils all clients' models into one of each architecture. https://arxiv.org/abs/2006.07242"""

@@ -98,6 +98,6 @@ def _rule(learner: Learner, settings: FedDynSettings) -> Strategy:
 
 _PULL = Requirement({}, {"train.proximal": only(0)}, "course.alpha is the pull of this algorithm")
 _CLOSED = Requirement({}, {"topology.open": UNSET}, "the server's correction is a mean over a fixed set of clients")
-_TRAITS = Traits(only_fits=True, requires=(_PULL, _CLOSED), invariants=("I1", "I2", "I9", "I10"))
+_TRAITS = Traits(requires=(_PULL, _CLOSED), invariants=("I1", "I2", "I9", "I10"))
 FEDDYN = server_algorithm("feddyn", FedDynSettings, _rule, remembers=True, traits=_TRAITS)
 """Adjusts the loss of each client. Helps if clients have different data. https://arxiv.org/abs/2111.04263"""

@@ -221,7 +221,7 @@ def _fedex(learner: Learner, settings: FedExSettings) -> Strategy:
 
 
 _PLAIN = Requirement({}, {"course.privacy": only("plain")}, "the sum for a setting that one client tries is its loss")
-_TRAITS = Traits(requires=(_PLAIN,), sends_extra_state=True, invariants=AVERAGING)
+_TRAITS = Traits(only_fits=False, requires=(_PLAIN,), sends_extra_state=True, invariants=AVERAGING)
 FEDEX = server_algorithm(
     "fedex", FedExSettings, _fedex, remembers=lambda settings: settings.personal, compresses=False, traits=_TRAITS
 )

@@ -146,6 +146,7 @@ FEDGC = server_algorithm(
     _fedgc,
     compresses=False,
     traits=Traits(
+        only_fits=False,
         needs_each_update=True,
         sends_extra_state=True,
         contrastive=True,

@@ -102,6 +102,6 @@ def _fednova(learner: Learner, settings: FedNovaSettings) -> Strategy:
 
 
 _SGD = Requirement({}, {"train.optimizer": only("sgd")}, "it cannot count the steps of other optimizers")
-_TRAITS = Traits(only_fits=True, difference=True, sends_extra_state=True, requires=(_SGD,), invariants=AVERAGING)
+_TRAITS = Traits(difference=True, sends_extra_state=True, requires=(_SGD,), invariants=AVERAGING)
 FEDNOVA = server_algorithm("fednova", FedNovaSettings, _fednova, traits=_TRAITS)
 """Makes up for clients that take different numbers of steps. https://arxiv.org/abs/2007.07481"""

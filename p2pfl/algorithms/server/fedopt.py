@@ -123,9 +123,7 @@ PARTIAL = Requirement(
     {"course.private": SET}, {"course.evaluate": only("clients", "none")}, "the server does not have the whole model"
 )
 _NESTEROV = Requirement({"course.server_nesterov": SET}, {"course.server_optimizer": only("sgd")}, "others have none")
-FEDOPT = server_algorithm(
-    "fedopt", FedOptSettings, _preset, traits=Traits(only_fits=True, requires=(PARTIAL, _NESTEROV))
-)
+FEDOPT = server_algorithm("fedopt", FedOptSettings, _preset, traits=Traits(requires=(PARTIAL, _NESTEROV)))
 """The server uses Adam, Yogi, Adagrad or SGD. Often the fastest on skewed data. https://arxiv.org/abs/2003.00295"""
-FEDAVGM = server_algorithm("fedavgm", FedAvgMSettings, _preset, traits=Traits(only_fits=True, requires=(PARTIAL,)))
+FEDAVGM = server_algorithm("fedavgm", FedAvgMSettings, _preset, traits=Traits(requires=(PARTIAL,)))
 """The server uses momentum. https://arxiv.org/abs/1909.06335"""

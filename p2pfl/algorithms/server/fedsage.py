@@ -283,7 +283,11 @@ _REQUIRES = (
 
 
 _TRAITS = Traits(
-    needs_each_update=True, sends_extra_state=True, requires=_REQUIRES, invariants=("I1", "I2", "I9", "I10")
+    only_fits=False,
+    needs_each_update=True,
+    sends_extra_state=True,
+    requires=_REQUIRES,
+    invariants=("I1", "I2", "I9", "I10"),
 )
 FEDSAGE = server_algorithm(
     "fedsage", FedSageSettings, lambda *given: partial(_fedsage, *given), remembers=True, traits=_TRAITS

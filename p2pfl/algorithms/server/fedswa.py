@@ -86,5 +86,5 @@ def _fedswa(learner: Learner, settings: FedSwaSettings) -> Strategy:
 
 
 _ENDS = Requirement({}, {"course.endless": UNSET}, "it averages the models of the last rounds")
-FEDSWA = server_algorithm("fedswa", FedSwaSettings, _fedswa, traits=Traits(only_fits=True, requires=(_ENDS,)))
+FEDSWA = server_algorithm("fedswa", FedSwaSettings, _fedswa, traits=Traits(requires=(_ENDS,)))
 """Averages the models of the last rounds. Helps once training has settled. https://arxiv.org/abs/2203.11834"""

@@ -190,5 +190,5 @@ _OWN_STEP = Requirement(
     {"train.function": UNSET, "train.accumulate": only(1), "train.tier": only("auto", "plain")},
     "it weighs each example against the others of its batch, with a loss of its own",
 )
-FLIT = server_algorithm("flit", FlitSettings, _flit, traits=Traits(requires=(_OWN_STEP,)))
+FLIT = server_algorithm("flit", FlitSettings, _flit, traits=Traits(only_fits=False, requires=(_OWN_STEP,)))
 """Clients focus on the examples that they fit badly. Made for molecules. https://arxiv.org/abs/2109.07258"""

@@ -58,6 +58,9 @@ class HierarchicalSettings(FedAvgSettings):
     edge_rounds: int = bounded(1, least=1)
     """The number of rounds that an edge runs with its clients in each round of the root."""
 
+    def client_rounds(self, topology: Topology, seat: int) -> int:
+        return int(self.rounds * self.edge_rounds ** _edges_above(topology, seat))
+
 
 _Level = tuple[Strategy | None, MakeAggregation]
 """The strategy of an edge with those below it, unless that is plain averaging, and the way it adds their updates."""

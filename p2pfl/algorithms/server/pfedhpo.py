@@ -200,6 +200,7 @@ _PHASES = Requirement(
     "it trains the final model in the last quarter of its rounds",
 )
 _TRAITS = Traits(
+    only_fits=False,
     needs_each_update=True,
     sends_extra_state=True,
     invariants=("I1", "I2", "I9", "I10"),

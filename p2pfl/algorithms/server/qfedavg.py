@@ -89,5 +89,7 @@ def _qfedavg(learner: Learner, settings: QFedAvgSettings) -> Strategy:
     )
 
 
-QFEDAVG = server_algorithm("qfedavg", QFedAvgSettings, _qfedavg, traits=Traits(difference=True, sends_extra_state=True))
+QFEDAVG = server_algorithm(
+    "qfedavg", QFedAvgSettings, _qfedavg, traits=Traits(only_fits=False, difference=True, sends_extra_state=True)
+)
 """Gives clients with a high loss more weight, for a fairer result. https://arxiv.org/abs/1905.10497"""

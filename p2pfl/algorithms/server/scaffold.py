@@ -118,6 +118,6 @@ _REQUIRES = (
         "scaffold divides by the learning rate",
     ),
 )
-_TRAITS = Traits(only_fits=True, sends_extra_state=True, requires=_REQUIRES, invariants=AVERAGING)
+_TRAITS = Traits(sends_extra_state=True, requires=_REQUIRES, invariants=AVERAGING)
 SCAFFOLD = server_algorithm("scaffold", ScaffoldSettings, _rule, remembers=True, traits=_TRAITS)
 """Corrects the direction of each client. Helps if clients have different data. https://arxiv.org/abs/1910.06378"""

@@ -185,7 +185,10 @@ def _plans(
         whole = {seat: replace(each, batch=each.examples, steps=1) for seat, each in samplings.items()}
         return dict.fromkeys(range(topology.n), plan) | {seat: replace(plan, sampling=whole[seat]) for seat in whole}
     if spec.per_example:
-        return {seat: example_plan(spec, len(holders), rounds, samplings.get(seat)) for seat in range(topology.n)}
+        times = dict.fromkeys(range(topology.n), rounds)
+        if isinstance(config.course, FedAvgSettings):
+            times = {seat: config.course.client_rounds(topology.union, seat) for seat in times}
+        return {seat: example_plan(spec, len(holders), times[seat], samplings.get(seat)) for seat in times}
     if spec.mode == "decor":
         graphs = [topology.at(round) for round in range(rounds)]
         needs = "privacy.mode is 'decor', which needs links in both directions"

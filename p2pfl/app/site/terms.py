@@ -86,6 +86,8 @@ class Terms(CourseShape):
         if noise.per_example:  # as if each step drew all rows, whose number is not known here
             if noise.mode == "ddp" or not all(each.steps for each in self.trains.different):
                 return math.inf  # the cost of rounding depends on the model, and the steps of a pass on the rows
+            if self.settings.edge_rounds > 1:
+                return math.inf  # the trainings of a round depend on the site's place in the tree
             times *= max(each.steps for each in self.trains.different)
         return Spent(times * (noise.sensitivity / noise.noise_multiplier) ** 2).epsilon(noise.delta_of(self.seats))
 
@@ -208,6 +210,7 @@ class Terms(CourseShape):
         if self.noise.per_example and self.noise.noise_multiplier:  # each site has its own epsilon, from these
             levels["privacy.noise_multiplier"] = self.noise.noise_multiplier
             levels["course.rounds"] = -(self.settings.rounds or 1)
+            levels["course.edge_rounds"] = -self.settings.edge_rounds
             levels["privacy.participations"] = -(self.noise.participations or math.inf)
             levels["train.batch_size"] = -max(each.batch_size for each in self.trains.different)
             levels["train.epochs"] = -max(each.epochs for each in self.trains.different)

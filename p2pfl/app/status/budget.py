@@ -40,6 +40,7 @@ def budget_status(account: Account, round: int, rounds: int) -> BudgetStatus | N
     if plan.each == Spent():
         return None
     spent, limit, delta = limits[0]
+    rounds = max(rounds, plan.participations)  # a client below an edge has more rounds than the course
     if account.releases:
         charges = account.ledger.of(account.run)
         paid, round = len(charges), max(round - 1, charges[-1].round + 1 if charges else 0)
@@ -71,6 +72,7 @@ def budget_warning(account: Account, rounds: int) -> str:
     """A sentence if this node's budget ends before a run that it has not begun yet; otherwise empty."""
     if not account.owner or account.ledger.of(account.run):
         return ""
+    rounds = max(rounds, account.plan.participations)
     budget = budget_status(account, 1, rounds)
     if budget is None or budget.rounds_left is None:
         return ""

@@ -26,6 +26,7 @@ from p2pfl.rounds.gossip.catch_up import CatchUp, Lead, NeighbourRounds, Pull, P
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.offload import offload
+from p2pfl.rounds.private_training import StepsUsed
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -53,7 +54,7 @@ class GossipTraining:
         self.fails = False
         """Whether the last training failed."""
         self._succeeded = False
-        self._failure: ComputeError | None = None
+        self._failure: ComputeError | StepsUsed | None = None
 
     async def fit(self, node: Node, learner: Learner, params: Tensor, round: int) -> FitResult | None:
         """Train; see Learner.fit. None if it fails; this is reported."""
@@ -67,9 +68,10 @@ class GossipTraining:
         """Wait for a training. None if it fails; this is reported."""
         try:
             fitted = await training
-        except ComputeError as error:
+        except (ComputeError, StepsUsed) as error:
             self._failure, self.fails = error, True
-            node.emit(UpdateMissing.because(round + 1, node.name, error))
+            if not (self.repeats and isinstance(error, StepsUsed)):  # a node that waits for others then only mixes
+                node.emit(UpdateMissing.because(round + 1, node.name, error))
             return None
         self._succeeded, self.fails = True, False
         return fitted

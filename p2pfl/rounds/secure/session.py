@@ -33,6 +33,7 @@ from p2pfl.privacy.thresholds import Resilience, plan
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.private_training import unsealed
 from p2pfl.rounds.secure_settings import ADDITIVE, THRESHOLD, SecAggSpec
 from p2pfl.rounds.server.clients import unseen_seats
 from p2pfl.rounds.server.roll_call import Opening
@@ -104,7 +105,7 @@ class SecAggContext:
     def of(cls, context: SeatContext, strategy: Strategy, server: int = 0) -> SecAggContext:
         """Derive the parameters for the sums of the seat `server`. Raises ConfigError for settings that conflict."""
         settings, learner = context.settings, context.learner
-        examples = learner.test if learner.shard is None else learner.shard
+        examples = learner.test if learner.shard is None else unsealed(learner.shard)
         # a site that joins an open course may have more rows than all that were counted
         pooled_rows = 0 if examples is None or context.least else examples.dataset.pooled_rows
         shares_noise = context.privacy.mode == "ddp"

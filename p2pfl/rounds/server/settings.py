@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from inspect import get_annotations
-from typing import ClassVar, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.bounds import bounded, check_bounds, choose
@@ -17,6 +17,9 @@ from p2pfl.rounds.server.client_sampling import SAMPLERS, SamplerSpec
 from p2pfl.rounds.server.optimizer_settings import DEFAULTS, KeepsPositions, OptimizerName, OptimizerSpec, RateSchedule
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.stopping import Better, Goal
+
+if TYPE_CHECKING:
+    from p2pfl.topology.graph import Topology
 
 __all__ = ["Evaluators", "FedAvgSettings", "Weighting"]
 
@@ -227,6 +230,10 @@ class FedAvgSettings(metaclass=KeepsPositions):
             sampling=SamplerSpec(self.sampler, self.favour, self.candidates, self.groups, by_size=not by_examples),
             robust=self.robust,
         )
+
+    def client_rounds(self, topology: Topology, seat: int) -> int:
+        """The most updates that the course asks of a client."""
+        return self.rounds
 
     def enough(self, clients: int) -> int:
         """The number of updates that end a round, if there are `clients` clients."""

@@ -40,7 +40,7 @@ from p2pfl.rounds.algorithm import RoleState, SeatContext
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.payload import Payload
-from p2pfl.rounds.private_training import PrivateTraining
+from p2pfl.rounds.private_training import PrivateTraining, unsealed
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
 
@@ -55,7 +55,8 @@ def noised(strategy: Strategy, context: SeatContext) -> Strategy:
     if context.privacy.plain:
         return strategy
     if context.privacy.in_steps:
-        return replace(strategy, local=lambda: _Rationed(strategy.local(), context.settings.rounds))
+        rounds = context.settings.client_rounds(context.topology.union, context.seat)
+        return replace(strategy, local=lambda: _Rationed(strategy.local(), rounds))
     check_model(context.learner.model, context.privacy.mode)
     shape = _Shape(strategy, context)
     local = _Summing if context.privacy.per_example else _Clipping
@@ -182,7 +183,7 @@ class _Summing(_Rationed):
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         self._require_round()
-        shard = learner.training_shard.at(round)
+        shard = unsealed(learner.training_shard).at(round)
         steps = self._private.charged_sum(shard, round, seed_of(learner.seed, "sum", round, learner.seat))
         self._updates += 1
         return Trained(await learner.clipped_sum(received, shard, steps), shard.stated, math.nan)

@@ -26,7 +26,7 @@ __all__ = [
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
-_MOMENTUM = dict.fromkeys({*DEFAULTS} - {"server_beta2", "server_tau"}) | {"server_optimizer": "sgd"}
+_MOMENTUM = {name: None for name in DEFAULTS if name not in ("server_beta2", "server_tau")}
 ADDED: Mapping[str, Any] = {
     "attack": {"every": 1, "examples": "", "lies": (), "only_round": 0, "radius": 0.0, "trigger": "square"},
     "availability": {"replaced": 0.0, "split": 0.0},
@@ -63,9 +63,9 @@ ADDED: Mapping[str, Any] = {
         "server_trains": False,
         **DEFAULTS,
     },
-    **dict.fromkeys(("diloco", "fedavgm"), _MOMENTUM),
+    **{name: {**_MOMENTUM, "server_optimizer": "sgd"} for name in ("diloco", "fedavgm")},
     **{name: {"server_lr": None} for name in ("fedbuff", "pfedme", "scaffold")},
-    "fedopt": dict.fromkeys({*DEFAULTS} - {"server_tau"}),
+    "fedopt": {**_MOMENTUM, "server_beta2": None},
     "fedex": {"arms": 9, "around": 0.0, "personal": False},
     "fedproto": {"predict": "outputs"},
     "GossipSettings": {

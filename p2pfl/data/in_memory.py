@@ -71,6 +71,8 @@ def read_given(given: Given, spec: DataSpec) -> Dataset:
 def _of_several(given: Given, values: Sequence[Any], spec: DataSpec) -> Dataset:
     """The data set in two or four values: inputs and labels, or parts for training and testing."""
     require(len(values) in (2, 4), f"{given.name} gives {len(values)} values; {_FORMS}")
+    if len(values) == 2 and all(isinstance(each, tuple) and len(each) == 2 and _axes(each[0]) > 1 for each in values):
+        values = (*values[0], *values[1])
     if len(values) == 4:
         as_sklearn = _axes(values[0]) == _axes(values[1]) > _axes(values[2])  # the order of train_test_split
         order = ("x", "x_test", "y", "y_test") if as_sklearn else ("x", "y", "x_test", "y_test")

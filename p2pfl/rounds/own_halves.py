@@ -10,6 +10,7 @@ import dis
 import inspect
 import logging
 from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, MutableSet
+from difflib import get_close_matches
 from functools import cached_property, wraps
 from itertools import pairwise
 from typing import Any
@@ -39,6 +40,11 @@ def guard(kind: Any) -> None:
     for hook, method in methods.items():
         if hook[0] != "_" and hook not in ("state", "resume") and any(hook in vars(base) for base in ours):
             setattr(kind, hook, _copying(method))
+    hooks = {key for base in ours for key in vars(base) if key[0] != "_"}
+    called = {each for method in methods.values() for each in inspect.unwrap(method).__code__.co_names}
+    for unused in sorted(key for key in methods.keys() - hooks - called if key[0] != "_"):
+        for meant in get_close_matches(unused, hooks - own.keys(), 1, 0.75):
+            log.warning("p2pfl never calls %s.%s; did you mean %s?", name, unused, meant)
     if saves:
         _remember(kind)
     if getattr(kind, "stateful", True) is not True and (saves or own.get("stateful") is not False):

@@ -165,3 +165,9 @@ def test_a_method_on_tables_names_the_metrics_that_it_ignores(tmp_path: Path, na
     (file := tmp_path / "rows.csv").write_text("a,label\n" + "".join(f"{i % 37},{i % 2}\n" for i in range(600)))
     tables = {"course": {"name": "boost"}, "data": {"source": str(file)}, "metrics": {name: value}}
     assert sum(f"metrics.{name}" in note for note in data_notes(prepare(from_mapping(tables)))) == 1
+
+
+@pytest.mark.parametrize(("base", "typo", "meant"), [("Adapt", "taek", "take"), ("Averaging", "absorbe", "absorb")])
+def test_a_misspelt_hook_is_named(tmp_path, caplog, base, typo, meant):
+    simulate(course(own(tmp_path, base, f"def {typo}(self): pass", "def helper(self): pass")))
+    assert f"{meant}?" in caplog.text and "helper" not in caplog.text

@@ -116,6 +116,7 @@ def _changes(
     """The settings that a call replaces. Raises ConfigError."""
     mend = "give a dict such as {'train.lr': 0.1}, and the settings of an algorithm as algorithm="
     require(isinstance(settings or {}, Mapping), f"settings is a {type(settings).__name__}; {mend}")
+    require(not isinstance(data, str | Path), "data is a path; give it as settings={'data.source': ...}")
     changes = dict(settings or {}) | ({} if rounds is None else {"course.rounds": rounds})
     is_file = isinstance(course, Path | str) and Path(course).exists()
     tables = written_tables(Path(str(course))) if is_file else course or {}
@@ -123,7 +124,7 @@ def _changes(
     named = tables.get("model") if isinstance(tables, Mapping) else None
     name = changes.get("model.name", named.get("name") if isinstance(named, Mapping) else "")
     has_model = model is not None or is_import_path(str(name))
-    has_data = in_course or data is not None or "data" in changes or "data.source" in changes
+    has_data = in_course or data is not None or not changes.keys().isdisjoint(("data", "data.source", "data.files"))
     require(has_data or not has_model, "model is given, but no data; give data=(x, y), or set data.source to 'digits'")
     return changes
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from types import NoneType
 
@@ -36,8 +37,22 @@ class ModuleMaker:
         module, flat = model.copy().module, params if seat is None else own.get(seat, params)
         for tensor, view in zip(model.layout.tensors(module), model.layout.views(flat), strict=True):
             attach(tensor, view.clone(memory_format=torch.contiguous_format))
-        return with_scaling(module.eval(), data, self._inputs[name])
+        hooks = _hooks(module)
+        if _hooks(module := with_scaling(module.eval(), data, self._inputs[name])) > hooks:
+            module.register_state_dict_pre_hook(_warn_of_scaling)  # type: ignore[no-untyped-call]  # torch has no types
+        return module
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
         """Become None in a pickle, so that an outcome can be stored even if the class of its model cannot."""
         return NoneType, ()
+
+
+def _hooks(module: nn.Module) -> int:
+    return len(module._forward_pre_hooks) + len(module._forward_hooks)
+
+
+def _warn_of_scaling(*_: object) -> None:
+    logging.getLogger("p2pfl.app").warning(
+        "this module scales its data by hooks, which state_dict() leaves out; keep the whole module, or scale the data "
+        "yourself and set data.standardise to false"
+    )

@@ -50,6 +50,17 @@ class CoxSettings(RegressionSettings):
     step: float = 0.0
     """With a common baseline, times are first rounded up to multiples of this. 0: a round step that suits the median,
     and at least 1 for whole times. It grows for far times."""
+    weight: str = ""
+    """A column of weights, like `weights` in R's coxph. Rows with a weight of 0 are dropped."""
+    strata: tuple[str, ...] = ()
+    """Columns whose combinations each have their own baseline hazard at each site."""
+    entry: str = ""
+    """A column with the time after which a row is at risk: for late entry, or for start and stop times."""
+    errors: Literal["auto", "model", "robust"] = "auto"
+    """The standard errors. `robust`: the sandwich estimate, with each data.person as a cluster. `auto`: robust if a
+    weight is not whole, or if data.person comes with `weight`, `strata` or `entry`."""
+    ph_test: Literal["none", "identity", "log"] = "none"
+    """Test for proportional hazards: whether an effect changes with the time (`identity`), or with its logarithm."""
 
     def __post_init__(self) -> None:
         RegressionSettings.__post_init__(self)

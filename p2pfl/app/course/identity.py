@@ -30,6 +30,7 @@ _MOMENTUM = {name: None for name in DEFAULTS if name not in ("server_beta2", "se
 ADDED: Mapping[str, Any] = {
     "attack": {"every": 1, "examples": "", "lies": (), "only_round": 0, "radius": 0.0, "trigger": "square"},
     "availability": {"replaced": 0.0, "split": 0.0},
+    "cox": {"entry": "", "errors": "auto", "ph_test": "none", "strata": (), "weight": ""},
     "data": {
         "augment": (),
         "collate": "",

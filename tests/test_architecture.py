@@ -256,8 +256,8 @@ def test_no_two_folders_import_each_other() -> None:
 
 
 APP = (
-    "commands", "audit", "report", "tuning", "client", "host", "status", "simulation", "inference", "verdict", "runs",
-    "message_flow", "site", "course", "terminal",
+    "commands", "studies", "audit", "report", "tuning", "client", "host", "status", "simulation", "inference",
+    "verdict", "runs", "message_flow", "site", "course", "terminal",
 )  # fmt: skip
 
 

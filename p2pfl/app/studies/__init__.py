@@ -1,0 +1,1 @@
+"""Sites that stay online, and the jobs that studies give them."""

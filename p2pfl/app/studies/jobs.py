@@ -1,0 +1,149 @@
+"""Offers, jobs and decisions as sites exchange them, and the views that a site's user gets of them."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Annotated, Any, Literal, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from p2pfl.crypto.signing import Signer
+from p2pfl.errors import CourseError
+
+__all__ = [
+    "EXPIRES_SECONDS", "FINAL", "DataOffer", "JobState", "JobView", "SignedText", "SiteDecision", "SiteView",
+    "StudyJob",
+]  # fmt: skip
+
+JobState = Literal["waiting", "running", "done", "refused", "failed", "cancelled", "expired"]
+FINAL = ("done", "refused", "failed", "cancelled", "expired")
+EXPIRES_SECONDS = 7 * 86400.0
+_Name = Annotated[str, Meta(max_length=100)]
+_Time = Annotated[float, Meta(ge=0, le=1e11)]
+SignedT = TypeVar("SignedT")
+
+
+class DataOffer(Struct, frozen=True):
+    """A data set as other members see it. It has no counts."""
+
+    name: _Name
+    version: int
+    columns: tuple[str, ...] = ()
+    person: str = ""
+    """The column that names the person of each row, if the site counts persons."""
+    rules: tuple[str, ...] = ()
+    epsilon_left: float | None = None
+    """The limit for the epsilon of these data, less what is spent; None without a limit."""
+
+
+class StudyJob(Struct, frozen=True):
+    """A course for named data at a fixed set of sites. The hash of its signed text is its id."""
+
+    course: Annotated[str, Meta(max_length=200_000)]
+    """The tables of the course with all defaults, as JSON."""
+    data: _Name
+    sites: Annotated[tuple[_Name, ...], Meta(min_length=1, max_length=200)]
+    """Peer ids, by seat."""
+    versions: tuple[int, ...]
+    """The version of the data at each site."""
+    submitter: _Name
+    revision: int
+    """The revision of the method."""
+    created: _Time
+    expires: _Time
+
+    @property
+    def leader(self) -> str:
+        """The site that adds the sums, and signs the result."""
+        return self.sites[0]
+
+    @property
+    def tables(self) -> dict[str, Any]:
+        """The course as nested tables. Raises msgspec.DecodeError."""
+        return msgspec.json.decode(self.course, type=dict[str, Any])
+
+
+class SiteDecision(Struct, frozen=True):
+    """A member's word on a job: yes, that it asks a person, or how the job has ended."""
+
+    job: str
+    site: str
+    answer: Literal["yes", "asks", "done", "refused", "failed", "cancelled", "expired"]
+    reason: Annotated[str, Meta(max_length=2000)] = ""
+    key: _Name = ""
+    """With a yes to a training: the peer id of the site's child process."""
+    result: _Name = ""
+    """With `done`: the SHA-256 of the result."""
+
+
+class SignedText(Struct, frozen=True):
+    """A value as its author wrote it, so that the signature also covers fields that this release does not know."""
+
+    text: str
+    author: str
+    signature: str
+
+    @classmethod
+    def of(cls, value: Struct, signer: Signer) -> SignedText:
+        """Sign a value."""
+        text = msgspec.json.encode(value).decode()
+        return cls(text, signer.peer_id, signer.sign(_statement(type(value), text)))
+
+    @property
+    def id(self) -> str:
+        """The hash of the text."""
+        return hashlib.sha256(self.text.encode()).hexdigest()[:32]
+
+    def read(self, kind: type[SignedT], signer: Signer | None = None) -> SignedT:
+        """The value. With a signer, this checks the signature. Raises CourseError."""
+        if signer is not None and not signer.verifies(self.author, _statement(kind, self.text), self.signature):
+            raise CourseError(f"the signature of a {kind.__name__} is wrong")
+        try:
+            return msgspec.json.decode(self.text, type=kind)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise CourseError(f"a {kind.__name__} cannot be read ({error}); upgrade p2pfl") from error
+
+
+def _statement(kind: type, text: str) -> bytes:
+    return f"p2pfl studies v1\0{kind.__name__}\0{text}".encode()
+
+
+class SiteView(Struct, frozen=True):
+    """A member of the federation, with the data that it has offered last."""
+
+    id: str
+    name: str
+    is_online: bool
+    is_own: bool
+    offers: tuple[DataOffer, ...] = ()
+
+
+class JobView(Struct, frozen=True, kw_only=True):
+    """A job as this site's user sees it. Members appear by name. Any text may come from a peer."""
+
+    id: str
+    state: JobState
+    method: str
+    data: str
+    submitter: str
+    sites: tuple[str, ...]
+    created: float
+    expires: float
+    reason: str = ""
+    """Why it has ended without a result."""
+    waits_for: dict[str, str] = {}
+    """By site: why the job waits for it."""
+    needs_approval: bool = False
+    """Whether it waits for a person at this site."""
+    objections: tuple[str, ...] = ()
+    """Why this site asks a person, has refused or has failed. They never leave the site."""
+    terms: tuple[str, ...] = ()
+    """Lines that say what would leave this site, and who could read it."""
+    course: dict[str, Any] = {}
+    folder: str = ""
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the job has ended."""
+        return self.state in FINAL

@@ -8,7 +8,7 @@ from typing import Literal
 
 from p2pfl.data.names import listed
 
-__all__ = ["ChangeKind", "DataChange", "DataRecord", "as_other", "is_mostly_other"]
+__all__ = ["ChangeKind", "DataChange", "DataRecord", "as_other", "is_mostly_other", "outside_subset"]
 
 ChangeKind = Literal["rows_dropped", "column_dropped", "levels_merged", "read_as_missing", "filled", "rounded"]
 
@@ -62,6 +62,11 @@ def as_other(column: str, rows: int) -> DataChange:
     """The record of values without a feature. They may be rare, and a report is shown to others, so it names none."""
     reason = 'a value that the course does not know counts as "other"'
     return DataChange("levels_merged", column, rows, reason, "data.categories")
+
+
+def outside_subset(rows: int) -> DataChange:
+    """The record of the rows that data.where leaves out."""
+    return DataChange("rows_dropped", None, rows, "the course takes a subset", "data.where")
 
 
 def is_mostly_other(counts: Sequence[int], rows: int) -> bool:

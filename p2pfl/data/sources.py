@@ -88,6 +88,9 @@ def _load(spec: DataSpec, seed: int, given: Given | None) -> Dataset:
     require(not spec.person or dataset.persons is not None, f"{unnamed}; leave it out")
     timeless = f"data.timeline is {spec.timeline!r}, but {dataset.name} is no table of features; leave it out"
     require(not spec.holds_latest or dataset.row_units is not None, timeless)
+    setting = next((name for name in ("where", "derive", "use") if getattr(spec, name)), "")
+    other = f"data.{setting} is set, but {dataset.name} is no table of features, texts or molecules; leave it out"
+    require(not setting or dataset.record.rows_read > 0, other)
     if spec.labels:
         dataset = with_labels(dataset, spec.labels)
     dataset = _with_units(dataset, spec) if spec.is_apart else dataset
@@ -149,6 +152,8 @@ def _by_place(dataset: Dataset, spec: DataSpec, seed: int) -> Dataset:
     """
     unplaced = spec.missing != "refuse" and (spec.text_column or dataset.sizes)
     require(not unplaced, f"{_APART} others could count the rows that data.missing leaves out; set it to 'refuse'")
+    counted = f"{_APART} others could count the texts or molecules that data.where leaves out; leave it out"
+    require(not (spec.where and spec.text_column), counted)
     numbered = len(spec.categories) >= len(dataset.sizes)
     require(numbered, f"{_APART} one rating can renumber all users and items; list both in data.categories")
     places, source = torch.arange(len(dataset.y)), replace(dataset, groups=None, persons=None, row_units=None)

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self
 
 from p2pfl.bounds import bounded, check_bounds, choose
+from p2pfl.data.expression_syntax import blaming, in_sequence, parse
+from p2pfl.data.names import listed, matches, name_key
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
@@ -215,6 +217,12 @@ class DataSpec:
     former_split: bool = field(default=False, repr=False)
     """Hold out equal rows, and the two directions of a link, one by one. Runs of releases before 0.4.0 have it, so that
     they resume with their split. It holds only on this host."""
+    where: str = field(default="", repr=False, kw_only=True)
+    """Tables: only the rows for which this is true are used, as in "age >= 18"; see docs/formulas.md."""
+    derive: dict[str, str] = field(default_factory=dict, repr=False, kw_only=True)
+    """Tables: new columns, each computed from its own row, as in {bmi = "kg / (m * m)"}."""
+    use: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
+    """Tables: the only columns to use, besides those with a role, such as the label. Empty: all."""
 
     def __post_init__(self) -> None:
         require(bool(self.source), "data.source is empty; name a data set or a path")
@@ -242,9 +250,38 @@ class DataSpec:
         sized = len(self.image_size) == 2 and min(self.image_size) > 0
         require(sized, f"data.image_size is {self.image_size}; give height and width, such as [28, 28]")
         self._check_views()
+        self._check_expressions()
         self._check_molecules()
         timeless = "data.test_from is set, but data.timeline is empty; name the column of times there"
         require(self.test_start is None or bool(self.timeline), timeless)
+
+    def _check_expressions(self) -> None:
+        with blaming("data.where"):
+            chosen = parse(self.where).columns if self.where else []
+        for setting, names in (("where", chosen), ("derive", [*self.inputs, *self.derive])):
+            free = not self.person or name_key(self.person) not in map(name_key, names)
+            require(free, f"data.{setting} has {self.person!r}, but data.person only tells persons apart; leave it out")
+
+    @property
+    def inputs(self) -> list[str]:
+        """The columns of the table that data.where and data.derive read."""
+        expressions = (*in_sequence(self.derive).values(), *([parse(self.where)] if self.where else ()))
+        return self.underived(name for each in expressions for name in each.columns)
+
+    def underived(self, names: Iterable[str]) -> list[str]:
+        """Those of these columns that data.derive does not make."""
+        derived = {*map(name_key, self.derive)}
+        return [name for name in dict.fromkeys(names) if name_key(name) not in derived]
+
+    def without_expressions(self) -> Self:
+        """The settings that read all rows and columns of a table, and add none."""
+        categories = {name: self.categories[name] for name in self.underived(self.categories)}
+        return replace(self, where="", derive={}, use=(), drop=tuple(self.underived(self.drop)), categories=categories)
+
+    def check_new_names(self, columns: Collection[str]) -> None:
+        """Raise ConfigError if data.derive would replace one of these columns."""
+        twice = sorted({*columns} - {*self.underived(columns)})
+        require(not twice, f"data.derive makes {listed(twice)}, which the table has already; choose a new name")
 
     def _check_molecules(self) -> None:
         both = f"data.smiles is {self.smiles!r}, but molecules are no text; leave out data.text and data.tokenizer"
@@ -319,6 +356,19 @@ class OwnExport:
     missing_values: tuple[str, ...] = ()
     decimal: str = ""
     dates: str = ""
+    computed: dict[str, str] = field(default_factory=dict)
+    """For a column of the course with other codes or units: an expression of the site's own columns."""
+
+    def __post_init__(self) -> None:
+        for name, text in self.computed.items():
+            with blaming(f"--column {name}"):
+                parse(text)
+
+    def sources(self, name: str) -> list[str]:
+        """The site's own columns behind one of the course."""
+        if computed := matches([name], self.computed):
+            return parse(self.computed[computed[name]]).columns
+        return [self.names.get(matches([name], self.names).get(name, name), name)]
 
 
 @dataclass(frozen=True, slots=True)

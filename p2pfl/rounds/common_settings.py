@@ -121,6 +121,9 @@ class CommonSettings:
     by = Setting("")
     weight = Setting("")
     offset = Setting("")
+    entry = Setting("")
+    strata = Setting[tuple[str, ...]](())
+    formula = Setting("")
     depth = Setting(0)
     holdout = Setting(0.0)
 

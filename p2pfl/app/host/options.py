@@ -59,7 +59,7 @@ class NodeOptions(SiteOptions):
     """Start this node without training data. A client describes its data to it, and the clients evaluate the model."""
     column: tuple[str, ...] = field(default=(), kw_only=True)
     """THEIRS=MINE: the name that this host's table has for a column of the course. Letter case and spaces never
-    matter."""
+    matter. THEIRS:=EXPRESSION computes it from other codes or units, as in 'kg:=pounds * 0.4536'."""
     gone: tuple[str, ...] = ()
     """Nodes that will not return, for example because their key is lost. Give the first characters of their peer ids.
     On the hub, this frees their seats for others. After the first round, course.min_clients then
@@ -93,6 +93,8 @@ class NodeOptions(SiteOptions):
         for pair in self.column:
             sentence = f"--column has {pair!r}; write the course's name and yours, as in --column age=years"
             require(all(pair.partition("=")), sentence)
+        if self.column:
+            LocalData().export(self.column)  # checks the expressions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,8 +147,10 @@ class LocalData:
 
     def export(self, columns: Sequence[str] = ()) -> OwnExport:
         """The differences between this host's table and the course's. `columns`: the values of --column."""
-        names = {theirs: mine for theirs, _, mine in (pair.partition("=") for pair in columns)}
-        return OwnExport(names, self.drop, self.missing, self.missing_values, self.decimal, self.dates)
+        pairs = [pair.partition("=") for pair in columns]
+        names = {theirs: mine for theirs, _, mine in pairs if not theirs.endswith(":")}
+        computed = {theirs[:-1].strip(): mine for theirs, _, mine in pairs if theirs.endswith(":")}
+        return OwnExport(names, self.drop, self.missing, self.missing_values, self.decimal, self.dates, computed)
 
 
 @dataclass(frozen=True, slots=True)

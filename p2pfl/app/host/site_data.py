@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.derived_tables import role_columns
 from p2pfl.app.course.building.seats import (
     AlreadyRead,
     build_topology,
@@ -176,8 +177,8 @@ class SiteData:
         """The facts in a course that works on tables. Each site names its columns there."""
         if (table := setup.tables.get(seat)) is None:
             return SiteFacts(seat=seat, trains=False, own_course=self.own_course)
-        names = self.export(setup.config, None).names
-        columns = [names.get(name, name) for name in _in_file(setup.config.data, table.columns)]
+        names = (own := self.export(setup.config, None)).names
+        columns = [mine for name in _in_file(setup.config.data, table.columns) for mine in own.sources(name)]
         facts = self._known(setup.config.data, seat, trains=True, columns=(*columns, *self._person(setup.config.data)))
         values = tuple(f"{names.get(column, column)}={value}" for column, value in self._named_values(setup, seat))
         doubtful = self._has_doubtful_names(setup.config, seat, columns)
@@ -224,7 +225,9 @@ class SiteData:
         return unlisted_values(
             setup.dataset,
             spec,
-            lambda column, value, rows: rows >= least or policy.lists_value(self._mine(column), value),
+            lambda column, value, rows: (
+                rows >= least or (bool(spec.underived([column])) and policy.lists_value(self._mine(column), value))
+            ),
         )
 
     def _describing(self, setup: Setup, seat: int, facts: SiteFacts) -> SiteFacts:
@@ -241,7 +244,7 @@ class SiteData:
         if self._hides_values(setup, seat) and config.partition.scheme == "own":
             unlisted = {column or label: rest for column, rest in withheld.items()}
             facts = replace(facts, unlisted=unlisted, label=label)
-        read = [self._mine(each.name) for each in dataset.columns if each.name not in calendar_columns(config.data)]
+        read = self._sources(config.data, (each.name for each in dataset.columns))
         return replace(facts, doubtful_names=self._has_doubtful_names(config, seat, read))
 
     def _own(self, config: Config[Any]) -> DataSpec:
@@ -251,8 +254,12 @@ class SiteData:
 
     def _used(self, spec: DataSpec, features: Sequence[str], *, labelled: bool) -> tuple[str, ...]:
         named = (*(spec.label_columns if labelled else ()), spec.group, spec.text_column)
-        read = _in_file(spec, columns_of(features, self.options))
-        return (*map(self._mine, (*read, *filter(None, named))), *self._person(spec))
+        return (*self._sources(spec, (*columns_of(features, self.options), *filter(None, named))), *self._person(spec))
+
+    def _sources(self, spec: DataSpec, columns: Iterable[str]) -> list[str]:
+        """The columns of this host's file that are read for these columns of a course."""
+        own = self.data.export(self.options.column)
+        return [mine for name in _in_file(spec, columns) for mine in own.sources(name)]
 
     def _person(self, spec: DataSpec) -> list[str]:
         """The column of persons, if the policy's `columns` must allow it. Its own `person` needs no second mention."""
@@ -270,15 +277,17 @@ class SiteData:
             return ()
         used = (*(spec.targets or (spec.label,)), spec.group, spec.text_column)  # see `before_reading`
         if _is_of_tables(config):
-            settings, labels = config.shape.settings, [spec.label, spec.time] * config.shape.entry.has_label
-            used = (*labels, spec.group, settings.by, settings.weight, settings.offset)
-        named = [self._mine(name) for name in (*used, spec.person, spec.timeline, *spec.calendar) if name]
+            used = tuple(role_columns(config))
+        named = [
+            self._mine(name) for name in spec.underived((*used, spec.person, spec.timeline, *spec.calendar)) if name
+        ]
         there = spec.names or _column_names(path, named)
         return tuple(name for name in there if not (name in named or self.options.allows_column(name)))
 
 
 def _in_file(spec: DataSpec, columns: Iterable[str]) -> list[str]:
-    """The columns of the file that these need: the dates in place of their calendar, and the timeline."""
+    """The columns that these and all expressions need, with dates for their calendar, and the timeline."""
+    columns = spec.underived((*columns, *spec.use, *spec.inputs))
     named = (name.partition(" of ")[2] if name in calendar_columns(spec) else name for name in columns)
     return [*dict.fromkeys((*named, *filter(None, [spec.timeline])))]
 

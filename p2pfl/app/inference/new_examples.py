@@ -87,7 +87,7 @@ def _read(path: Path, trained: TrainedModel) -> NewRows:
 
 
 def _texts(path: Path, trained: TrainedModel) -> NewRows:
-    spec = trained.config.data
+    spec = trained.config.data.without_expressions()
     columns = read_columns(path, replace(_anonymous(spec), label=spec.text, labels=(), group="", missing="refuse"))
     texts = columns[spec.text].cells
     if spec.missing != "fill":

@@ -73,6 +73,19 @@ class Grid:
     """For columns of text from Excel: whether the file stores each cell as a number."""
     changes: tuple[DataChange, ...] = ()
     """The columns that are left out already, and the cells that the file itself marks as missing."""
+    former_lines: npt.NDArray[np.int64] | None = None
+    """The lines before `take`."""
+
+    @property
+    def all_lines(self) -> npt.NDArray[np.int64]:
+        """The lines of all rows of the file, also of those outside a subset."""
+        return self.lines if self.former_lines is None else self.former_lines
+
+    def take(self, kept: npt.NDArray[np.bool_]) -> Grid:
+        """The table with only these rows."""
+        columns = {name: cells.filter(kept) for name, cells in self.columns.items()}
+        stored = {name: cells.filter(kept) for name, cells in self.stored.items()}
+        return replace(self, columns=columns, stored=stored, lines=self.lines[kept], former_lines=self.all_lines)
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from p2pfl.data.held_out import RowUnits
 from p2pfl.data.limits import require_features
 from p2pfl.data.names import coded_differently, in_order, listed, places_of, value_key
 from p2pfl.data.persons import persons_by_code
+from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, SiteSpec, is_import_path
 from p2pfl.data.tables.cells import Grid, read_grid
 from p2pfl.data.tables.dates import Dates, as_date, dates_of, settle_orders
@@ -33,7 +35,7 @@ from p2pfl.errors import ConfigError
 
 __all__ = [
     "MISSING", "Column", "Table", "is_of_names", "labels_of", "persons_of", "read_columns", "read_csv", "read_recorded",
-    "read_texts", "repeated", "take_timeline", "texts_of",
+    "read_texts", "repeated", "site_columns", "take_timeline", "texts_of",
 ]  # fmt: skip
 
 MISSING = ("?", "na", "n/a", "nan", "null", "none")
@@ -154,6 +156,16 @@ class Column:
         """The values that occur, sorted as numbers if all are numbers, otherwise as text."""
         return tuple(in_order({class_name(cell) for cell in self.cells.unique().drop_nulls().to_list()}))
 
+    def site_column(self, listed: Sequence[str] = ()) -> SiteColumn:
+        """The cells as numbers, or else as categories. `listed`: those that the course lists."""
+        if (numbers := self.numbers()) is not None:
+            return SiteColumn(numbers, date=self.dates is not None)
+        values = self.seen()
+        if not values and not listed:  # an empty column takes the kind of the other sites
+            return SiteColumn(np.full(len(self.cells), np.nan))
+        codes = self.codes(values)
+        return SiteColumn(np.where(codes < 0, np.nan, codes), values, tuple(listed))
+
     def missing_texts(self) -> DataChange:
         """The record of the cells that have a text, but count as missing."""
         gaps = self.raw.filter(self.cells.is_null()) if self.cells.has_nulls() else self.raw.head(0)
@@ -191,7 +203,7 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     grid, spec = _open(path, spec, grid)
     columns, record, notes = _recorded(path, grid, spec)
     told = {name: ColumnRead(name, "dropped") for name in (*grid.columns, *_dropped(grid))}
-    every = grid.lines
+    every = grid.all_lines
     del grid  # frees the memory of each column once it is encoded
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
         told[spec.person] = ColumnRead(columns.pop(spec.person).name, "person")
@@ -329,15 +341,21 @@ def _open(path: Path, spec: DataSpec, grid: Grid | None = None) -> tuple[Grid, D
     spec = replace(spec, label=str(spec.label))  # programs may pass a column's number as an int
     if grid is None:
         grid = read_grid(path, _in_header(spec), spec.names)
-    return fitted(path, *_with_last_label(path, grid, spec))
+    return fitted(path, *_with_last_label(path, grid, spec), partial(site_columns, path, spec))
+
+
+def site_columns(path: Path, spec: DataSpec, grid: Grid, names: Collection[str]) -> dict[str, SiteColumn]:
+    """Some columns with all their rows, as expressions read them. Raises ConfigError."""
+    columns = _settled({name: _column(path, name, grid, spec) for name in names}, spec)
+    return {name: column.site_column() for name, column in columns.items()}
 
 
 def _in_header(spec: DataSpec) -> Collection[str]:
     """The names by which the header is found. A site's own table need not have all that the course names."""
     if not isinstance(spec, SiteSpec):
-        return dict.fromkeys(name for _, name in _wanted(spec) if name not in calendar_columns(spec))
+        return spec.underived(name for _, name in _wanted(spec) if name not in calendar_columns(spec))
     sure = (name for setting, name in _wanted(spec) if setting not in ("data.drop", "data.categories"))
-    return dict.fromkeys(spec.own.names.get(name, name) for name in sure)
+    return dict.fromkeys(own for name in spec.underived(sure) for own in spec.own.sources(name))
 
 
 def _with_last_label(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
@@ -394,11 +412,15 @@ def _columns(path: Path, grid: Grid, spec: DataSpec) -> tuple[dict[str, Column],
             columns = {name: column.filter(whole) for name, column in columns.items()}
     if not columns or not len(next(iter(columns.values())).lines):
         raise ConfigError(f"{path} has no rows to learn from; check the file and data.missing")
+    return _settled(columns, spec), DataRecord(len(grid.all_lines)).plus(changes)
+
+
+def _settled(columns: Mapping[str, Column], spec: DataSpec) -> dict[str, Column]:
+    """The columns with the decimal mark and the order of dates that they show together."""
     numerals = {name: column.numerals for name, column in columns.items() if column.numerals is not None}
     settled = settle_decimals(numerals, spec.decimal)
     dates = settle_orders({name: each.dates for name, each in columns.items() if each.dates is not None}, spec.dates)
-    columns = {name: replace(each, numerals=settled.get(name), dates=dates.get(name)) for name, each in columns.items()}
-    return columns, DataRecord(len(grid.lines)).plus(changes)
+    return {name: replace(each, numerals=settled.get(name), dates=dates.get(name)) for name, each in columns.items()}
 
 
 def _column(path: Path, name: str, grid: Grid, spec: DataSpec) -> Column:

@@ -10,6 +10,7 @@ from p2pfl.data.changes import DataChange
 from p2pfl.data.names import columns_of, lacking, listed, matches
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.cells import Grid
+from p2pfl.data.tables.derived import ReadColumns, with_derived, with_own_columns
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require
 
@@ -35,7 +36,19 @@ def without(grid: Grid, names: Collection[str], reason: str, setting: str = "") 
     return replace(grid, columns=columns, changes=(*grid.changes, *changes.values()))
 
 
-def fitted(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
+def _chosen(path: Path, grid: Grid, spec: DataSpec, named: Collection[str], read: ReadColumns) -> tuple[Grid, DataSpec]:
+    """The table after data.derive and data.where, and `spec` with all that data.use leaves out in `drop`."""
+    grid = with_derived(grid, spec, read)
+    require(len(grid.lines) > 0 or not spec.where, f"data.where is true for no row of {path}; widen it")
+    grid = renamed(grid, [*named, *spec.drop, *spec.categories], {}) if spec.derive else grid
+    own = matches(spec.use, grid.columns)
+    odd = listed([name for name in spec.use if name not in own])
+    require(not odd, f"data.use has {odd}, but {path} has no such column; name one that it has")
+    kept = {*own.values(), *spec.drop, *({*named} - {spec.timeline})}
+    return grid, replace(spec, drop=(*spec.drop, *(name for name in grid.columns if spec.use and name not in kept)))
+
+
+def fitted(path: Path, grid: Grid, spec: DataSpec, read: ReadColumns) -> tuple[Grid, DataSpec]:
     """The table with the names that `spec` has, and `spec` with all columns that must be left out.
 
     A site's table need not have the columns that the course drops, and may have more than the course uses. Raises
@@ -44,17 +57,19 @@ def fitted(path: Path, grid: Grid, spec: DataSpec) -> tuple[Grid, DataSpec]:
     named = [name for name in (*spec.label_columns, spec.group, spec.person, spec.timeline, spec.text_column) if name]
     spec = replace(spec, categories=calendar_columns(spec) | spec.categories)
     if not isinstance(spec, SiteSpec):
-        return renamed(with_calendar(path, grid, spec), [*named, *spec.drop, *spec.categories], {}), spec
+        grid = renamed(with_calendar(path, grid, spec), [*named, *spec.drop, *spec.categories], {})
+        return _chosen(path, grid, spec, named, read)
     found = matches(spec.own.drop, grid.columns)
     odd = listed([name for name in spec.own.drop if name not in found])
     require(not odd, f"--data.drop has {odd}, but {path} has no such column; it has {listed(list(grid.columns))}")
     barred = set(found.values())
     grid = without(grid, list(found.values()), "this site allows no use", "--data.drop or the policy")
-    grid = with_calendar(path, grid, spec)
-    used = columns_of(spec.features, [*grid.columns, *spec.own.names])
+    grid = with_calendar(path, with_own_columns(grid, spec, read, barred), spec)
+    used = columns_of(spec.features, [*grid.columns, *spec.own.names, *spec.derive])
     grid = renamed(grid, [*named, *used, *spec.drop, *spec.categories], spec.own.names)
+    grid, chosen = _chosen(path, grid, spec, named, read)
     gone = matches(spec.drop, barred)
-    dropped = tuple(name for name in spec.drop if name in grid.columns or (spec.first and name not in gone))
+    dropped = tuple(name for name in chosen.drop if name in grid.columns or (spec.first and name not in gone))
     if not used:
         return grid, replace(spec, drop=dropped)
     known = {*named, *used, *dropped}

@@ -66,7 +66,7 @@ def read_molecules(path: Path, spec: DataSpec, grid: Grid | None = None, train: 
 def read_unlabelled(path: Path, spec: DataSpec, grid: Grid) -> tuple[Molecules, tuple[str, ...]]:
     """The molecules of a table that needs no label, and notes for the user."""
     alone = replace(_keeping_all(spec), label=spec.smiles, labels=(), targets=(), group="", person="")
-    return _parsed(read_columns(path, alone, grid=grid)[spec.smiles], spec.missing)
+    return _parsed(read_columns(path, alone.without_expressions(), grid=grid)[spec.smiles], spec.missing)
 
 
 def _keeping_all(spec: DataSpec) -> DataSpec:

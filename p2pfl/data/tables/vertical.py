@@ -15,6 +15,8 @@ import numpy as np
 import torch
 
 from p2pfl.data.dataset import Dataset
+from p2pfl.data.expression_syntax import in_sequence
+from p2pfl.data.names import matches
 from p2pfl.data.sources import load_dataset, standardised
 from p2pfl.data.specs import DataSpec, is_table
 from p2pfl.data.transforms import changed_columns, fitted_changes
@@ -60,6 +62,8 @@ def read_party(spec: DataSpec, seat: int, seed: int) -> Dataset:
     )
     if path.exists():  # the course's settings cover all files; keep those that apply to this one
         names = set(column_names(path, (spec.group,)))
+        own = _with_own_expressions(own, names, seat)
+        names |= {*own.derive}
         label = {spec.label} if seat else set()
         drop = tuple(name for name in (*spec.drop, *label) if name in names)
         categories = {name: values for name, values in spec.categories.items() if name in names}
@@ -70,6 +74,16 @@ def read_party(spec: DataSpec, seat: int, seed: int) -> Dataset:
         sentence = f"data.group is {spec.group!r}, which must identify each row, but {path} has two rows with {twice!r}"
         require(twice is None, f"{sentence}; remove one of them")
     return load_dataset(own, seed)
+
+
+def _with_own_expressions(spec: DataSpec, names: set[str], seat: int) -> DataSpec:
+    """The settings with the expressions that a party has the columns for. Seat 0 chooses the rows."""
+    derive: dict[str, str] = {}
+    for name, expression in in_sequence(spec.derive).items():
+        if matches({*expression.columns} - {spec.group, *[spec.label] * bool(seat)}, {*names, *derive}):
+            derive[name] = spec.derive[name]
+    use = (spec.group, *matches(spec.use, {*names, *derive})) if spec.use else ()
+    return replace(spec, derive=derive, use=use, where="" if seat else spec.where)
 
 
 def transformed(tables: Mapping[int, Dataset], spec: DataSpec, *, complete: bool) -> dict[int, Dataset]:
@@ -83,6 +97,10 @@ def transformed(tables: Mapping[int, Dataset], spec: DataSpec, *, complete: bool
         changes = fitted_changes(spec.transform, table.features, x, table.train_indices.numpy())
         own = replace(table, x=torch.from_numpy(changed_columns(changes, table.features, x)), changes=changes)
         found[seat] = standardised(own) if spec.standardise is True else own
+    there = [column.name for table in tables.values() for column in table.columns]
+    for name in (*spec.derive, *spec.use) if complete and there else ():
+        unmade = f"data.{'derive' if name in spec.derive else 'use'} has {name!r}, but no party has the columns for it"
+        require(bool(matches([name], {*there})), f"{unmade}; correct it")
     for pattern in spec.transform if complete else ():
         used = any(fnmatchcase(name, pattern) for table in found.values() for name in table.changes)
         require(used, f"data.transform: {pattern!r} matches no column of numbers; correct it, or leave it out")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 import msgspec
@@ -12,46 +12,11 @@ from numpy.typing import NDArray
 
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.held_out import RowUnits
-from p2pfl.data.names import matches, places_of
+from p2pfl.data.names import matches
+from p2pfl.data.site_column import Counts, Numbers, SiteColumn
 from p2pfl.errors import CourseError
 
 __all__ = ["Counts", "Numbers", "SiteColumn", "SiteTable"]
-
-Numbers = NDArray[np.float64]
-Counts = NDArray[np.int64]
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class SiteColumn:
-    """The cells of one column."""
-
-    cells: Numbers
-    """The numbers, or the places of categories in `values`. NaN: missing."""
-    values: tuple[str, ...] | None = None
-    """The names of the categories; None for a column of numbers."""
-    listed: tuple[str, ...] = ()
-    """The categories that the course lists, which are no secret."""
-    date: bool = False
-    """Whether the numbers are days since 1970."""
-
-    def as_categories(self) -> SiteColumn:
-        """The same cells as categories, with one for each different number."""
-        if self.values is not None:
-            return self
-        known = ~np.isnan(self.cells)
-        numbers, places = np.unique(self.cells[known], return_inverse=True)
-        cells = self.cells.copy()
-        cells[known] = places
-        if self.date:
-            return SiteColumn(cells, tuple(str(np.datetime64(int(day // 1), "D")) for day in numbers))
-        return SiteColumn(cells, tuple(repr(number + 0.0).removesuffix(".0") for number in numbers.tolist()))
-
-    def places(self, names: Sequence[str]) -> Counts:
-        """The place of each cell among these categories. Other values come after them, and missing cells last."""
-        column = self.as_categories()
-        found = [place if place >= 0 else len(names) for place in places_of(column.values or (), names)]
-        codes = np.nan_to_num(column.cells, nan=len(found)).astype(np.int64)
-        return np.array([*found, len(names) + 1], np.int64)[codes]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -75,6 +40,10 @@ class SiteTable:
     """The reader's guesses and warnings, for the user of this host."""
     timeline: RowUnits | None = None
     """The time of each row, if the latest are held out."""
+    taken: Counts | None = field(default=None, kw_only=True)
+    """The `origins`, unless the table has all rows."""
+    stated: int = field(default=0, kw_only=True)
+    """Of a subset in a course with noise: the `units` of the whole table, so that no refusal tells its size."""
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())).cells)
@@ -82,7 +51,12 @@ class SiteTable:
     @property
     def units(self) -> int:
         """The number of persons, or of rows if the table names no persons."""
-        return len(self) if self.persons is None else len(np.unique(self.persons))
+        return self.stated or (len(self) if self.persons is None else len(np.unique(self.persons)))
+
+    @property
+    def origins(self) -> Counts:
+        """The place of each row in the table as it was read, from 0."""
+        return np.arange(len(self)) if self.taken is None else self.taken
 
     def numbers(self, name: str) -> Numbers:
         """The numbers of a column in any spelling of its name; NaN if missing. Raises CourseError if it has none."""
@@ -95,7 +69,8 @@ class SiteTable:
         """The table with only these rows."""
         columns = {name: replace(each, cells=each.cells[rows]) for name, each in self.columns.items()}
         persons = None if self.persons is None else self.persons[rows]
-        return replace(self, columns=columns, persons=persons, timeline=self.timeline and self.timeline.take(rows))
+        timeline = self.timeline and self.timeline.take(rows)
+        return replace(self, columns=columns, persons=persons, timeline=timeline, taken=self.origins[rows], stated=0)
 
     def digest(self) -> str:
         """A hash of all cells."""

@@ -50,9 +50,10 @@ class PublicColumns:
         data, roles = self.data, {role: name for role, name in self.roles.items() if name}
         taken = {name_key(name) for name in (*roles.values(), *data.drop, data.person, data.group)}
         taken |= {name_key(data.label), name_key(data.time)} if self.label != "none" else set()
-        names = dict.fromkeys((*data.ranges, *data.categories)) if self.has_features else {}
+        names = dict.fromkeys(data.use or (*data.ranges, *data.categories)) if self.has_features else {}
+        categorical = {*data.categories, *matches(data.use, data.categories)}
         return Design(
-            features=[self._feature(name, name in data.categories) for name in names if name_key(name) not in taken],
+            features=[self._feature(name, name in categorical) for name in names if name_key(name) not in taken],
             label=self._label(),
             roles={role: self._feature(name, role == "by") for role, name in roles.items()},
             complete=data.missing == "drop",

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,13 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.model_inputs import ModelInputs
-from p2pfl.data.names import columns_of, listed
+from p2pfl.data.changes import outside_subset
+from p2pfl.data.expression_syntax import in_sequence, parse
+from p2pfl.data.names import columns_of, listed, matches, name_key
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, as_polars, column_names, grid_of, read_grid
-from p2pfl.data.tables.features import Column, read_columns
+from p2pfl.data.tables.derived import with_derived, with_own_columns
+from p2pfl.data.tables.features import Column, read_columns, site_columns
 from p2pfl.data.tables.matching import renamed
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
 from p2pfl.errors import ConfigError, require
@@ -55,16 +59,12 @@ def read_rows(
     """
     features, spec = inputs.kind.features, SiteSpec.of(spec, inputs.own)
     label = (spec.label or "label",) if labelled else ()
-    wanted = [
-        inputs.own.names.get(name, name)
-        for name in (*columns_of(features), *label)
-        if name not in calendar_columns(spec)
-    ]
+    wanted = _in_header(spec, (*columns_of(features), *label))
     whole_grid = given or read_grid(path, wanted, _names(path, spec, features))
     if label and whole_grid.nameless and label[0] not in whole_grid.columns:
         label = (list(whole_grid.columns)[-1],)
-    needed = columns_of(features, [*whole_grid.columns, *inputs.own.names])
-    columns, notes = _matched(path, spec, whole_grid, needed, label)
+    needed = columns_of(features, [*whole_grid.columns, *inputs.own.names, *spec.derive])
+    whole_grid, columns, notes = _matched(path, spec, whole_grid, needed, label, subset=labelled)
     for name in (name for name, values in needed.items() if not values):
         _check_dates(columns[name], dated=name in inputs.kind.dates)
     whole = np.ones(len(whole_grid.lines), np.bool_)
@@ -96,11 +96,11 @@ def read_features(
     every = [*features, *filter(None, [label])]
     needed = {each.name: each.values or [] for each in every}
     if frame is None:
-        wanted = [spec.own.names.get(name, name) for name in needed if name not in calendar_columns(spec)]
+        wanted = _in_header(spec, needed)
         grid = read_grid(path, wanted, _names(path, spec, [each.name for each in features]))
     else:
         grid = grid_of(as_polars(path, frame))
-    (columns, notes), found = _matched(path, spec, grid, needed, ()), {}
+    (grid, columns, notes), found = _matched(path, spec, grid, needed, (), subset=label is not None), {}
     for feature in every:
         column = columns[feature.name]
         gaps = column.cells.is_null().to_numpy()
@@ -116,18 +116,40 @@ def read_features(
     return NewTable(SiteTable(found), {name: each.to_list() for name, each in grid.columns.items()}, tuple(notes))
 
 
+def _in_header(spec: SiteSpec, names: Iterable[str]) -> list[str]:
+    return [
+        own for name in spec.underived(names) if name not in calendar_columns(spec) for own in spec.own.sources(name)
+    ]
+
+
+def _lacking(spec: SiteSpec, grid: Grid, needed: Iterable[str], where: str) -> SiteSpec:
+    """The settings that derive only the columns which are needed, and which the table does not have."""
+    wanted, derive = {*map(name_key, (*needed, *parse(where or "true").columns))}, {}
+    for name, expression in reversed(in_sequence(spec.derive).items()):
+        if name_key(name) in wanted and not matches([name], grid.columns):
+            derive[name] = spec.derive[name]
+            wanted.update(map(name_key, expression.columns))
+    return replace(spec, derive=derive, where=where)
+
+
 def _matched(
-    path: Path, spec: SiteSpec, whole: Grid, needed: Mapping[str, list[str]], label: Sequence[str]
-) -> tuple[dict[str, Column], list[str]]:
-    """The needed columns and the label under the names of the run, and a note if the table has others."""
+    path: Path, spec: SiteSpec, whole: Grid, needed: Mapping[str, list[str]], label: Sequence[str], *, subset: bool
+) -> tuple[Grid, dict[str, Column], list[str]]:
+    """The rows, their needed columns and label under the names of the run, and notes. `subset`: apply data.where."""
     known = (*needed, *label, spec.label, spec.group, *filter(None, [spec.time, spec.person]), *spec.drop)
     known += (*spec.calendar, *calendar_columns(spec), *filter(None, [spec.timeline]))
-    grid = renamed(with_calendar(path, whole, spec), known, spec.own.names)
-    unknown = [name for name in grid.columns if name not in (*known, *spec.own.drop)]
+    read, sources = partial(site_columns, path, spec), _in_header(spec, spec.own.computed)
+    grid = with_own_columns(whole, spec, read, {*sources} - {*matches(sources, whole.columns)})
+    grid = renamed(with_calendar(path, grid, spec), known, spec.own.names)
+    grid = renamed(with_derived(grid, _lacking(spec, grid, (*needed, *label), spec.where * subset), read), known, {})
+    unknown = [name for name in spec.underived(grid.columns) if name not in (*known, *spec.own.drop, *spec.inputs)]
     _check_columns(path, [*needed, *label], grid, unknown)
-    require(len(grid.lines) > 0, f"{path} has no rows below its header; it needs at least one")
+    require(len(whole.lines) > 0, f"{path} has no rows below its header; it needs at least one")
     notes = [f"the model does not use {listed(unknown)} of {path}"] if unknown else []
-    return _read(path, spec, grid, needed, label), notes
+    if outside := len(whole.lines) - len(grid.lines):
+        require(len(grid.lines) > 0, f"data.where is true for no row of {path}; give rows like those of the run")
+        whole, notes = whole.take(np.isin(whole.lines, grid.lines)), [*notes, str(outside_subset(outside))]
+    return whole, _read(path, spec, grid, needed, label), notes
 
 
 def frame_features(frame: Any, spec: DataSpec, inputs: ModelInputs) -> Tensor:
@@ -147,7 +169,8 @@ def _names(path: Path, spec: DataSpec, features: Sequence[str]) -> Sequence[str]
         return ()
     wanted, others = columns_of(features), [name for name in spec.names if name != spec.label]
     there = column_names(path, wanted)
-    if wanted.keys() <= {*there, *calendar_columns(spec)}:  # the file of the run has no header, but this one has
+    if wanted.keys() <= {*there, *calendar_columns(spec), *spec.derive} and (wanted.keys() | spec.inputs) & {*there}:
+        # the file of the run has no header, but this one has
         return ()
     return others if len(there) == len(others) else spec.names
 
@@ -177,7 +200,7 @@ def _read(
     first = next(iter((*label, *needed)))
     categories = {name: tuple(values) for name, values in needed.items() if values}
     own = replace(
-        spec,
+        spec.without_expressions(),
         own=OwnExport(),
         label=first,
         labels=spec.labels if label else categories.pop(first, ()),

@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 
 from p2pfl.app.course.building.data_function import returned_by, takes_seat
+from p2pfl.app.course.building.derived_tables import course_table
 from p2pfl.app.course.config import Config
+from p2pfl.data.changes import outside_subset
 from p2pfl.data.dealing import Integers, RowKeys, deal_rows
 from p2pfl.data.described import ColumnRead, alike_notes
-from p2pfl.data.names import matches
+from p2pfl.data.expressions.values import Evaluator
+from p2pfl.data.names import matches, name_key
 from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table, names_function
 from p2pfl.errors import require
-from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
-
-if TYPE_CHECKING:
-    from p2pfl.data.tables.features import Column
+from p2pfl.learn.columns.site_table import SiteTable
 
 __all__ = ["site_tables"]
 
@@ -54,7 +54,11 @@ def site_tables(
         tables = {each: dealt[each] for each in wanted}
     is_person = spec.person and spec.person == spec.group
     ids = () if spec.group == config.shape.settings.by and not is_person else (spec.group,)
-    return {each: _without(table, ids) for each, table in tables.items()}
+    used = {each: _without(course_table(config, table), ids) for each, table in tables.items()}
+    if spec.where and len(records := {table.record for table in tables.values()}) == 1:  # seats share one file's record
+        record = records.pop().plus([outside_subset(sum(len(tables[each]) - len(used[each]) for each in used))])
+        return {each: replace(table, record=record) for each, table in used.items()}
+    return used
 
 
 def _is_apart(spec: DataSpec) -> bool:
@@ -84,32 +88,23 @@ def _read(spec: DataSpec, frame: Any) -> SiteTable:
         require(path.is_file(), f"data.source: there is no file {path}; the path is relative to {Path.cwd()}")
     missing: Final = "refuse" if spec.missing == "refuse" else "fill"  # either keeps all rows that have a person
     whole = replace(spec, label="", labels=(), text="", tokenizer="", task="regression", missing=missing)
+    inputs = {*map(name_key, spec.inputs)}  # `course_table` does the rest
+    drop = tuple(name for name in spec.underived(spec.drop) if name_key(name) not in inputs)
+    whole = replace(whole.without_expressions(), drop=drop)
     if isinstance(whole, SiteSpec):
         whole = replace(whole, own=replace(whole.own, missing=""))
     columns, record, notes = read_recorded(path, whole, grid=None if frame is None else frame_grid(path, frame))
     if (persons := persons_of(columns, spec)) is not None and spec.person != spec.group:
         del columns[spec.person]
     timeline, listed = take_timeline(columns, spec), calendar_columns(spec) | spec.categories
-    found = {name: _column(column, listed.get(name, ())) for name, column in columns.items()}
+    found = {name: column.site_column(listed.get(name, ())) for name, column in columns.items()}
     for name, column in found.items():
         if column.values is None and name != spec.group:
             notes += columns[name].warnings(column.cells[~np.isnan(column.cells)])
         elif column.values and name not in listed and name != spec.group:
             notes += (*category_notes(name, column.values), *alike_notes(ColumnRead(name, "categories", column.values)))
-    if spec.labels and (label := matches([spec.label], found).get(spec.label)):
-        found[label] = replace(found[label].as_categories(), listed=spec.labels)
     keys = None if persons is None else persons.view(np.uint64)
     return SiteTable(found, persons=keys, timeline=timeline, record=record, notes=notes)
-
-
-def _column(column: Column, listed: Sequence[str]) -> SiteColumn:
-    if (numbers := column.numbers()) is not None:
-        return SiteColumn(numbers, date=column.dates is not None)
-    values = column.seen()
-    if not values and not listed:  # nothing tells the kind of an empty column, so it takes that of the other sites
-        return SiteColumn(np.full(len(column.cells), np.nan))
-    codes = column.codes(values)
-    return SiteColumn(np.where(codes < 0, np.nan, codes), values, tuple(listed))
 
 
 def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]:
@@ -119,7 +114,10 @@ def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]
     if (times := table.timeline) is not None:  # one period for all sites
         table = replace(table, timeline=replace(times, start=times.first_held(config.shape.settings.holdout)))
     skewed = scheme in ("dirichlet", "classes")
-    labels = _codes(table, "data.label", spec.label)[0] if skewed else np.zeros(len(table), np.int64)
+    labelled = SiteTable(
+        {**table.columns, **Evaluator(table.columns, len(table)).derive(spec.derive if skewed else {})}
+    )
+    labels = _codes(labelled, "data.label", spec.label)[0] if skewed else np.zeros(len(table), np.int64)
     groups, names = _codes(table, "data.group", spec.group) if spec.group else (None, ())
     keys = RowKeys(labels, groups, None if table.persons is None else table.persons.view(np.int64))
     found, named = [], scheme == "natural" and spec.group != spec.person

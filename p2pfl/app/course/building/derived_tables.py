@@ -1,0 +1,60 @@
+"""Applies data.derive, data.where, data.use and course.formula to a table that has been read."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from p2pfl.app.course.config import Config
+from p2pfl.data.changes import outside_subset
+from p2pfl.data.expressions.formula import read_formula
+from p2pfl.data.expressions.values import Evaluator
+from p2pfl.data.names import listed, matches
+from p2pfl.errors import require
+from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
+
+__all__ = ["course_table", "role_columns"]
+
+
+def role_columns(config: Config[Any]) -> list[str]:
+    """The columns that a method on tables uses besides its features."""
+    spec, settings = config.data, config.shape.settings
+    labels = [spec.label, spec.time] * config.shape.entry.has_label
+    named = (*labels, spec.group, settings.by, settings.weight, settings.offset, settings.entry, *settings.strata)
+    return [name for name in named if name]
+
+
+def course_table(config: Config[Any], table: SiteTable, parts: dict[str, SiteColumn] | None = None) -> SiteTable:
+    """The rows and columns that a course uses, of a table that was read without it. Raises ConfigError.
+
+    `parts` gets the values in these rows of every part of a derived column, by its text.
+    """
+    spec, formula = config.data, read_formula(config.shape.settings.formula)
+    spec.check_new_names(table.columns)
+    derived = Evaluator(table.columns, len(table), None if parts is None else parts.__setitem__).derive(spec.derive)
+    columns = {**table.columns, **derived}
+    kept = Evaluator(columns, len(table)).chosen(spec.where)
+    dropped = matches(spec.drop, columns).values()
+    columns = {name: column for name, column in columns.items() if name not in dropped}
+    if spec.use:
+        own = matches((*spec.use, *role_columns(config)), columns)
+        lacks, setting = (
+            [name for name in spec.use if name not in own],
+            "course.formula" if formula.terms else "data.use",
+        )
+        require(not lacks, f"{setting} has {listed(lacks)}, which the table lacks or data.drop lists; name others")
+        columns = {name: columns[mine] for name, mine in own.items()}
+    require(bool(columns), "data.drop lists all columns of the table; keep at least one")
+    levels = (
+        dict.fromkeys(formula.references, ()) | spec.categories | ({spec.label: spec.labels} if spec.labels else {})
+    )
+    for name, values in levels.items():
+        for mine in matches([name], columns).values():
+            columns[mine] = replace(columns[mine].as_categories(), listed=values)
+    found = replace(table, columns=columns)
+    if not spec.where:
+        return found
+    if parts:
+        parts.update(SiteTable(parts).take(kept).columns)
+    record = table.record.plus([outside_subset(int((~kept).sum()))])
+    return replace(found.take(kept), record=record, stated=0 if config.privacy.plain else table.units)

@@ -1,0 +1,1 @@
+"""Expressions over the cells of one row, and the formulas of regressions."""

@@ -1,0 +1,167 @@
+"""Computes expressions. Each result depends on its own row alone, and a result that is not finite is missing.
+
+Errors depend only on whole columns of the file, never on the rows that a condition picks, and they quote no cell.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import reduce
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.data.expression_syntax import Expression, blaming, in_sequence, parse
+from p2pfl.data.expressions.splines import b_spline, natural_spline
+from p2pfl.data.names import in_order, matches, value_key
+from p2pfl.data.site_column import Numbers, SiteColumn
+from p2pfl.errors import ConfigError, require
+
+__all__ = ["Evaluator"]
+
+_OF_NUMBERS: Mapping[str, Callable[..., Any]] = {
+    "Add": np.add, "Sub": np.subtract, "Mult": np.multiply, "Div": np.divide, "Pow": np.power, "USub": np.negative,
+    "Eq": np.equal, "NotEq": np.not_equal, "Lt": np.less, "LtE": np.less_equal, "Gt": np.greater,
+    "GtE": np.greater_equal, "Not": np.logical_not, "abs": np.abs, "ceil": np.ceil, "exp": np.exp, "floor": np.floor,
+    "log": np.log, "log2": np.log2, "log10": np.log10, "sqrt": np.sqrt, "pmax": np.maximum, "pmin": np.minimum,
+    "year": lambda days: (days // 1).astype("datetime64[D]").astype("datetime64[Y]").astype(float) + 1970,
+}  # fmt: skip
+_TRUTHS = {"true": 1.0, "yes": 1.0, "false": 0.0, "no": 0.0}
+_DATE = re.compile(r"\d{4}-\d\d-\d\d")
+_GREATEST = 3.4e38  # of float32, as for the numbers of a file
+
+
+class Evaluator:
+    """Computes expressions for the rows of one table. `watch` gets the text and the values of each part of them."""
+
+    def __init__(
+        self, columns: Mapping[str, SiteColumn], rows: int, watch: Callable[[str, SiteColumn], None] | None = None
+    ) -> None:
+        self.columns, self._rows, self._watch = dict(columns), rows, watch
+
+    def derive(self, derive: Mapping[str, str]) -> dict[str, SiteColumn]:
+        """The columns of data.derive, which later expressions can read. Raises ConfigError."""
+        found = {}
+        for name, expression in in_sequence(derive).items():
+            with blaming(f"data.derive: {name!r}"):
+                found[name] = self.columns[name] = self.value(expression)
+        return found
+
+    def chosen(self, where: str) -> NDArray[np.bool_]:
+        """The rows for which data.where is true, and not false or missing. Raises ConfigError."""
+        with blaming("data.where"):
+            return np.abs(_as_numbers(self.value(parse(where or "true"))).cells) > 0
+
+    def value(self, expression: Expression) -> SiteColumn:
+        """The values of an expression. Raises ConfigError with a sentence for `blaming`."""
+        if expression.kind == "constant":
+            return self._constant(expression.value)
+        if expression.kind == "column":
+            own = matches([name := expression.value], self.columns)
+            require(name in own, f"reads {name!r}, but the table has no such column; correct it, or quote a 'text'")
+            found = self.columns[own[name]]
+        else:
+            given = [self.value(each) for each in expression.arguments if each.kind != "list"]
+            with np.errstate(all="ignore"), blaming(f"has {expression.text[:60]!r}, which"):
+                found = self._apply(expression, given)
+        if self._watch is not None:
+            self._watch(expression.text, found)
+        return found
+
+    def _constant(self, value: float | str | None) -> SiteColumn:
+        if isinstance(value, float):
+            return SiteColumn(np.broadcast_to(value, self._rows))
+        cell, values = (np.nan, ()) if value is None else (0.0, (value,))
+        return SiteColumn(np.broadcast_to(cell, self._rows), values)
+
+    def _apply(self, expression: Expression, given: Sequence[SiteColumn]) -> SiteColumn:
+        kind, x, fixed = expression.kind, given[0], [each.value for each in expression.arguments[1:]]
+        match kind:
+            case "I":
+                found = x
+            case "is_missing":
+                found = SiteColumn(np.isnan(x.cells).astype(float))
+            case "coalesce":
+                found = _either(SiteColumn(np.isnan(x.cells).astype(float)), given[1], x)
+            case "ifelse":
+                found = _either(*given)
+            case "recode":
+                found = given[1]
+                for old, new in zip(fixed[0][::2], fixed[0][1::2], strict=True):
+                    found = _either(_computed("Eq", [x, self._constant(old)]), self._constant(new), found)
+            case "In" | "NotIn":
+                equal = (_computed("Eq", [x, self._constant(each)]) for each in fixed[0])
+                found = reduce(lambda *both: _joined("Or", both), equal, self._constant(0.0))
+                found = found if kind == "In" else _computed("Not", [found])
+            case "And" | "Or":
+                found = _joined(kind, given)
+            case "cut" | "ns" | "bs":
+                found = _piecewise(kind, _as_numbers(x).cells, fixed)
+            case _:
+                found = _computed(kind, given)
+        return SiteColumn(
+            np.where(np.abs(found.cells) <= _GREATEST, found.cells, np.nan), found.values, date=found.date
+        )
+
+
+def _number(text: str) -> float:
+    with suppress(ValueError):
+        if _DATE.fullmatch(text):
+            return float(np.datetime64(text).astype(int))
+        return float(_TRUTHS.get(text.lower(), text))
+    raise ConfigError("has texts where it needs numbers; use texts only with other texts, and dates like '2024-01-31'")
+
+
+def _looked_up(column: SiteColumn, numbers: Sequence[float]) -> Numbers:
+    """One of these numbers in place of each category."""
+    return np.array([*numbers, np.nan])[np.nan_to_num(column.cells, nan=len(numbers)).astype(np.int64)]
+
+
+def _as_numbers(column: SiteColumn) -> SiteColumn:
+    if (values := column.values) is None:
+        return column
+    return SiteColumn(_looked_up(column, [*map(_number, values)]), date=any(map(_DATE.fullmatch, values)))
+
+
+def _alike(columns: Sequence[SiteColumn]) -> list[SiteColumn]:
+    """The columns with common categories if all have texts, and otherwise as numbers."""
+    if any(each.values is None for each in columns):
+        return [*map(_as_numbers, columns)]
+    names = tuple(in_order({value_key(name): name for each in columns for name in each.values or ()}.values()))
+    places = {value_key(name): at for at, name in enumerate(names)}
+    return [SiteColumn(_looked_up(each, [places[value_key(v)] for v in each.values or ()]), names) for each in columns]
+
+
+def _computed(kind: str, given: Sequence[SiteColumn]) -> SiteColumn:
+    given = _alike(given) if kind in ("Eq", "NotEq") else [*map(_as_numbers, given)]
+    cells, dates = [each.cells for each in given], [each.date for each in given]
+    if kind in ("year", "Eq", "NotEq", "Lt", "LtE", "Gt", "GtE"):
+        fits = all(dates) or (kind != "year" and not any(dates))
+        require(fits, "has numbers where it needs dates; write a date in quotes, like '2024-01-31'")
+    date = any(dates) if kind in ("Add", "pmin", "pmax", "floor") else kind == "Sub" and dates == [True, False]
+    return SiteColumn(np.where(np.isnan(cells).any(0), np.nan, _OF_NUMBERS[kind](*cells)), date=date)
+
+
+def _joined(kind: str, given: Sequence[SiteColumn]) -> SiteColumn:
+    """`and` or `or`. As in R, a missing value matters only if the others leave the result open."""
+    truths = (np.nan_to_num(np.sign(np.abs(_as_numbers(each).cells)), nan=0.5) for each in given)
+    found = reduce(np.minimum if kind == "And" else np.maximum, truths)
+    return SiteColumn(np.where(found == 0.5, np.nan, found))
+
+
+def _either(test: SiteColumn, yes: SiteColumn, no: SiteColumn) -> SiteColumn:
+    truths, (yes, no) = _as_numbers(test).cells, _alike([yes, no])
+    cells = np.where(np.isnan(truths), np.nan, np.where(truths != 0, yes.cells, no.cells))
+    return SiteColumn(cells, yes.values, date=yes.date or no.date)
+
+
+def _piecewise(kind: str, x: Numbers, fixed: Sequence[Any]) -> SiteColumn:
+    if kind == "cut":
+        names = [f"[{low:.15g},{high:.15g})" for low, high in pairwise((*fixed[0], np.inf))]
+        return SiteColumn(np.searchsorted(fixed[0], x, side="right") + 0 * x, (f"(-inf,{fixed[0][0]:.15g})", *names))
+    basis = natural_spline(x, *fixed[:2]) if kind == "ns" else b_spline(x, fixed[0], fixed[1], int(fixed[2]))
+    return SiteColumn(basis[:, int(fixed[-1]) - 1])

@@ -21,6 +21,7 @@ from p2pfl.data.names import listed
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.measuring import pooled_quality, quality_totals, quality_units
+from p2pfl.learn.columns.persons import person_sums
 from p2pfl.learn.columns.portable import combined, gram, portable_exp, portable_log
 from p2pfl.learn.columns.regression.estimates import (
     MAX_LOG,
@@ -28,6 +29,7 @@ from p2pfl.learn.columns.regression.estimates import (
     GlmResult,
     Term,
     coefficients_of,
+    covariance_of,
     event_of,
     row_fit,
 )
@@ -90,10 +92,7 @@ class GlmLearner(RegressionLearner):
             f"course.family is 'poisson', but data.label {name!r} has fractions or negative numbers; name a column of "
             "counts, or choose 'gaussian'",
         )
-        if "weight" in columns:
-            weights, given = table.columns[columns["weight"]].cells, f"course.weight is {columns['weight']!r}"
-            require(not (weights < 0).any(), f"{given}, which has negative numbers; correct these cells")
-            require(bool((weights > 0).any()), f"{given}, which has no positive number here; name another column")
+        super().check(table, columns)
 
     def _family(self, design: Design) -> Family:
         if self.settings.family != "auto":
@@ -129,8 +128,7 @@ class GlmLearner(RegressionLearner):
         reals = {"quality": quality_totals(scores, rows.labels, asked.design.merged_rows, rows.persons)}
         reals |= quality_units(scores, rows.labels, rows.units, asked.design.merged_rows)
         if self.settings.errors == "robust" and rows.persons is not None:
-            owners = np.unique(rows.persons, return_inverse=True)[1]
-            summed = np.array([np.bincount(owners, each * weights * residuals) for each in rows.terms.T], float).T
+            summed = person_sums(rows.persons, rows.terms * weights[:, None] * residuals[:, None])
             reals["scores"] = upper_half(gram(summed, np.ones(len(summed))))
         elif self.settings.errors == "robust":
             reals["scores"] = upper_half(gram(rows.terms, np.square(weights * residuals)))
@@ -187,11 +185,13 @@ class GlmLearner(RegressionLearner):
             state.notes.append(f'{REPEATS_NOTE}; set course.errors = "robust"')
         totals = np.array(total.reals["quality"], np.float64)
         quality = pooled_quality(totals, 2 * (family == "binomial"), design, total.reals)
+        hidden = state.few_in_cell or (state.few_dropped and family != "binomial")  # it would tell exact means
         return GlmResult(
             **state.published(),
             family=family,
             errors=self.settings.errors,
             coefficients=coefficients_of(asked.terms, asked.fitted, covariance, scaling, freedom),
+            covariance=None if hidden else covariance_of(asked.terms, covariance, scaling[1]),
             deviance=state.deviance * scaling[1] * scaling[1],
             quality=quality.of_merged_rows() if quality and design.merged_rows and family == "binomial" else quality,
         )

@@ -42,7 +42,7 @@ from p2pfl.data.changes import DataChange
 from p2pfl.data.names import in_order, listed, matches, name_key
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require, unknown
-from p2pfl.learn.columns.design import Design, Feature
+from p2pfl.learn.columns.design import Design, Feature, is_stratum
 from p2pfl.learn.columns.distribution import even_cuts
 from p2pfl.learn.columns.persons import PERSON, persons_in
 from p2pfl.learn.columns.site_table import SiteColumn, SiteTable
@@ -173,7 +173,7 @@ class PreparedMethod:
         roles = self._roles
         own = matches(roles.values(), table.columns)
         for role, name in roles.items():
-            setting = f"{'data' if role in ('label', 'time') else 'course'}.{role}"
+            setting = f"{'data' if role in ('label', 'time') else 'course'}.{role.split()[0]}"
             require(bool(name), f"{setting} is empty, but {self.settings.name} needs it; name a column")
             if name not in own:
                 raise unknown(f"{setting}: the column", name, table.columns)
@@ -181,7 +181,7 @@ class PreparedMethod:
                 [*map(name_key, roles.values())].count(name_key(name)) == 1,
                 f"{setting} is {name!r}, which has another role; change one",
             )
-            texts = table.columns[own[name]].values
+            texts = None if is_stratum(role) else table.columns[own[name]].values
             if texts is not None and role != "by" and (role != "label" or self._wants_number):
                 raise ConfigError(f"{setting} is {name!r}, which has texts such as {listed(texts[:2])}; name numbers")
         self.learner.check(table, {role: own[name] for role, name in roles.items()})
@@ -247,6 +247,8 @@ class PreparedMethod:
         named = {roles.get("by"), roles.get("label") if asked.classes else None}
         columns = {name: table.columns[mine] for name, mine in own.items()}
         columns = {name: each.as_categories() if name in named else each for name, each in columns.items()}
+        for role in filter(is_stratum, roles):  # only tell which cells are missing
+            columns[roles[role]] = SiteColumn(np.where(np.isnan(columns[roles[role]].cells), np.nan, 0.0))
         kept = np.ones(len(table), bool)
         for name in (*asked.features * (self.data.missing == "drop"), *filter(None, [roles.get("label")])):
             kept &= ~np.isnan(columns[name].cells)

@@ -24,11 +24,12 @@ from msgspec.structs import replace
 from p2pfl.algorithms.tables.outcomes import OutcomeLearner, OutcomeSettings
 from p2pfl.algorithms.tables.questions import OF_PERSONS
 from p2pfl.algorithms.tables.records import other_values, sentences
+from p2pfl.algorithms.tables.support import flag_pairs, has_small_cell
 from p2pfl.bounds import bounded
 from p2pfl.data.changes import DataChange
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import listed
-from p2pfl.errors import CourseError
+from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design, Feature
 from p2pfl.learn.columns.measuring import related_rows
 from p2pfl.learn.columns.persons import Persons, backed, persons_in
@@ -60,11 +61,13 @@ class RegressionSettings(OutcomeSettings):
 class FitQuestion(Struct, kw_only=True, omit_defaults=True):
     """A question. The last three fields, and the stages `grid` and `risk`, are for a common baseline of `cox`."""
 
-    stage: Literal["census", "grid", "risk", "step", "last"]
+    stage: Literal["census", "compared", "weights", "grid", "risk", "step", "last"]
     design: Design
     terms: list[Term] = []
     fitted: list[float] = []
     """The coefficients of the standardised terms."""
+    usual: dict[int, float] | None = None
+    """The argument of `flag_pairs`, if the last sum counts these."""
     grid: TimeGrid | None = None
     intervals: TimeIntervals | None = None
     hazards: Hazards | None = None
@@ -89,6 +92,9 @@ class FitState(Struct, kw_only=True):
     """Whether a person has several complete rows."""
     events: int = 0
     few_censored: bool = False
+    few_in_cell: bool = False
+    """Whether two flags may meet in few rows, which the covariance would show."""
+    whole_weights: bool = True
     newton: Newton | None = None
     sets: RiskSets | None = None
     deviance: float = 0.0
@@ -141,6 +147,13 @@ class RegressionLearner(OutcomeLearner):
     def take(self, state: FitState, total: Total) -> Question | bytes:
         """Go on after a sum. After the census, the state has the terms of the features."""
 
+    def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
+        """Raise ConfigError if a site's weights do not suit."""
+        if "weight" in columns:
+            weights, given = table.columns[columns["weight"]].cells, f"course.weight is {columns['weight']!r}"
+            require(not (weights < 0).any(), f"{given}, which has negative numbers; correct these cells")
+            require(bool((weights > 0).any()), f"{given}, which has no positive number here; name another column")
+
     def begin(self, design: Design, counts: Mapping[str, list[int]]) -> Question:
         """Ask for the census."""
         if flags := [each.name for each in design.features if each.bounds and not each.deviation]:
@@ -173,6 +186,9 @@ class RegressionLearner(OutcomeLearner):
         linear = combined(terms, asked.fitted)
         rows = FitRows(labels, roles, terms, linear, table.place, persons, units and units.take(np.asarray(used)))
         own = self.share(asked, rows, least)
+        if asked.stage == "last" and asked.usual is not None and not table.strict:
+            pairs = flag_pairs(asked.terms, term_matrix(asked.terms, cells, table.place), asked.usual, persons)
+            return Summand({**own.counts, "pairs": pairs}, own.reals)
         if asked.stage != "census":
             return own
         if persons is not None:
@@ -184,6 +200,9 @@ class RegressionLearner(OutcomeLearner):
         known = msgspec.msgpack.decode(state, type=FitState)
         if known.asked.stage == "census":
             _take_census(known, total.counts, zeros=self.adds_zeros)
+            _plan_pairs(known, total.counts)
+        elif known.asked.stage == "last" and known.asked.usual is not None:
+            known.few_in_cell = has_small_cell(total.counts["pairs"], known.asked.design.min_rows)
         return self.take(known, total)
 
     def start_steps(self, state: FitState, intercept: float = 0.0, unit: float = 1.0) -> None:
@@ -202,7 +221,7 @@ class RegressionLearner(OutcomeLearner):
         asked, newton = state.asked, state.newton
         assert newton is not None, "`start_steps` runs first"
         if not newton.steps:
-            found = found.only(kept := _independent(state, found.information))
+            found = found.only(kept := _independent(state, found.information / newton.unit))
             asked.terms = [asked.terms[place] for place in kept]
             newton.trial, newton.penalties = ([each[at] for at in kept] for each in (newton.trial, newton.penalties))
         outcome = newton.advance(found)
@@ -219,6 +238,20 @@ def _coarse(feature: Feature) -> Feature:
     return replace(feature, mean=mean, deviation=deviation)
 
 
+def _counted(feature: Feature) -> Sequence[float]:
+    return [0, feature.mean // 1, feature.mean // 1 + 1] if feature.values is None else range(len(feature.values) + 1)
+
+
+def _plan_pairs(state: FitState, census: Mapping[str, Counts]) -> None:
+    """Ask for the cells of each two flags, unless a strict site has had them checked. Earlier releases cannot count."""
+    design = state.asked.design
+    state.few_in_cell = design.min_rows > 1 and not design.strict
+    if state.few_in_cell and design.graded:
+        numbers = [(at, each, census[str(at)]) for at, each in enumerate(design.features) if each.values is None]
+        usual = {at: _counted(each)[rows.argmax()] for at, each, rows in numbers if 2 * rows.max() >= state.rows}
+        state.asked.usual = usual
+
+
 def _census(design: Design, cells: Sequence[Numbers], labels: Numbers, persons: Persons) -> dict[str, Counts]:
     """The rows and their labels of 1; for each feature, the rows of each category or of the values of a usual flag.
 
@@ -226,8 +259,7 @@ def _census(design: Design, cells: Sequence[Numbers], labels: Numbers, persons: 
     """
     chosen = {"rows": [np.ones(len(labels), bool), labels == 1]}
     for place, (feature, own) in enumerate(zip(design.features, cells, strict=True)):
-        usual = [0, feature.mean // 1, feature.mean // 1 + 1]
-        chosen[str(place)] = [own == at for at in (usual if feature.values is None else range(len(feature.values) + 1))]
+        chosen[str(place)] = [own == at for at in _counted(feature)]
     found = {name: np.sum(rows, 1) for name, rows in chosen.items()}
     for name, rows in chosen.items() if persons is not None else ():
         found[OF_PERSONS + name] = np.array([persons_in(persons, each ^ out) for out in (False, True) for each in rows])

@@ -23,7 +23,7 @@ from p2pfl.data.limits import within_memory
 from p2pfl.data.specs import SiteSpec, is_table
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of
-from p2pfl.learn.columns.design import Feature
+from p2pfl.learn.columns.design import Feature, is_stratum
 from p2pfl.learn.columns.measuring import concordance_quality, label_predictions, risk_totals
 from p2pfl.learn.columns.results import TableModel
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
@@ -84,7 +84,10 @@ class TableRun:
         if frame is None:
             require(path.exists(), f"there is no file or folder {path}; the path is relative to {Path.cwd()}")
             require(is_table(path), f"{path} is no table; give one with the columns of the run, such as a .csv")
-        time = filter(None, [design.roles.get("time")] * labelled)
+        time = [each for role, each in design.roles.items() if role in ("time", "entry")] * labelled
+        time += [
+            Feature(name=each.name, values=[]) for role, each in design.roles.items() if is_stratum(role)
+        ] * labelled
         with within_memory(path):
             return read_features(path, self.spec, [*self.inputs, *time], design.label if labelled else None, frame)
 

@@ -13,7 +13,12 @@ from p2pfl.data.names import matches
 from p2pfl.errors import ConfigError
 from p2pfl.learn.columns.site_table import Numbers, SiteColumn, SiteTable
 
-__all__ = ["Design", "Feature"]
+__all__ = ["Design", "Feature", "is_stratum"]
+
+
+def is_stratum(role: str) -> bool:
+    """Whether a role is "strata 0", "strata 1" and so on. Each site keeps the values of such a column to itself."""
+    return role.startswith("strata ")
 
 
 class Feature(Struct, kw_only=True, omit_defaults=True):
@@ -125,7 +130,9 @@ class Design(Struct, kw_only=True):
         return kept
 
     def column(self, role: str, table: SiteTable) -> Numbers:
-        """(rows,) The cells of the column with this role; see `Feature.cells`."""
+        """(rows,) The cells of the column with this role; see `Feature.cells`. Strata keep the table's own codes."""
+        if is_stratum(role) and (own := matches([name := self.roles[role].name], table.columns)):
+            return table.columns[own[name]].cells
         return _cells([self.roles[role]], table)[0]
 
 

@@ -10,8 +10,9 @@ import numpy as np
 
 from p2pfl.data.held_out import RowUnits
 from p2pfl.errors import CourseError
-from p2pfl.learn.columns.design import Design
+from p2pfl.learn.columns.design import Design, is_stratum
 from p2pfl.learn.columns.persons import Persons, persons_in
+from p2pfl.learn.columns.regression.follow_up import FollowUp
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, SampleDesign, largest_effect, unit_sums, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
@@ -19,7 +20,7 @@ from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, quality_from, tot
 
 __all__ = [
     "concordance_quality", "concordance_totals", "event_units", "label_predictions", "pooled_quality", "quality_totals",
-    "quality_units", "related_rows", "risk_totals",
+    "quality_units", "ranking_totals", "related_rows", "risk_totals",
 ]  # fmt: skip
 
 _UNITS = "units"  # the name of the `unit_totals` among the reals of a sum
@@ -95,9 +96,22 @@ def concordance_totals(risks: Numbers, times: Numbers, events: Numbers) -> Numbe
     return np.array([len(ranks), happened.sum(), pairs, right], np.float64)
 
 
+def ranking_totals(risks: Numbers, roles: Mapping[str, Numbers], events: Numbers) -> Numbers:
+    """The `concordance_totals` of the pairs that are at risk together in one stratum. Weights do not count."""
+    if not any(role == "entry" or is_stratum(role) for role in roles):
+        return concordance_totals(risks, roles["time"], events)
+    known = ~np.isnan([risks, events, *roles.values()]).any(0) & (roles.get("entry", -1.0) < roles["time"])
+    rows, risks = FollowUp({role: each[known] for role, each in roles.items()}, events[known]), risks[known]
+    cases = np.array([risks, rows.end, rows.events])[:, rows.events]
+    waiting = np.column_stack([cases, [risks, rows.first, 0 * risks]])  # each row, as if censored when it enters
+    too_early = concordance_totals(*waiting) - concordance_totals(*cases)
+    return concordance_totals(risks, rows.end, events[known]) - too_early * np.array([0.0, 0, 1, 1])
+
+
 def risk_totals(design: Design, risks: Numbers, table: SiteTable) -> Numbers:
-    """The `concordance_totals` of a table with the time and the label of a design."""
-    return concordance_totals(risks, design.column("time", table), design.labels(table))
+    """The `ranking_totals` of a table with the roles and the label of a design."""
+    roles = {role: design.column(role, table) for role in design.roles if role != "weight"}
+    return ranking_totals(risks, roles, design.labels(table))
 
 
 def concordance_quality(totals: Sequence[float] | Numbers, reals: _Reals | None = None) -> Quality | None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from p2pfl.learn.columns.site_table import Counts
+from p2pfl.learn.columns.site_table import Counts, Numbers
 
-__all__ = ["PERSON", "Persons", "backed", "persons_at", "persons_in", "row_shares", "shares_at"]
+__all__ = ["PERSON", "Persons", "backed", "person_sums", "persons_at", "persons_in", "row_shares", "shares_at"]
 
 Persons = NDArray[np.uint64] | None
 """The key of each row's person."""
@@ -21,6 +21,14 @@ PERSON = 1 << 24
 def persons_in(persons: Persons, chosen: NDArray[np.bool_]) -> int:
     """The persons who have one of the chosen rows."""
     return int(chosen.sum()) if persons is None else len(np.unique(persons[chosen]))
+
+
+def person_sums(persons: Persons, values: Numbers) -> Numbers:
+    """(persons, columns) The sums of each person's rows."""
+    if persons is None:
+        return values
+    owners = np.unique(persons, return_inverse=True)[1]
+    return np.array([np.bincount(owners, each) for each in values.T], float).T
 
 
 def _firsts(persons: NDArray[np.uint64], places: Counts, width: int) -> Counts:

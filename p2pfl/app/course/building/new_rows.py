@@ -108,11 +108,12 @@ def read_features(
             _check_dates(column, dated=feature.date)
             found[feature.name] = SiteColumn(np.full(len(gaps), np.nan) if gaps.all() else numbers_of(column))
             continue
-        codes = column.codes(feature.values)
+        values = feature.values or column.seen()  # a model does not know the values of strata
+        codes = column.codes(values)
         unknown = f"; the model has no such class, so {(~gaps & (codes < 0)).sum()} rows are left out"
         notes += (note + unknown * (feature is label) for note in column.other_notes(codes))
-        cells = np.where(gaps, np.nan, np.where(codes < 0, len(feature.values), codes))
-        found[feature.name] = SiteColumn(cells, (*feature.values, _OTHER))
+        cells = np.where(gaps, np.nan, np.where(codes < 0, len(values), codes))
+        found[feature.name] = SiteColumn(cells, (*values, _OTHER))
     return NewTable(SiteTable(found), {name: each.to_list() for name, each in grid.columns.items()}, tuple(notes))
 
 

@@ -10,20 +10,21 @@ from typing import ClassVar, Literal
 import numpy as np
 from msgspec import Struct
 
-from p2pfl.learn.columns.design import Design
-from p2pfl.learn.columns.portable import combined, portable_exp, portable_log
+from p2pfl.learn.columns.design import Design, is_stratum
+from p2pfl.learn.columns.portable import combined, portable_exp, portable_log, product
 from p2pfl.learn.columns.regression.tails import critical_value, two_sided
 from p2pfl.learn.columns.results import Sheet, TableModel
 from p2pfl.learn.columns.shown import Estimate, ForestPlot, ShownResult, TextTable, worded
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 
 __all__ = [
-    "MAX_LOG", "Coefficient", "CoxResult", "Family", "GlmResult", "Term", "check_terms", "coefficients_of", "event_of",
-    "row_fit", "term_matrix", "worded_p",
+    "MAX_LOG", "Coefficient", "CoxResult", "Family", "GlmResult", "HazardsTest", "Term", "check_terms",
+    "coefficients_of", "covariance_of", "event_of", "row_fit", "term_matrix", "worded_p",
 ]  # fmt: skip
 
 _SMALLEST_P, _MAX_LOG = 1e-4, 709
 _ERRORS = {"model": "", "robust": "Errors are robust (HC0).", "noise": "Errors are robust, and include the noise."}
+_ROLES = {"weight": "are weighted by", "entry": "are at risk after"}
 _MODELS = {
     "binomial": ("logistic regression", "odds ratio"),
     "poisson": ("Poisson regression", "rate ratio"),
@@ -99,6 +100,20 @@ def term_matrix(terms: Sequence[Term], cells: Sequence[Numbers], site: int | Non
     return found
 
 
+def _unscaling(terms: Sequence[Term]) -> Numbers:
+    """The matrix that takes the coefficients of standardised terms to the units of the table."""
+    found = np.outer([term.kind == "intercept" for term in terms], [-term.centre / term.scale for term in terms])
+    np.fill_diagonal(found, [1 / term.scale for term in terms])
+    return found
+
+
+def covariance_of(terms: Sequence[Term], covariance: Numbers, scale: float = 1.0) -> list[list[float]]:
+    """The covariance of standardised terms in the units of the table. `scale`: that of the label."""
+    factors = scale * _unscaling(terms)
+    found = product(product(factors, covariance), factors.T)
+    return [line.tolist() for line in (found + found.T) / 2]
+
+
 def coefficients_of(
     terms: Sequence[Term],
     fitted: Sequence[float],
@@ -108,10 +123,8 @@ def coefficients_of(
 ) -> list[Coefficient]:
     """Undo the scaling of the terms, and that of the `label` by a centre and a scale. `freedom`: for Student's t."""
     found, reach = [], critical_value(freedom)
-    for place, term in enumerate(terms):
+    for term, factors in zip(terms, _unscaling(terms), strict=True):
         intercept = term.kind == "intercept"
-        factors = np.array([-other.centre / other.scale * intercept for other in terms])
-        factors[place] = 1 / term.scale
         estimate = label[0] * intercept + label[1] * math.fsum(factors * fitted)
         error = label[1] * math.sqrt(max(0.0, math.fsum(factors * combined(covariance, factors))))
         low, high = estimate - reach * error, estimate + reach * error
@@ -141,6 +154,8 @@ class _Regression(TableModel, kw_only=True):
     deviance: float | None
     """For `cox`, -2 times the logarithm of the partial likelihood."""
     notes: list[str]
+    covariance: list[list[float]] | None = None
+    """That of the estimates, in their order and units. None with noise, and where it could show a few rows."""
 
     def __post_init__(self) -> None:
         check_terms(self.coefficients, self.design)
@@ -231,6 +246,15 @@ class GlmResult(_Regression, kw_only=True):
         return portable_exp(linear) if self.family == "poisson" else linear
 
 
+class HazardsTest(Struct):
+    """A chi-squared test of proportional hazards, for a column or for "(all)". Events at one time give no `p`."""
+
+    name: str
+    statistic: float
+    freedom: int
+    p: float | None
+
+
 class CoxResult(_Regression, kw_only=True):
     """The result of `cox`. The second class of the design's label is the event."""
 
@@ -240,6 +264,10 @@ class CoxResult(_Regression, kw_only=True):
     events: int
     few_censored: bool = False
     """Whether the censored rows are too few to tell. `events` is then the number of all rows."""
+    errors: Literal["model", "robust"] = "model"
+    ph_transform: Literal["none", "identity", "log"] = "none"
+    """The function of time in `ph_tests`, like `transform` in R's cox.zph."""
+    ph_tests: tuple[HazardsTest, ...] = ()
 
     def shown(self) -> ShownResult:
         """The table of estimates, and their forest plot."""
@@ -247,7 +275,21 @@ class CoxResult(_Regression, kw_only=True):
         model = "site-stratified Cox regression" if self.baseline == "site" else "Cox regression"
         few = f"Fewer than {self.design.min_rows} {'persons' if self.design.by_person else 'rows'} are censored"
         events = few if self.few_censored else f"There are {self.events:,} events"
-        return self._shown(model, f"{events}. {baseline} baseline hazard.")
+        roles = self.design.roles
+        strata = " and ".join(each.name for role, each in roles.items() if is_stratum(role))
+        legend = f"{events}. {baseline} baseline hazard{f' for each {strata}' * bool(strata)}."
+        legend += "".join(f" Rows {verb} {roles[role].name}." for role, verb in _ROLES.items() if role in roles)
+        if self.errors == "robust":
+            legend += " Errors are robust." + " Each person is a cluster." * self.design.by_person
+        shown = self._shown(model, legend)
+        if self.ph_tests:
+            title = f"Test of proportional hazards (transform of time: {self.ph_transform})"
+            lines = [
+                [each.name, worded(each.statistic), str(each.freedom), "" if each.p is None else worded_p(each.p)]
+                for each in self.ph_tests
+            ]
+            shown.tables.append(TextTable(title, ["column", "chi-squared", "df", "p"], lines))
+        return shown
 
     def scores(self, table: SiteTable) -> Numbers:
         """The logarithm of the risk, relative to a row with the mean of each term."""

@@ -92,7 +92,7 @@ class FitState(Struct, kw_only=True):
     """Whether a person has several complete rows."""
     events: int = 0
     few_censored: bool = False
-    few_in_cell: bool = False
+    few_in_cell: bool = True
     """Whether two flags may meet in few rows, which the covariance would show."""
     whole_weights: bool = True
     newton: Newton | None = None

@@ -51,7 +51,7 @@ def test_evaluation_compares_the_same_pairs_and_no_stratum_is_named(tmp_path, mo
     for file, frame in zip(files, dealt(patients(ward=lambda each: "secret " + each["ward"])), strict=True):
         frame.to_csv(file, index=False)
     assert init_command(["--data", *files, "--algorithm", "cox", "--label", "cens", "--time", "time"]) == 0
-    options = ["--course.weight", "w", "--course.entry", "start", "--course.strata", '["ward", "arm"]']
+    options = ["--course.weight", "w", "--course.entry", "start", "--course.strata", "ward", "arm"]
     assert simulate_command(["course.toml", "--run", "run", *options, "--course.ph_test", "log"]) == 0
     run = open_table_run(tmp_path / "runs" / "run")
     assert run.measured([run.read(each, labelled=True).table for each in files], [])[1] == run.model.quality.metrics

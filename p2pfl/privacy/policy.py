@@ -61,8 +61,8 @@ class Policy:
     """Accept a secure sum whose members the course makes train differently. Such a sum can be nearly the update of
     one site."""
     site_statistics: bool = field(default=False, metadata={"example": True})
-    """Accept `statistics` with course.sites, and `glm` with course.site_intercepts. Both show this site's own counts
-    and means."""
+    """Accept `statistics` with course.sites, and regressions with course.site_intercepts or course.by_site. They show
+    this site's own counts, means or estimates."""
     min_cohort: int | None = field(default=None, metadata={"example": 5})
     """Updates go only into secure sums of at least so many sites. A course without secure sums is refused. Unless this
     is set, a sum needs 3. A site that gets the sum, as a hub that trains and every peer of an elected course do, counts

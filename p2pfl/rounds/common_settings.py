@@ -116,6 +116,8 @@ class CommonSettings:
     # Methods on tables
     min_rows = Setting(0)
     sites = Setting(False)
+    by_site = Setting(False)
+    censored = Setting("")
     site_intercepts = Setting(False)
     baseline = Setting("site")
     by = Setting("")

@@ -573,9 +573,10 @@ TABLE = (
     ),
     Requirement(
         _NOISY_SUMS,
-        {"course.sites": UNSET, "course.site_intercepts": UNSET},
+        {"course.sites": UNSET, "course.site_intercepts": UNSET, "course.by_site": UNSET},
         "the noise is planned for totals of all sites",
     ),
+    Requirement(_NOISY_SUMS, {"course.censored": UNSET}, "the noise is planned for one kind of event"),
     Requirement(
         _NOISY_SUMS,
         {"course.patience": UNSET, "course.row_share": only(1), "course.column_share": only(1)},

@@ -23,6 +23,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
+from p2pfl.algorithms.tables.by_site import FittedBySite
 from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, check_step, check_survival
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
 from p2pfl.algorithms.tables.records import rounded_times
@@ -290,6 +291,6 @@ class CoxLearner(RegressionLearner):
         )
 
 
-COX = learning_algorithm("cox", CoxSettings, CoxLearner)
+COX = learning_algorithm("cox", CoxSettings, CoxLearner, kind=FittedBySite)
 """Cox's regression of the time until an event, with hazard ratios, intervals and p-values. It is stratified by site
 unless the course asks for a common baseline."""

@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
+from p2pfl.algorithms.tables.by_site import FittedBySite
 from p2pfl.algorithms.tables.noisy.regression import NoisyGlm
 from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, check_two_values
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
@@ -208,6 +209,6 @@ def _dispersion_notes(pearson: float, freedom: int) -> list[str]:
     ]
 
 
-GLM = learning_algorithm("glm", GlmSettings, GlmLearner, NoisyGlm)
+GLM = learning_algorithm("glm", GlmSettings, GlmLearner, NoisyGlm, FittedBySite)
 """Logistic, linear or Poisson regression on the rows of all sites, with standard errors, intervals and p-values. It
 equals the regression on the pooled table."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 import msgspec
 import numpy as np
@@ -16,15 +17,24 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2pfl.algorithms.tables.noisy.survival import NoisyCurves
-from p2pfl.algorithms.tables.outcomes import REPEATS_NOTE, OutcomeLearner, OutcomeSettings, check_step, check_survival
+from p2pfl.algorithms.tables.outcomes import (
+    REPEATS_NOTE,
+    OutcomeLearner,
+    OutcomeSettings,
+    check_step,
+    check_times,
+    check_two_values,
+)
 from p2pfl.algorithms.tables.preparing import Wanted, learning_algorithm
 from p2pfl.algorithms.tables.questions import MAX_GROUPS
 from p2pfl.algorithms.tables.records import counted, rounded_times, sentences
 from p2pfl.data.changes import DataChange
+from p2pfl.data.names import listed, places_of
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.design import Design, Feature
+from p2pfl.learn.columns.layout import ticks
 from p2pfl.learn.columns.persons import PERSON, persons_in
-from p2pfl.learn.columns.regression.survival import SurvivalResult, curve_of, log_rank
+from p2pfl.learn.columns.regression.survival import SurvivalResult, curve_of, incidence_of, log_rank, numbers_at_risk
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, octave_counts
 from p2pfl.learn.columns.site_table import Counts, SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
@@ -40,6 +50,9 @@ class KaplanMeierSettings(OutcomeSettings):
     name: str = "kaplan-meier"
     by: str = ""
     """A column whose values each get a curve. The log-rank test compares them."""
+    censored: str = ""
+    """The label's value for a row without an event. All other values are then competing events, and each gets its
+    cumulative incidence; with `event`, only that one."""
     step: float = 0.0
     """Times are rounded up to multiples of this. 0: a round step that suits the median, and at least 1 for whole times.
     It grows for far times."""
@@ -81,16 +94,35 @@ class KaplanMeierLearner(OutcomeLearner):
 
     def __init__(self, settings: KaplanMeierSettings) -> None:
         self.settings = settings
-        self.wanted = Wanted(label="classes", time=True, roles={"by": settings.by}, features=False)
+        label: Literal["outcomes", "classes"] = "outcomes" if settings.censored else "classes"
+        self.wanted = Wanted(label=label, time=True, roles={"by": settings.by}, features=False)
 
     def check(self, table: SiteTable, columns: Mapping[str, str]) -> None:
         """Raise ConfigError if a site's times or labels do not suit."""
-        check_survival(table, columns, "kaplan-meier")
+        if not self.settings.censored:
+            check_two_values(table, columns["label"], "kaplan-meier", ", or set course.censored for competing events")
+        check_times(table, columns)
 
     def begin(self, design: Design, counts: Mapping[str, list[int]]) -> Question:
         """Ask for the powers of two."""
         _groups(design)
-        return _CurveQuestion(self.with_event(design), not counts[design.roles["time"].name][2]).encoded()
+        design = self._with_causes(design, counts) if self.settings.censored else self.with_event(design)
+        return _CurveQuestion(design, not counts[design.roles["time"].name][2]).encoded()
+
+    def _with_causes(self, design: Design, counts: Mapping[str, list[int]]) -> Design:
+        """The design whose label has the censored value first, and then `course.event`. Raises CourseError."""
+        assert design.label is not None, "the method has a label"
+        name, values, first = design.label.name, list(design.label.values or ()), []
+        if counts[name][-2] or len(values) > MAX_GROUPS:  # to leave out a rare event would bias the other curves
+            raise CourseError(
+                f"data.label is {name!r}, which has more than {MAX_GROUPS} values, or one that no site has "
+                f"{max(1, design.min_rows)} times; merge rare values, or list all in data.labels"
+            )
+        for setting, value in (("censored", self.settings.censored), ("event", self.settings.event)):
+            if value and (place := places_of([value], values)[0]) < 0:
+                raise CourseError(f"course.{setting} is {value!r}; choose a value of {name!r}: {listed(values)}")
+            first += [values.pop(place)] if value else []
+        return replace(design, label=replace(design.label, values=first + values))
 
     def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The counts of a site. It counts on no finer grid than that of its course."""
@@ -105,7 +137,10 @@ class KaplanMeierLearner(OutcomeLearner):
         if grid.step < self.settings.step:
             raise CourseError(f"the question has a finer grid than course.step, which is {self.settings.step:g}")
         members, persons = [used & (groups == group) for group in range(size)], table.persons
-        found = [grid.totals(times[rows], events[rows], None if persons is None else persons[rows]) for rows in members]
+        kinds = len(design.label.values or ()) if design.label else 0
+        if not 2 <= kinds <= (MAX_GROUPS if self.settings.censored else 2):
+            raise CourseError("the question is about other outcomes than the course")
+        found = [grid.totals(times[at], events[at], None if persons is None else persons[at], kinds) for at in members]
         counts = {name: np.concatenate([each[name] for each in found]) for name in found[0]}
         if persons is not None:
             counts["persons"] = np.array([persons_in(persons, rows) for rows in (*members, ~used & ~np.isnan(events))])
@@ -117,15 +152,19 @@ class KaplanMeierLearner(OutcomeLearner):
         """Settle the grid, or publish."""
         asked = msgspec.msgpack.decode(state, type=_CurveQuestion)
         if asked.grid is not None:
-            return msgspec.json.encode(_result(asked.design, asked.grid, total.counts, whole=asked.whole_times))
+            return msgspec.json.encode(_result(asked, asked.grid, total.counts, self.settings))
         asked.grid = TimeGrid.over(total.counts["octaves"], self.settings.step, asked.design, whole=asked.whole_times)
         return asked.encoded()
 
 
-def _result(design: Design, grid: TimeGrid, totals: Mapping[str, Counts], *, whole: bool) -> SurvivalResult:
+def _result(
+    asked: _CurveQuestion, grid: TimeGrid, totals: Mapping[str, Counts], settings: KaplanMeierSettings
+) -> SurvivalResult:
+    design, whole = asked.design, asked.whole_times
     least, names = max(1, design.min_rows), _groups(design)
-    counts = totals["times"].reshape(-1, 2, grid.size)
-    shares, sizes = totals.get("shares", counts * PERSON).reshape(counts.shape), counts.sum((1, 2))
+    counts = totals["times"].reshape(len(names), -1, grid.size)
+    shares = totals["shares"].reshape(counts.shape) if "shares" in totals and least > 1 else counts * PERSON
+    sizes = counts.sum((1, 2))
     *persons, outside = totals.get("persons", np.append(sizes, design.rows)).tolist()
     kept = [group for group, count in enumerate(persons) if count >= least]
     if not kept:
@@ -137,14 +176,25 @@ def _result(design: Design, grid: TimeGrid, totals: Mapping[str, Counts], *, who
         by = "by" in design.roles
         why = "their time is missing" + ", or their group is missing or rare" * by, "data.categories" * by
         changes.insert(0, DataChange("rows_dropped", None, counted(left, min(left, outside), least), *why))
-    curves = [curve_of(names[group], counts[group], grid, least, shares[group]) for group in kept]
+    if settings.censored and design.label:
+        causes = dict(enumerate(design.label.terms()[1 : 2 if settings.event else None], 1))
+        curves = [incidence_of(names[group], counts[group], grid, least, shares[group], causes) for group in kept]
+    else:
+        curves = [curve_of(names[group], counts[group], grid, least, shares[group]) for group in kept]
+    end, unit = max(each.end for each in curves), settings.step or 1.0
+    marks = unit * np.array(ticks(0.0, end / unit, 8))
+    cells = np.unique(grid.cells(marks[marks <= end]))
+    times = tuple(map(grid.time, cells))
+    for group, curve in zip(kept, curves, strict=True):
+        curve.at_risk = numbers_at_risk(counts[group], shares[group], cells, least)
     notes = sentences(changes) + [REPEATS_NOTE] * (sum(persons) < int(sizes.sum()))
-    notes += [f"{each.name!r} has too few events for a curve" for each in curves if each.events and not each.steps]
-    test = log_rank(counts[kept]) if len(kept) > 1 else None
+    lacking = (group for group in curves if any(each.events and not each.steps for each in group.causes or [group]))
+    notes += [f"{each.name!r} has too few events for a curve" for each in lacking]
+    test = log_rank(counts[kept]) if len(kept) > 1 and not settings.censored else None
     design = replace(design.changed(Feature.bare), rows=int(sizes[kept].sum()), changes=[*design.changes, *changes])
-    return SurvivalResult(design=design, step=grid.step, curves=curves, log_rank=test, notes=notes)
+    return SurvivalResult(design=design, step=grid.step, curves=curves, log_rank=test, risk_times=times, notes=notes)
 
 
 KAPLAN_MEIER = learning_algorithm("kaplan-meier", KaplanMeierSettings, KaplanMeierLearner, NoisyCurves)
-"""Survival curves with 95 % bands and medians, for all rows or by group, with the log-rank test. Steps are merged
-until each has `min_rows` events."""
+"""Survival curves with 95 % bands and medians, for all rows or by group, with the log-rank test; or the cumulative
+incidence of competing events. Steps are merged until each has `min_rows` events."""

@@ -15,7 +15,10 @@ from p2pfl.learn.columns.design import Design
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.rounds.sums.method import TableSettings
 
-__all__ = ["REPEATS_NOTE", "OutcomeLearner", "OutcomeSettings", "check_step", "check_survival", "check_two_values"]
+__all__ = [
+    "REPEATS_NOTE", "OutcomeLearner", "OutcomeSettings", "check_step", "check_survival", "check_times",
+    "check_two_values",
+]  # fmt: skip
 
 REPEATS_NOTE = "intervals and p-values treat the rows of one person as independent, so they may be too small"
 
@@ -47,6 +50,11 @@ def check_two_values(table: SiteTable, label: str, needs: str, fix: str = "") ->
 def check_survival(table: SiteTable, columns: Mapping[str, str], name: str) -> None:
     """Raise ConfigError unless a site has durations, and a label that says whether each ended with the event."""
     check_two_values(table, columns["label"], name, ", which says whether the event happened")
+    check_times(table, columns)
+
+
+def check_times(table: SiteTable, columns: Mapping[str, str]) -> None:
+    """Raise ConfigError unless a site has durations."""
     time, given = table.columns[columns["time"]], f"data.time is {columns['time']!r}"
     require(not time.date, f"{given}, which has dates; name a column of durations, such as the days since the start")
     negative = int((time.cells < 0).sum())

@@ -67,9 +67,9 @@ _UNCOUNTED = (
 class Wanted:
     """The columns that a method needs."""
 
-    label: Literal["task", "auto", "classes", "number", "none"] = "task"
+    label: Literal["task", "auto", "classes", "outcomes", "number", "none"] = "task"
     """The reading of `data.label`. `task`: as `data.task` says. `auto`: the same, but more than two different numbers
-    are a quantity."""
+    are a quantity. `classes`: two of them. `outcomes`: two or more."""
     time: bool = False
     """Whether `data.time` has the role "time"."""
     roles: Mapping[str, str] = field(default_factory=dict)
@@ -189,7 +189,7 @@ class PreparedMethod:
     @property
     def _wants_number(self) -> bool:
         reading = self.learner.wanted.label
-        return reading == "number" or (reading != "classes" and self.data.task == "regression")
+        return reading == "number" or (reading not in ("classes", "outcomes") and self.data.task == "regression")
 
     def start(self) -> Question:
         """Ask for the names of the columns."""
@@ -475,12 +475,12 @@ def _check_classes(label: str, counts: Sequence[int], least: int, reading: str) 
     *named, unnamed, _ = counts
     if unnamed > _MAX_UNNAMED * sum(counts) or np.count_nonzero(named) < 2:
         fix = "set data.task to 'regression' if it is a quantity"
-        fix = "name a column in which two values occur" if reading == "classes" else fix
+        fix = "name a column in which two values occur" if reading in ("classes", "outcomes") else fix
         raise CourseError(
             f"data.label is {label!r}, which has too few classes that {max(1, least)} rows of a site share; {fix}, or "
             "list its classes in data.labels"
         )
-    if reading != "task" and np.count_nonzero([*named, unnamed]) > 2:
+    if reading not in ("task", "outcomes") and np.count_nonzero([*named, unnamed]) > 2:
         raise CourseError(
             f"data.label is {label!r}, which is coded differently at the sites: together they have more than two "
             "values; write the same two values at all sites"
@@ -506,11 +506,12 @@ def learning_algorithm(
     settings: type[TableSettings],
     learner: Callable[[Any], TableLearner],
     noisy: Callable[[SeatContext], BoundedMethod] | None = None,
+    kind: type[PreparedMethod] = PreparedMethod,
 ) -> Algorithm:
     """Declare a method that learns from tables. `learner` makes it from its settings; see `table_algorithm`."""
 
     def method(context: SeatContext) -> PreparedMethod:
         settings = context.settings
-        return PreparedMethod(learner(settings), settings, context.data, context.seed, context.is_dealt)
+        return kind(learner(settings), settings, context.data, context.seed, context.is_dealt)
 
     return table_algorithm(name, settings, method, noisy)

@@ -56,6 +56,9 @@ class RegressionSettings(OutcomeSettings):
 
     l2: float = bounded(0.0, least=0, below=math.inf)
     """A ridge penalty: so many times the squares of the standardised coefficients are added to the deviance."""
+    by_site: bool = False
+    """Each site also fits the model alone and tells its estimates, unmasked, for a random-effects meta-analysis. A site
+    allows it in its policy, with site_statistics."""
 
 
 class FitQuestion(Struct, kw_only=True, omit_defaults=True):

@@ -34,7 +34,7 @@ from p2pfl.algorithms.tables.screening import SCREENING, screening_summand, take
 from p2pfl.algorithms.tables.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
 from p2pfl.data.names import matches
 from p2pfl.errors import ConfigError, CourseError, require, unknown
-from p2pfl.learn.columns.description import ColumnStatistics, SiteStatistics, Statistics
+from p2pfl.learn.columns.description import REST, ColumnStatistics, SiteStatistics, Statistics
 from p2pfl.learn.columns.site_table import SiteTable
 from p2pfl.privacy.protocols.exact import Summand, Total
 from p2pfl.rounds.sums.engine import table_algorithm
@@ -44,7 +44,6 @@ __all__ = ["STATISTICS", "Describing", "StatisticsSettings"]
 
 _ROUNDS = 4
 _MAX_PAIRS = 40_000  # of columns, over all groups
-_REST = "other or missing"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,8 +54,8 @@ class StatisticsSettings(TableSettings):
     rounds: int = _ROUNDS
     """It takes 4 rounds, whatever higher number is given."""
     by: str = ""
-    """A column that divides all statistics into groups, with standardised differences. With two groups, also weights of
-    evidence and information values."""
+    """A column that divides all statistics into groups, with tests and standardised differences. With two groups, also
+    weights of evidence and information values."""
     sites: bool = False
     """Each site also tells its own counts, means, missing cells and zeros, unmasked, after hiding its small cells. A
     site allows it in its policy, with site_statistics."""
@@ -146,7 +145,7 @@ def _question(state: _State) -> Question:
 
 def _result(state: _State, total: Total, by: str) -> Statistics:
     asked, least = state.asked, state.asked.min_rows
-    groups = [*asked.groups, *[_REST] * asked.rest] if by else []
+    groups = [*asked.groups, *[REST] * asked.rest] if by else []
     cells = {column.name: cells_and_shares(total.counts, column.name) for column in asked.measured}
     columns = [
         published(column, totals, cells.get(column.name), least, len(asked.groups))

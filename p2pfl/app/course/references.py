@@ -140,6 +140,7 @@ HARMLESS = frozenset(
         "course.entry",
         "course.errors",
         "course.evaluate",
+        "course.censored",
         "course.event",
         "course.family",
         "course.favour",

@@ -40,7 +40,7 @@ _CLASSES: Mapping[Result, str] = {
     "hazards": "regression.estimates:CoxResult",
     "curves": "regression.survival:SurvivalResult",
     "clusters": "clusters:Clusters",
-    "summary": "described:DescribedColumns",
+    "summary": "summary.described:DescribedColumns",
     "relevance": "relevance:Relevance",
 }
 """The subclasses of `MethodResult` in p2pfl/learn/columns."""

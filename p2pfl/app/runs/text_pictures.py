@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rich.cells import cell_len, set_cell_size
 
-from p2pfl.app.runs.layout import BarLayout, CurveLayout, ForestLayout
+from p2pfl.learn.columns.layout import BarLayout, CurveLayout, ForestLayout
 from p2pfl.learn.columns.shown import Bars, ForestPlot, Picture, StepCurves
 from p2pfl.text import one_line
 

@@ -180,7 +180,11 @@ def _app(terms: Terms) -> str:
 def _own_statistics(terms: Terms) -> str:
     if terms.own_sums == "course.site_intercepts":
         return "its rows and means, in the totals; small cells included"
-    return "without masks" if terms.own_sums else ""
+    return "without masks" if terms.own_sums == "course.sites" else ""
+
+
+def _own_estimates(terms: Terms) -> str:
+    return "without masks" if terms.own_sums and terms.settings.by_site else ""
 
 
 def _any_sums(terms: Terms) -> str:
@@ -292,6 +296,7 @@ DISCLOSURES = (
         (),
         _own_statistics,
     ),
+    Disclosure("The estimates of a regression on its own rows", "trainer", "every site", (), _own_estimates),
     Disclosure(
         "Statistics over the rows of all sites",
         "server",

@@ -92,7 +92,7 @@ def _of_tables(terms: Terms) -> PrivacyAnswer:
         unit = "person" if terms.data.person else "row"
         return PrivacyAnswer(f"{who}, with noise", f"Epsilon limits what it learns about each {unit}{limit}.")
     sums = "every total of all sites" if terms.sums else "the sums of each site"
-    own = f" With {terms.own_sums}, it also gets each site's own counts and means." * bool(terms.own_sums)
+    own = f" With {terms.own_sums}, it also gets each site's own {terms.own_values}." * bool(terms.own_sums)
     return PrivacyAnswer(f"{who}, in part", f"It sees {sums}. {as_sentence(exposure.sentence)}{own}")
 
 

@@ -199,7 +199,7 @@ def _table_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breac
     if terms.own_sums and not (policy.site_statistics or (site.own_course and not policy.sum_rules)):
         yield Breach(
             "site_statistics",
-            f"{terms.own_sums} is true, so others would see this site's own counts and means; allow that with "
+            f"{terms.own_sums} is true, so others would see this site's own {terms.own_values}; allow that with "
             "--site-statistics, or ask the hub to remove it",
         )
     for rule in () if terms.sums else policy.sum_rules:

@@ -58,7 +58,14 @@ class Terms(CourseShape):
         """The setting, if any, by which a method on tables shows the sums of each single site."""
         if self.flow != "tables":
             return ""
-        return "course.sites" if self.settings.sites else "course.site_intercepts" * self.settings.site_intercepts
+        if self.settings.site_intercepts:
+            return "course.site_intercepts"
+        return "course.sites" if self.settings.sites else "course.by_site" * self.settings.by_site
+
+    @property
+    def own_values(self) -> str:
+        """The values of a site that `own_sums` shows."""
+        return "estimates" if self.own_sums == "course.by_site" else "counts and means"
 
     @property
     def sends_bins(self) -> bool:
@@ -234,6 +241,7 @@ class Terms(CourseShape):
             levels |= {
                 "course.sites": not course.sites,
                 "course.site_intercepts": not course.site_intercepts,
+                "course.by_site": not course.by_site,
                 "course.baseline": course.baseline != "common",
                 "topology.family": not self.all_add,
                 "course.min_rows": course.min_rows,

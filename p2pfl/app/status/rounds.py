@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pfl.app.runs.drawings import DrawnResult, drawn
 from p2pfl.app.runs.method_results import result_entries, shown_result
 from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.turnover import NeighbourNews, TurnoverLog
 from p2pfl.app.terminal.words import short
+from p2pfl.learn.columns.drawings import DrawnResult, drawn
 from p2pfl.node.events import CourseEnded, Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged

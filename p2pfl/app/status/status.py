@@ -19,8 +19,8 @@ from typing import Literal
 
 from msgspec import Struct, field
 
-from p2pfl.app.runs.drawings import DrawnResult
 from p2pfl.app.site.readers import PrivacyAnswer, Viewpoint
+from p2pfl.learn.columns.drawings import DrawnResult
 
 __all__ = [
     "BudgetStatus", "ChangeKind", "CurvePoint", "MachineStatus", "MemberChange", "MemberState", "MemberStatus",

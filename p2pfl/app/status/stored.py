@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.drawings import drawn
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import verdict_value
@@ -22,6 +21,7 @@ from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
 from p2pfl.app.status.status import BudgetStatus, MachineStatus, NodeStatus, Phrase, PrivacyStatus
 from p2pfl.app.terminal.words import clock, counted, size, span
 from p2pfl.journal.json_lines import object_of
+from p2pfl.learn.columns.drawings import drawn
 from p2pfl.rounds.endless import planned_rounds
 
 __all__ = ["SAVE_SECONDS", "saved_status", "status_of", "stored_status"]

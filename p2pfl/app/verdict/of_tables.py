@@ -198,7 +198,7 @@ def _widths(model: TableModel) -> dict[str, float]:
     """The width of each interval in the forest plot of a model, on the scale of its axis."""
     return {
         each.name: math.log(each.high / each.low) if plot.ratios else each.high - each.low
-        for plot in model.shown().pictures
+        for plot in model.shown().pictures[:1]
         if isinstance(plot, ForestPlot)
         for each in plot.estimates
         if each.low < each.high and (each.low > 0 or not plot.ratios)

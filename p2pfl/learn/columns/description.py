@@ -14,9 +14,11 @@ from msgspec import Struct
 from p2pfl.data.changes import DataChange
 from p2pfl.learn.columns.small_cells import Count
 
-__all__ = ["QUANTILES", "ColumnPart", "ColumnStatistics", "SiteStatistics", "SiteSummary", "Statistics"]
+__all__ = ["QUANTILES", "REST", "ColumnPart", "ColumnStatistics", "SiteStatistics", "SiteSummary", "Statistics"]
 
 QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
+REST = "other or missing"
+"""The name of the last group, if enough rows are in no other."""
 
 
 class ColumnPart(Struct, kw_only=True):

@@ -18,6 +18,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from p2pfl.errors import needs_package, require, unknown
+from p2pfl.learn.columns.drawings import notebook_figures
 from p2pfl.learn.columns.shown import Bars, ShownResult, TextTable, worded
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.evaluation.totals import Quality
@@ -71,7 +72,8 @@ class MethodResult(Struct, kw_only=True):
 
     def _repr_html_(self) -> str:
         """What a notebook shows. The classes keep it from reading text between dollar signs as a formula."""
-        return f'<div class="tex2jax_ignore mathjax_ignore">{"".join(map(_as_html, self._blocks()))}</div>'
+        content = "".join(map(_as_html, self._blocks())) + notebook_figures(self.shown())
+        return f'<div class="tex2jax_ignore mathjax_ignore">{content}</div>'
 
 
 class TableModel(MethodResult, kw_only=True):

@@ -66,6 +66,8 @@ class StepCurves(Struct, frozen=True, tag="steps"):
     curves: list[StepCurve]
     merged: bool = False
     """Whether a step has the events of all times since the step before. The curve is then known only at its times."""
+    rising: bool = False
+    """Whether the shares are 0 at time 0 instead, as for cumulative incidence."""
 
 
 class Bars(Struct, frozen=True, tag="bars"):

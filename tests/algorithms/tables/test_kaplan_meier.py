@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import numpy as np
+import pandas as pd
 import pytest
 from scipy import stats
 from statsmodels.duration.survfunc import SurvfuncRight, survdiff
 
 from p2pfl.errors import ConfigError, CourseError
 from tests.algorithms.tables.regressions import SURVIVAL, fitted, gbsg2
+from tests.published.live_r import r_frame
 
 
 def curves(frame, **settings):
@@ -76,8 +78,52 @@ def test_a_group_with_few_events_has_no_curve_and_a_rare_one_is_left_out():
         ({}, {"by": "time"}, ConfigError, "role"),
         ({"id": range(686)}, {"by": "id"}, CourseError, r"course\.by"),
         ({}, {"step": -1.0}, ConfigError, r"course\.step"),
+        ({"cens": np.arange(686) % 3}, {}, ConfigError, r"course\.censored"),
+        ({}, {"censored": "alive"}, CourseError, r"course\.censored"),
+        ({}, {"censored": "0", "event": "0"}, CourseError, r"course\.event"),
+        ({"cens": [*"ab" * 342, "c", "c"]}, {"censored": "a"}, CourseError, r"data\.labels"),
     ],
 )
 def test_bad_input_gets_a_sentence(columns, settings, error, words):
     with pytest.raises(error, match=words):
         curves(gbsg2().assign(**columns), **settings)
+
+
+def test_cumulative_incidence_and_numbers_at_risk_equal_r_on_mgus2():
+    frame = r_frame(
+        "with(mgus2, data.frame(sex, time = ifelse(pstat, ptime, futime), cens = ifelse(pstat, 1, 2*death)))"
+    )
+    fit = "survfit(Surv(time, factor(cens)) ~ sex, d, conf.type = 'log-log')"
+    line = "data.frame(g = strata, k, time, n = n.event[, k], p = pstate[, k], lower[, k], upper[, k])"
+    lines = r_frame(f"with(summary({fit}), do.call(rbind, lapply(2:3, function(k) {line})))", frame)
+    expected = lines.query("n > 0").sort_values(["g", "k", "time"]).iloc[:, 2:]
+    exact, merged = (curves(frame, by="sex", censored="0", min_rows=least) for least in (0, 10))
+    np.testing.assert_allclose(exact.frame().iloc[:, 2:], expected, rtol=1e-9)
+    at_risk = r_frame(f"summary({fit}, c{exact.risk_times}, extend = TRUE)$n.risk[, 1]", frame)
+    assert exact.frame("at_risk")["rows"].tolist() == at_risk["x"].tolist()
+    steps = merged.frame()
+    assert steps["events"].min() >= 10 and len(steps.drop(columns="events").merge(exact.frame())) == len(steps) > 40
+
+
+def test_without_censoring_the_incidence_is_a_binomial_share():
+    frame = pd.DataFrame({"time": np.arange(120) // 6 + 1, "cens": [*"abb" * 40]})
+    result = fitted("kaplan-meier", frame, SURVIVAL | {"labels": [*"abc"]}, censored="c", event="a", min_rows=0)
+    share = np.arange(1, 21) / 60
+    factor = np.exp(stats.norm.isf(0.025) * np.sqrt(share * (1 - share) / 120) / (share * np.log(share)))
+    np.testing.assert_allclose(result.frame().iloc[:, -3:].T, [share, share ** (1 / factor), share**factor])
+    assert 'class="curve s0" d="M0,1000 ' in result._repr_html_()
+
+
+def test_a_rare_cause_competes_but_no_total_tells_its_count():
+    frame = gbsg2().copy()
+    frame.loc[frame.query("cens == 1").index[:3], "cens"] = 2
+    (curve,) = curves(frame, censored="0").curves
+    assert (curve.rows, curve.events, curve.steps) == (686, "hidden", [])
+    assert [(each.events, bool(each.steps)) for each in curve.causes] == [(296, True), ("<10", False)]
+
+
+def test_numbers_at_risk_hide_small_counts_and_small_differences():
+    times = np.repeat([5, 15, 35, 45, 70], [4, 40, 31, 5, 40])
+    result = curves(pd.DataFrame({"time": times, "cens": [0, 1] * 60, "arm": times == 70}), by="arm")
+    assert result.risk_times == tuple(range(0, 80, 10))
+    assert [each.at_risk for each in result.curves] == [[80, "hidden", 36, 36, *["<10"] * 4], [40] * 8]

@@ -20,7 +20,6 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import privacy_notes
 from p2pfl.app.course.config import Config, from_mapping, load_config, to_mapping
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.runs.drawings import drawn, markup
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.site.disclosures import leaving
@@ -28,6 +27,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.crypto.ciphertexts import Sealer
 from p2pfl.crypto.paillier import generate
 from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError
+from p2pfl.learn.columns.drawings import drawn, markup
 from p2pfl.learn.columns.relevance import Relevance
 from p2pfl.rounds.vertical.comparison import tensor_of
 from p2pfl.rounds.vertical.parties import Match, SelectColumns

@@ -16,7 +16,6 @@ from urllib.parse import urlsplit
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
-from p2pfl.app.runs.drawings import drawn
 from p2pfl.app.site.readers import PrivacyAnswer
 from p2pfl.app.status.routes import live_routes
 from p2pfl.app.status.status import (
@@ -32,6 +31,7 @@ from p2pfl.app.status.status import (
     Turnover,
 )
 from p2pfl.app.status.stored_runs import runs_answer
+from p2pfl.learn.columns.drawings import drawn
 from p2pfl.learn.columns.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves, TextTable
 from tests.app.status.browser import Browser, serving
 from tests.app.status.run_folders import two_runs

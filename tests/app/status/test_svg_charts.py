@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.app.runs.layout import ticks
 from p2pfl.app.status import svg_charts
 from p2pfl.app.status.svg_charts import ChartLine, chart, key
+from p2pfl.learn.columns.layout import ticks
 
 
 def test_examples() -> None:

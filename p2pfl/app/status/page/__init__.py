@@ -11,9 +11,11 @@ from functools import cache
 from hashlib import sha256
 from importlib.resources import files
 
+from p2pfl.learn.columns.drawings import drawing_style
+
 __all__ = ["common_style", "page_html", "page_policy"]
 
-_STYLES = ("common.css", "layout.css", "pictures.css")
+_STYLES = ("layout.css", "pictures.css")
 _SCRIPTS = (
     "dom.js", "words.js", "figure.js", "round.js", "round_large.js", "history.js", "turnover.js", "privacy.js",
     "run.js", "compare.js", "main.js",
@@ -29,7 +31,7 @@ def page_html() -> str:
 <meta name="referrer" content="no-referrer">
 <title>p2pfl</title>
 <link rel="icon" href="data:,">
-<style>{_joined(*_STYLES)}</style>
+<style>{common_style()}{_joined(*_STYLES)}</style>
 <body>
 <noscript><p>This page needs JavaScript. In a terminal, <code>p2pfl status</code> shows the same.</p></noscript>
 <div id="page"></div>
@@ -42,15 +44,16 @@ def page_html() -> str:
 
 def page_policy() -> str:
     """The Content-Security-Policy of the page. Only its own script runs, and it cannot turn a text into markup."""
+    script, style = _digest(_joined(*_SCRIPTS)), _digest(common_style() + _joined(*_STYLES))
     return (
-        f"default-src 'none'; script-src {_digest(_SCRIPTS)}; style-src {_digest(_STYLES)}; connect-src 'self'; "
+        f"default-src 'none'; script-src {script}; style-src {style}; connect-src 'self'; "
         "img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
     )
 
 
 def common_style() -> str:
     """The colours, type, tables and curves that the page shares with the static report."""
-    return _joined("common.css")
+    return _joined("common.css") + drawing_style()
 
 
 @cache
@@ -58,5 +61,5 @@ def _joined(*names: str) -> str:
     return "\n".join(files(__name__).joinpath(name).read_text(encoding="utf-8") for name in names)
 
 
-def _digest(names: tuple[str, ...]) -> str:
-    return f"'sha256-{b64encode(sha256(_joined(*names).encode()).digest()).decode()}'"
+def _digest(text: str) -> str:
+    return f"'sha256-{b64encode(sha256(text.encode()).digest()).decode()}'"

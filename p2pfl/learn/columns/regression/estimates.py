@@ -9,9 +9,11 @@ from typing import ClassVar, Literal
 
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from p2pfl.learn.columns.design import Design, is_stratum
 from p2pfl.learn.columns.portable import combined, portable_exp, portable_log, product
+from p2pfl.learn.columns.regression.meta_analysis import RandomEffects, SiteEstimate, TermBySite
 from p2pfl.learn.columns.regression.tails import critical_value, two_sided
 from p2pfl.learn.columns.results import Sheet, TableModel
 from p2pfl.learn.columns.shown import Estimate, ForestPlot, ShownResult, TextTable, worded
@@ -153,6 +155,8 @@ class _Regression(TableModel, kw_only=True):
     """Whether they are too few to tell. `dropped` is then `min_rows` - 1."""
     deviance: float | None
     """For `cox`, -2 times the logarithm of the partial likelihood."""
+    by_site: tuple[TermBySite, ...] = ()
+    """With course.by_site, for each of the `effects`."""
     notes: list[str]
     covariance: list[list[float]] | None = None
     """That of the estimates, in their order and units. None with noise, and where it could show a few rows."""
@@ -167,7 +171,12 @@ class _Regression(TableModel, kw_only=True):
         """The name of e to the power of an estimate; empty if that means nothing."""
         raise NotImplementedError
 
-    def _values(self, each: Coefficient) -> list[float]:
+    @property
+    def effects(self) -> list[Coefficient]:
+        """The coefficients without any intercept."""
+        return [each for each in self.coefficients if each.kind not in ("intercept", "site")]
+
+    def _values(self, each: Coefficient | SiteEstimate | RandomEffects) -> list[float]:
         """The estimate and, if it has one, its interval, as ratios if the model has them."""
         values = [value for value in (each.estimate, each.low, each.high) if value is not None]
         return np.where(np.array(values) > _MAX_LOG, np.inf, portable_exp(values)).tolist() if self.ratio else values
@@ -188,7 +197,7 @@ class _Regression(TableModel, kw_only=True):
             interval = [*[middle] * bool(self.ratio), f"{lower} to {upper}"]
             lines.append([each.name, worded(each.estimate), worded(each.error), *interval, worded_p(each.p)])
             if each.kind != "intercept":
-                estimates.append(Estimate(each.name, *(min(end, sys.float_info.max) for end in (value, low, high))))
+                estimates.append(self._drawn(each.name, each))
         columns = ["term", "estimate", "error", *[self.ratio] * bool(self.ratio), "95 % interval", "p"]
         flagged = dict.fromkeys(self.design.features[each.feature].name for each in self._of_kind("flag"))
         references = [term for each in self.design.features if each.name in flagged for term in each.terms()[:1]]
@@ -199,13 +208,31 @@ class _Regression(TableModel, kw_only=True):
             dropped = f"<{self.design.min_rows}" if self.few_dropped else f"{self.dropped:,}"
             rows += f", {dropped} dropped; deviance {worded(self.deviance, self.deviance / 1e5)}"
         axis = self.ratio or f"change of {event_of(self.design)}"
+        tables, plots = self._of_sites(axis)
         return ShownResult(
             f"{model} of {event_of(self.design)}: {rows}",
             f"Each estimate is for one unit of its column. {legend}".strip(),
             [*self.design.notes, *self.notes],
-            [TextTable("Estimates", columns, lines)],
-            [ForestPlot("Estimates with 95 % intervals", axis, estimates, bool(self.ratio))] * bool(estimates),
+            [TextTable("Estimates", columns, lines), *tables],
+            [ForestPlot("Estimates with 95 % intervals", axis, estimates, bool(self.ratio)), *plots] * bool(estimates),
         )
+
+    def _drawn(self, name: str, each: Coefficient | SiteEstimate | RandomEffects) -> Estimate:
+        return Estimate(name, *(min(end, sys.float_info.max) for end in self._values(each)))
+
+    def _of_sites(self, axis: str) -> tuple[list[TextTable], list[ForestPlot]]:
+        """The table of the meta-analysis, and a forest plot for each term."""
+        lines, plots = [], []
+        for term in self.by_site:
+            estimates = [self._drawn(each.site, each) for each in term.sites]
+            if pooled := term.pooled:
+                estimates.append(drawn := self._drawn("random effects", pooled))
+                value, low, high = (worded(end, (drawn.high - drawn.low) / 2) for end in self._values(pooled))
+                differences = worded(pooled.tau2), f"{pooled.i2:.0%}", worded_p(pooled.q_p)
+                lines.append([term.term, value, f"{low} to {high}", worded_p(pooled.p), *differences])
+            plots.append(ForestPlot(f"{term.term} by site", axis, estimates, bool(self.ratio)))
+        columns = ["term", self.ratio or "estimate", "95 % interval", "p", "tau^2", "I^2", "p of Q"]
+        return [TextTable("Random-effects meta-analysis", columns, lines)] * bool(lines), plots
 
     def _of_kind(self, kind: str) -> list[Coefficient]:
         return [each for each in self.coefficients if each.kind == kind]
@@ -218,7 +245,12 @@ class _Regression(TableModel, kw_only=True):
         for each in self.coefficients:
             as_ratios = [*self._values(each), None, None][: len(ratios)]
             rows.append([each.name, each.estimate, each.error, each.low, each.high, each.p, *as_ratios])
-        return {"coefficients": (["term", "estimate", "error", "low", "high", "p", *ratios], rows)}
+        sheets: dict[str, Sheet] = {"coefficients": (["term", "estimate", "error", "low", "high", "p", *ratios], rows)}
+        if sites := [[each.term, *astuple(site)] for each in self.by_site for site in each.sites]:
+            pooled = [[each.term, *astuple(each.pooled)] for each in self.by_site if each.pooled]
+            sheets["sites"] = (["term", *SiteEstimate.__struct_fields__], sites)
+            sheets["meta_analysis"] = (["term", *RandomEffects.__struct_fields__], pooled)
+        return sheets
 
 
 class GlmResult(_Regression, kw_only=True):

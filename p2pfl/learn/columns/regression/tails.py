@@ -1,4 +1,4 @@
-"""The tails of the normal, t and chi-squared distributions, with the same bits on every host; see portable.py.
+"""The tails of the normal, t, F and chi-squared distributions, with the same bits on every host; see portable.py.
 
 The continued fractions are 8.9.2 and 8.17.22 of NIST's Digital Library of Mathematical Functions.
 """
@@ -11,7 +11,7 @@ from itertools import count, islice
 
 from p2pfl.learn.columns.portable import portable_exp, portable_log
 
-__all__ = ["NORMAL_95", "chi_squared_tail", "critical_value", "two_sided"]
+__all__ = ["NORMAL_95", "chi_squared_tail", "critical_value", "f_tail", "two_sided"]
 
 NORMAL_95 = 1.959963984540054
 """A normal variable is within so many deviations of its mean with probability 0.95."""
@@ -39,14 +39,20 @@ def chi_squared_tail(value: float, freedom: int) -> float:
 def two_sided(statistic: float, freedom: int | None = None) -> float:
     """The p-value of a statistic that follows Student's t, or without `freedom` the normal distribution."""
     square = statistic * statistic
-    if freedom is None or square == 0:
-        return chi_squared_tail(square, 1)
-    shape, inner, outer = freedom / 2, freedom / (freedom + square), square / (freedom + square)
-    beta = _log_gamma(shape) + _log_gamma(0.5) - _log_gamma(shape + 0.5)
-    front = float(portable_exp(shape * _log(inner) + _log(outer) / 2 - beta))
-    if inner < (shape + 1) / (shape + 2.5):
-        return front / shape / _fraction(1.0, _beta_terms(shape, 0.5, inner))
-    return 1 - 2 * front / _fraction(1.0, _beta_terms(0.5, shape, outer))
+    return chi_squared_tail(square, 1) if freedom is None else f_tail(square, 1, freedom)
+
+
+def f_tail(value: float, between: int, within: float) -> float:
+    """The probability of a larger value of Fisher's F with these degrees of freedom."""
+    if value <= 0:
+        return 1.0
+    a, b, scaled = within / 2, between / 2, between * value
+    inner, outer = within / (within + scaled), scaled / (within + scaled)
+    beta = _log_gamma(a) + _log_gamma(b) - _log_gamma(a + b)
+    front = float(portable_exp(a * _log(inner) + b * _log(outer) - beta))
+    if inner < (a + 1) / (a + b + 2):
+        return front / a / _fraction(1.0, _beta_terms(a, b, inner))
+    return 1 - front / b / _fraction(1.0, _beta_terms(b, a, outer))
 
 
 def critical_value(freedom: int | None = None) -> float:

@@ -90,11 +90,11 @@ class TimeGrid(Struct, frozen=True):
         between = np.abs(edges - times / self.step) > _SLACK * edges.clip(1)
         return [int(between.sum()), persons_in(persons, between), persons_in(persons, ~between)]
 
-    def totals(self, times: Numbers, events: Numbers, persons: Persons) -> dict[str, Counts]:
-        """The censorings in each cell and then the events, as "times"; with `persons`, also their "shares"."""
-        places = self.cells(times) + self.size * (events > 0)
-        found = {"times": np.bincount(places, minlength=2 * self.size)}
-        return found if persons is None else found | {"shares": shares_at(persons, places, 2 * self.size)}
+    def totals(self, times: Numbers, events: Numbers, persons: Persons, kinds: int = 2) -> dict[str, Counts]:
+        """The censorings in each cell and then each kind of events, as "times"; with `persons`, also "shares"."""
+        places = self.cells(times) + self.size * events.astype(np.int64)
+        found = {"times": np.bincount(places, minlength=kinds * self.size)}
+        return found if persons is None else found | {"shares": shares_at(persons, places, kinds * self.size)}
 
 
 def merged_cells(counts: Counts, least: int) -> list[int]:

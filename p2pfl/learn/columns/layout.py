@@ -174,21 +174,21 @@ class CurveLayout:
         longest = max((time for curve in curves for time in curve.times if 1 / _HUGE < time < _HUGE), default=1.0)
         marks = [mark for mark in ticks(0.0, longest, 6) if mark <= longest]
         return cls(
-            [_steps(curve, longest, merged=picture.merged) for curve in curves],
+            [_steps(curve, longest, merged=picture.merged, start=1.0 - picture.rising) for curve in curves],
             [(mark / longest, short_number(mark)) for mark in marks],
             f"{_MERGED * picture.merged} {_left_out(len(picture.curves) - len(curves), 'curve')}".strip(),
         )
 
 
-def _steps(curve: StepCurve, longest: float, *, merged: bool) -> ShareSteps:
+def _steps(curve: StepCurve, longest: float, *, merged: bool, start: float) -> ShareSteps:
     every = zip(curve.times, curve.low, curve.values, curve.high, strict=False)
     steps = [(_within(time / longest), _within(low), _within(value), _within(high)) for time, low, value, high in every]
     steps.sort(key=lambda step: step[0])
     last_of_each = {round(step[0] * _MAX_STEPS): step for step in steps}
-    steps = [(0.0, 1.0, 1.0, 1.0), *last_of_each.values()]
-    if merged:  # the curve may have fallen at any time before the next step, so the band reaches down to that
-        lows = [step[1] for step in (*steps[1:], steps[-1])]
-        steps = [(time, low, middle, high) for (time, _, middle, high), low in zip(steps, lows, strict=True)]
+    steps = [(0.0, start, start, start), *last_of_each.values()]
+    if merged:  # the curve may have moved at any time before the next step, so the band reaches to that
+        pairs = zip(steps, (*steps[1:], steps[-1]), strict=True)
+        steps = [(time, min(low, then[1]), middle, max(high, then[3])) for (time, low, middle, high), then in pairs]
     return ShareSteps(curve.name, steps, merged)
 
 

@@ -8,13 +8,19 @@ from datetime import date, timedelta
 from itertools import product
 
 from p2pfl.learn.columns.description import QUANTILES, ColumnPart, ColumnStatistics, Statistics
+from p2pfl.learn.columns.regression.estimates import worded_p
 from p2pfl.learn.columns.results import MethodResult, Sheet
 from p2pfl.learn.columns.shown import ShownResult, TextTable, worded
 from p2pfl.learn.columns.small_cells import HIDDEN, Count
+from p2pfl.learn.columns.summary.table_one import GroupTest, TableOne, group_test
 
 __all__ = ["DescribedColumns"]
 
 _STRONGEST = 10  # pairs of columns
+_TESTS = (
+    " The p-values are Welch's for numbers and Pearson's for categories, and take all rows as independent. A test that "
+    "needs a hidden value has none; ~ marks one that guesses a small count of missing cells."
+)
 
 
 class DescribedColumns(Statistics, MethodResult):
@@ -32,6 +38,12 @@ class DescribedColumns(Statistics, MethodResult):
             "counts": (["column", "group", "kind", "value", "upper", "rows"], counts),
         }
 
+    def table_one(self) -> TableOne:
+        """Means and deviations, or counts and shares, by group and with tests."""
+        whole, tests = self.shown(), _tests(self)
+        text = ShownResult(whole.sentence, whole.legend, whole.notes, [_without_empty_columns(_table_one(self))])
+        return TableOne(text=text, tests=tests)
+
     def files(self) -> dict[str, bytes]:
         return {}
 
@@ -47,7 +59,9 @@ class DescribedColumns(Statistics, MethodResult):
             )
         elif least <= 1:
             legend = "No small count is hidden."
-        tables = (_groups(self), _numbers(self), *_parts(self), _separation(self), _pairs(self), _sites(self))
+        legend += _TESTS * (len(self.groups) > 1 and self.margin is None)
+        groups = [_table_one(self)] if self.groups else []
+        tables = (*groups, _numbers(self), *_parts(self), _separation(self), _pairs(self), _sites(self))
         return ShownResult(
             f"{rows:,} row{'s' * (rows != 1)} of {sites:,} site{'s' * (sites != 1)}{by}",
             legend,
@@ -65,9 +79,29 @@ def _group_names(result: Statistics) -> list[str]:
     return ["all", *(f"{result.by} = {name}" for name in result.groups)]
 
 
-def _groups(result: Statistics) -> TextTable:
-    rows = [[name, _count(size, result.rows[0])] for name, size in zip(_group_names(result), result.rows, strict=True)]
-    return TextTable("Groups", ["group", "rows"], rows[1:])
+def _tests(result: Statistics) -> dict[str, GroupTest]:
+    return {column.name: test for column in result.columns if (test := group_test(result, column))}
+
+
+def _table_one(result: Statistics) -> TextTable:
+    rows, tests = [["rows", "", *(_count(size, result.rows[0]) for size in result.rows), ""]], _tests(result)
+    for column in result.columns:
+        parts = [each for each in column.parts if each.kind != "bin" and any(each.counts)]
+        lines = [[each.name or f"({each.kind})", *map(_count, each.counts, result.rows)] for each in parts]
+        if column.kind != "categories":
+            moments = ((_mean(result, column, at), worded(each)) for at, each in enumerate(column.deviation))
+            lines.insert(0, ["mean (SD)", *(f"{mean} ({spread})" if spread else mean for mean, spread in moments)])
+        p = "~" * test.approximate + worded_p(test.p) if (test := tests.get(column.name)) else ""
+        rows += (["", *line, ""] if at else [column.name, *line, p] for at, line in enumerate(lines))
+    return TextTable("Groups", ["column", "value", *_group_names(result), "p"], rows)
+
+
+def _mean(result: Statistics, column: ColumnStatistics, group: int) -> str:
+    is_empty = column.parts[-1].counts[group] == result.rows[group]
+    mean = "" if is_empty else _value(column, column.mean[group], column.deviation[group]) or HIDDEN
+    if column.margin and (margin := column.margin[group]) is not None:
+        mean += f" ± {worded(float(f'{margin:.2g}'))}"
+    return mean
 
 
 def _numbers(result: Statistics) -> TextTable:
@@ -75,16 +109,13 @@ def _numbers(result: Statistics) -> TextTable:
     for column in (column for column in result.columns if column.kind != "categories"):
         for group, name in enumerate(_group_names(result)):
             missing, deviation = column.parts[-1].counts[group], column.deviation[group]
-            mean = "" if missing == result.rows[group] else _value(column, column.mean[group], deviation) or HIDDEN
-            if column.margin and (margin := column.margin[group]) is not None:
-                mean += f" ± {worded(float(f'{margin:.2g}'))}"
             rows.append(
                 [
                     "" if group else column.name,
                     name if result.groups else "",
                     _count(missing),
                     "" if column.kind == "date" else _count(column.zeros[group]),
-                    mean,
+                    _mean(result, column, group),
                     worded(deviation) + " days" * (column.kind == "date" and deviation is not None),
                     *(_value(column, value, deviation) for value in column.quantiles[group]),
                 ]

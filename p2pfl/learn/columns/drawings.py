@@ -1,20 +1,22 @@
 """Draws the pictures of a result once, as a tree of elements, which the report writes and the live page builds.
 
-Places are percentages, so a picture fits any width without a script. common.css has the classes.
+Places are percentages, so a picture fits any width without a script. drawings.css has the classes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from html import escape
+from importlib.resources import files
 from typing import Literal, cast
 
 from msgspec import Struct
 
-from p2pfl.app.runs.layout import BarLayout, CurveLayout, ForestLayout, ForestRow, ShareSteps
+from p2pfl.learn.columns.layout import BarLayout, CurveLayout, ForestLayout, ForestRow, ShareSteps
 from p2pfl.learn.columns.shown import Bars, ForestPlot, Picture, ShownResult, StepCurves, TextTable
 
-__all__ = ["DrawnElement", "DrawnResult", "drawn", "markup"]
+__all__ = ["DrawnElement", "DrawnResult", "drawing_style", "drawn", "markup", "notebook_figures"]
 
 Tag = Literal["figure", "h2", "p", "div", "span", "svg", "g", "line", "circle", "rect", "path", "text"]
 Attribute = Literal[
@@ -23,6 +25,11 @@ Attribute = Literal[
 ]  # fmt: skip
 
 _AXIS_EVERY = 25  # rows of a forest plot
+_NOTEBOOK = """--text: currentColor; --back: var(--jp-layout-color0, Canvas); --dim: #777; --rule: #8884;
+--now: #2680c8; --plum: #c0509c; --teal: #12949f; --violet: #8468d8; --olive: #948e10; --slate: #6a87a5;
+figure.drawing { margin: 20px 0; } h2 { margin: 0; font-size: 15px; }
+p { text-align: inherit; } .note { color: var(--dim); }
+"""  # colours for light and dark themes
 
 
 class DrawnElement(Struct, frozen=True):
@@ -55,6 +62,18 @@ def markup(element: DrawnElement | str) -> str:
         return escape(element)
     attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.attributes.items())
     return f"<{element.tag}{attributes}>{''.join(map(markup, element.children))}</{element.tag}>"
+
+
+@cache
+def drawing_style() -> str:
+    """The style sheet of the pictures, without colours."""
+    return files(__package__).joinpath("drawings.css").read_text(encoding="utf-8")
+
+
+def notebook_figures(shown: ShownResult) -> str:
+    """The HTML of a result's pictures, with a style that applies to nothing else."""
+    figures, style = "".join(map(markup, drawn(shown).figures)), _NOTEBOOK + drawing_style()
+    return figures and f'<style>div.p2pfl-figures {{{style}}}</style><div class="p2pfl-figures">{figures}</div>'
 
 
 def _el(tag: Tag, kind: str, *children: DrawnElement | str, **attributes: str | float) -> DrawnElement:

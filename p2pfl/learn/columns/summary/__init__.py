@@ -1,0 +1,1 @@
+"""The result of `statistics` as people see it."""

@@ -68,7 +68,7 @@ def _meaning(model: GlmResult | CoxResult) -> object:
     """Equal for two models whose estimates can be compared: they have the same terms, references and event."""
     columns = filter(None, (*model.design.features, model.design.label))
     values = [(each.name, [*map(value_key, each.values or ())]) for each in columns]
-    return values, [(each.feature, each.value) for each in model.effects]
+    return values, [each.factors for each in model.effects]
 
 
 def _with_sites(model: GlmResult | CoxResult, told: Sequence[UnmaskedAnswer]) -> GlmResult | CoxResult:

@@ -268,7 +268,7 @@ class CoxLearner(RegressionLearner):
             covariance = product(inverse, product(symmetric(np.array(total.reals["scores"], np.float64)), inverse))
         elif state.repeats:
             state.notes.append(REPEATS_NOTE + '; set course.errors = "robust"' * (not self._common))
-        columns = [asked.design.features[term.feature].name for term in asked.terms]
+        columns = [term.group or asked.design.features[term.feature].name for term in asked.terms]
         tests = [] if self.settings.ph_test == "none" else hazards_tests(total, inverse, columns)
         if tests and robust:
             state.notes.append("as in R, the test of proportional hazards is not robust, so it is only a guide")

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from p2pfl.algorithms.tables.preparing import TableLearner
+from p2pfl.data.expressions.formula import Formula, read_formula
 from p2pfl.data.names import listed, places_of, value_key
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design
@@ -30,6 +31,9 @@ class OutcomeSettings(TableSettings):
     event: str = ""
     """The one of the label's two values that counts as the event, or as 1. By default the later one in sorted order,
     such as 1, yes or true."""
+    formula: str = ""
+    """The model as in R, such as "Surv(days, dead) ~ arm * sex + log(bmi)"; see docs/formulas.md. It sets data.label,
+    data.time and data.use."""
 
 
 def check_step(step: float) -> None:
@@ -66,6 +70,11 @@ class OutcomeLearner(TableLearner):
     """A method with `OutcomeSettings`."""
 
     settings: OutcomeSettings
+
+    @property
+    def formula(self) -> Formula:
+        """That of the settings."""
+        return read_formula(self.settings.formula)
 
     def with_event(self, design: Design) -> Design:
         """The design with the event as the second of two classes, unless the label has numbers. Raises CourseError."""

@@ -3,7 +3,7 @@
     columns     each site names its columns; only those that all have are used
     names       each site names the categories that `min_rows` of its rows share
     screening   two sums that find extreme values; see screening.py
-    rare cells  only for a regression with a site that forbids single rows: two sums; see rare_cells.py
+    rare cells  for a regression with interactions, or with a site that forbids single rows: two sums; see rare_cells.py
     counts      a sum: missing cells, totals, counts of categories and of codings; see codings.py
     products    a sum of squared deviations from the mean
     cells       only for a method that wants bins: a sum of counts in 4,096 cells for each column
@@ -39,6 +39,7 @@ from p2pfl.algorithms.tables.totals import (
     take_products,
 )
 from p2pfl.data.changes import DataChange
+from p2pfl.data.expressions.formula import Formula, read_formula
 from p2pfl.data.names import in_order, listed, matches, name_key
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require, unknown
@@ -91,6 +92,11 @@ class TableLearner(ABC):
     result: ClassVar[type]
     """The type as which its result can be decoded."""
     wanted = Wanted()
+
+    @property
+    def formula(self) -> Formula:
+        """The meaning of course.formula; empty for a method without one."""
+        return read_formula("")
 
     def most_bins(self, rows: int, least: int) -> int:
         """The bins of a feature once the rows or persons of all sites and the highest `min_rows` are known."""
@@ -222,12 +228,13 @@ class PreparedMethod:
         if (enquiry := asked.enquiry) is None or enquiry.groups or enquiry.paired:
             raise CourseError("this sum is none of those that prepare the columns")
         (view, kept), wanted = self._view(asked, table), self.learner.wanted
-        if table.strict and table.min_rows > 1 and wanted.products and not asked.guarded:
+        joint = self.learner.formula.interactions
+        if (table.strict or joint) and table.min_rows > 1 and wanted.products and not asked.guarded:
             raise CourseError(_UNCOUNTED)
         if enquiry.stage in COUNTING and wanted.products and (wanted.by_site or not enquiry.sites):
-            if enquiry.stage == "pairs" and table.strict and self.settings.privacy == "plain":
-                check_own_cells(enquiry, view, self._roles.get("time", ""))
-            return cell_summand(enquiry, view)
+            if enquiry.stage == "pairs" and (table.strict or joint) and self.settings.privacy == "plain":
+                check_own_cells(enquiry, view, self._roles.get("time", ""), joint)
+            return cell_summand(enquiry, view, joint)
         own = (screening_summand if enquiry.stage in SCREENING else summand_of)(enquiry, view, "")
         if enquiry.stage != "counts" or not enquiry.graded:
             return own
@@ -293,6 +300,8 @@ class PreparedMethod:
         check_width(sum(len(each.values or [each.name]) for each in asked.columns if each.name in features))
         if not self.is_dealt:
             check_named_values([decoded(each, SiteNames) for each in told], self.data.label)
+        for column in asked.columns:
+            column.values = column.values and self.learner.formula.ordered(column.name, column.values, CourseError)
         asked.octaves &= self.learner.wanted.bins > 0
         prepared.guarded &= asked.min_rows > 1
         if prepared.guarded and asked.stage != "spread":
@@ -309,7 +318,7 @@ class PreparedMethod:
         elif asked.stage == "singles":
             self._take_singles(prepared, known, total)
         elif asked.stage == "pairs":
-            check_pairs(asked, total.counts)
+            check_pairs(asked, total.counts, self.learner.formula.interactions, strict=prepared.strict)
             asked.stage = "counts"
         elif asked.stage == "counts":
             if not self.is_dealt:
@@ -333,7 +342,7 @@ class PreparedMethod:
         if not features and self.learner.wanted.features:
             raise CourseError("the sites have no column to learn from in common; give their columns the same names")
         classes, strict = all(site.classes for site in sites), any(site.strict for site in sites)
-        guarded = strict and self.learner.wanted.products
+        guarded = (strict or bool(self.learner.formula.interactions)) and self.learner.wanted.products
         return _Prepared(features=features, classes=classes, strict=strict, guarded=guarded, known=known)
 
     def _take_singles(self, prepared: _Prepared, known: KnownTotals, total: Total) -> None:
@@ -355,6 +364,7 @@ class PreparedMethod:
         for column, totals in zip(known.asked.columns, known.totals, strict=True):
             counts[column.name] = totals.counts[0]
             found[column.name] = feature = _feature(column, totals)
+            feature.expression = self.learner.formula.derive.get(column.name, "")
             if column.name in total.counts and column.name not in roles.values():
                 edges, whole = column.edges, not totals.counts[0][2]
                 cells, shares = cells_and_shares(total.counts, column.name)[:, : len(edges) - 1]

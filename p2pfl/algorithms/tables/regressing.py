@@ -27,6 +27,7 @@ from p2pfl.algorithms.tables.records import other_values, sentences
 from p2pfl.algorithms.tables.support import flag_pairs, has_small_cell
 from p2pfl.bounds import bounded
 from p2pfl.data.changes import DataChange
+from p2pfl.data.expressions.formula import MAX_TERMS
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.names import listed
 from p2pfl.errors import CourseError, require
@@ -35,6 +36,7 @@ from p2pfl.learn.columns.measuring import related_rows
 from p2pfl.learn.columns.persons import Persons, backed, persons_in
 from p2pfl.learn.columns.portable import combined
 from p2pfl.learn.columns.regression.estimates import Term, check_terms, term_matrix
+from p2pfl.learn.columns.regression.interactions import check_products, formula_terms, interaction_cells
 from p2pfl.learn.columns.regression.newton import Curvature, Newton, aliases
 from p2pfl.learn.columns.regression.risk_sets import Hazards, RiskSets
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, TimeIntervals
@@ -45,7 +47,7 @@ from p2pfl.rounds.sums.method import Question
 
 __all__ = ["FitQuestion", "FitRows", "FitState", "RegressionLearner", "RegressionSettings"]
 
-_ROWS_PER_TERM, _MAX_TERMS = 3, 500
+_ROWS_PER_TERM = 3
 _LOWER = "lower course.min_rows, which each site's min_rows must allow"
 _NAMED_SHARE = 0.25  # a term is named as separating if its step is at least this share of the largest
 
@@ -77,7 +79,7 @@ class FitQuestion(Struct, kw_only=True, omit_defaults=True):
 
     def __post_init__(self) -> None:
         check_terms(self.terms, self.design)
-        if len(self.fitted) != len(self.terms) or len(self.terms) > _MAX_TERMS or not self.design.features:
+        if len(self.fitted) != len(self.terms) or len(self.terms) > MAX_TERMS or not self.design.features:
             raise ValueError("the coefficients do not fit the terms")
 
 
@@ -170,6 +172,7 @@ class RegressionLearner(OutcomeLearner):
         """The share of a site. Without masks, its own rows must meet the limits of the whole model."""
         asked = msgspec.msgpack.decode(question, type=FitQuestion)
         design, least = asked.design, self.own_limit(asked.design, table)
+        check_products(self.formula, design, asked.terms)
         cells, labels = design.cells(table), design.labels(table)
         roles = {role: design.column(role, table) for role in design.roles}
         missing = np.isnan([*cells, *roles.values(), labels])
@@ -190,7 +193,8 @@ class RegressionLearner(OutcomeLearner):
         rows = FitRows(labels, roles, terms, linear, table.place, persons, units and units.take(np.asarray(used)))
         own = self.share(asked, rows, least)
         if asked.stage == "last" and asked.usual is not None and not table.strict:
-            pairs = flag_pairs(asked.terms, term_matrix(asked.terms, cells, table.place), asked.usual, persons)
+            joint = interaction_cells(asked.terms, cells, asked.usual)
+            pairs = flag_pairs(asked.terms, term_matrix(asked.terms, cells, table.place), asked.usual, persons, joint)
             return Summand({**own.counts, "pairs": pairs}, own.reals)
         if asked.stage != "census":
             return own
@@ -203,6 +207,7 @@ class RegressionLearner(OutcomeLearner):
         known = msgspec.msgpack.decode(state, type=FitState)
         if known.asked.stage == "census":
             _take_census(known, total.counts, zeros=self.adds_zeros)
+            known.asked.terms = formula_terms(self.formula, known.asked.design, known.asked.terms)
             _plan_pairs(known, total.counts)
         elif known.asked.stage == "last" and known.asked.usual is not None:
             known.few_in_cell = has_small_cell(total.counts["pairs"], known.asked.design.min_rows)
@@ -282,8 +287,8 @@ def _singling_out(name: str, least: int, where: str) -> CourseError:
 
 
 def _refuse_size(rows: int, terms: int, where: str) -> None:
-    if terms > _MAX_TERMS:
-        raise CourseError(f"the model has {terms:,} terms, more than {_MAX_TERMS}; list some columns in data.drop")
+    if terms > MAX_TERMS:
+        raise CourseError(f"the model has {terms:,} terms, more than {MAX_TERMS}; list some columns in data.drop")
     if rows < _ROWS_PER_TERM * terms:
         raise CourseError(
             f"the model has {terms} terms, which need {_ROWS_PER_TERM * terms} complete rows, but there are fewer "
@@ -302,7 +307,7 @@ def _refuse_few(
         )
     if rows:
         _refuse_size(rows, size, where)
-    flags = {(term.feature, term.value) for term in terms if term.kind == "flag"}
+    flags = {(feature, values[0]) for term in terms for feature, values in term.factors if values}
     for place, feature in enumerate(design.features):
         counts, others = _sides(census, str(place), least)
         own = [] if feature.values is None else counts if (place, len(counts) - 1) in flags else counts[:-1]
@@ -390,8 +395,9 @@ def _separation(asked: FitQuestion, step: Sequence[float]) -> CourseError:
     sizes = {at: abs(size) for at, size in enumerate(step) if asked.terms[at].kind != "intercept"}
     order = sorted(sizes, key=sizes.__getitem__, reverse=True)
     terms = [asked.terms[at] for at in order if sizes[at] >= _NAMED_SHARE * sizes[order[0]]]
-    columns = list(dict.fromkeys(asked.design.features[term.feature].name for term in terms if term.kind != "site"))
+    columns = list(dict.fromkeys(asked.design.features[at].name for term in terms for at, _ in term.factors))
     fix = f"list {listed(columns)} in data.drop" if columns else "leave out course.site_intercepts and course.offset"
+    fix = "take it out of course.formula" if any(term.group for term in terms) else fix
     extreme = ", or has an extreme value" * any(term.kind == "number" for term in terms)
     return CourseError(
         f"the estimate of {listed([term.name for term in terms]) or 'the intercept'} grows without bound, because it "

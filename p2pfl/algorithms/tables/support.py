@@ -7,7 +7,7 @@ The inverse of a covariance has sums over each cell of two flags.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -58,10 +58,13 @@ def is_dominated(sums: object, least: int) -> bool:
     return bool((totals * totals < least / 2 * squares).any())
 
 
-def flag_pairs(terms: Sequence[Term], matrix: Numbers, usual: Mapping[int, float], persons: Persons) -> Counts:
+def flag_pairs(
+    terms: Sequence[Term], matrix: Numbers, usual: Mapping[int, float], persons: Persons, more: Iterable[ArrayLike] = ()
+) -> Counts:
     """The shares of persons that each two flags have in common. The first flag is set in all rows.
 
     `matrix`: not standardised. `usual`: the value that half of the rows have, for such features of numbers.
+    `more`: further flags.
     """
     flags, references = [np.ones(len(matrix), bool)], dict[tuple[str, int], NDArray[np.bool_]]()
     for term, own in zip(terms, matrix.T, strict=True):
@@ -70,7 +73,7 @@ def flag_pairs(terms: Sequence[Term], matrix: Numbers, usual: Mapping[int, float
             references[term.kind, term.feature] = references.get((term.kind, term.feature), True) & (own == 0)
         elif term.kind == "number" and term.feature in usual:
             flags.append(own == usual[term.feature])
-    found = np.array([*flags, *references.values()], np.float64)  # whole numbers, so that BLAS is exact
+    found = np.array([*flags, *references.values(), *more], np.float64)  # whole numbers, so that BLAS is exact
     return upper_half(found * (PERSON if persons is None else row_shares(persons)) @ found.T).astype(np.int64)
 
 

@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, FLOWER, entry_of
+from p2pfl.app.course.formula_settings import with_formula
 from p2pfl.app.course.identity import agreed_hash, as_released, has_former_split, is_local_source, own_table
 from p2pfl.app.course.references import (
     advice_for_programs,
@@ -125,6 +126,9 @@ class Config(Generic[SettingsT]):
 
     def __post_init__(self) -> None:
         require(0 <= self.seed < 1 << 63, f"seed is {self.seed}; it must lie between 0 and {(1 << 63) - 1}")
+        if CommonSettings(self.course).formula and self.shape.is_built_in:
+            for name, table in zip(("course", "data"), with_formula(self.course, self.data), strict=True):
+                object.__setattr__(self, name, table)
 
     @property
     def shape(self) -> CourseShape:

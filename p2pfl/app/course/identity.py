@@ -30,7 +30,15 @@ _MOMENTUM = {name: None for name in DEFAULTS if name not in ("server_beta2", "se
 ADDED: Mapping[str, Any] = {
     "attack": {"every": 1, "examples": "", "lies": (), "only_round": 0, "radius": 0.0, "trigger": "square"},
     "availability": {"replaced": 0.0, "split": 0.0},
-    "cox": {"by_site": False, "entry": "", "errors": "auto", "ph_test": "none", "strata": (), "weight": ""},
+    "cox": {
+        "formula": "",
+        "by_site": False,
+        "entry": "",
+        "errors": "auto",
+        "ph_test": "none",
+        "strata": (),
+        "weight": "",
+    },
     "data": {
         "augment": (),
         "collate": "",
@@ -72,7 +80,7 @@ ADDED: Mapping[str, Any] = {
     "fedopt": {**_MOMENTUM, "server_beta2": None},
     "fedex": {"arms": 9, "around": 0.0, "personal": False},
     "fedproto": {"predict": "outputs"},
-    "glm": {"by_site": False},
+    "glm": {"formula": "", "by_site": False},
     "GossipSettings": {
         "endless": False,
         "finish": "own",
@@ -83,7 +91,7 @@ ADDED: Mapping[str, Any] = {
         "round_seconds": 0.0,
     },
     "gossip-diloco": {"fragments": 1, "gain": 1.0, "history": 32, "retain": 0.5, "robust": _NO_RULE},
-    "kaplan-meier": {"censored": ""},
+    "kaplan-meier": {"formula": "", "censored": ""},
     "metrics": {"pooled": False},
     "MixingSettings": {
         "best_by": "",

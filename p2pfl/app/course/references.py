@@ -146,6 +146,7 @@ HARMLESS = frozenset(
         "course.favour",
         "course.finetune_reset",
         "course.finish",
+        "course.formula",
         "course.hosts_may_set",
         "course.keep",
         "course.loss",

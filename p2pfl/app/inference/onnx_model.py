@@ -63,7 +63,7 @@ def table_onnx(run: TableRun) -> bytes:
     else:
         assert isinstance(model, GlmResult | CoxResult), "there are no other models"
         found = _of_regression(graph, model, cells)
-        needed[[each.feature for each in model.coefficients if each.kind in ("number", "flag")]] = True
+        needed[[at for each in model.coefficients for at, _ in each.factors]] = True
     found = add("Softmax", found, axis=1) if run.classes else found
     lacking = add("Cast", add("Or", add("IsInf", cells), add("And", add("IsNaN", cells), needed)), to=TensorProto.FLOAT)
     found = add("Where", add("Cast", add("ReduceMax", lacking, np.array([1])), to=TensorProto.BOOL), np.nan, found)
@@ -136,13 +136,22 @@ def _of_regression(graph: OnnxGraph, model: GlmResult | CoxResult, cells: str) -
         if each.kind in ("number", "flag"):
             terms.append((each.feature, each.value if each.kind == "flag" else math.nan))
             weights.append(each.estimate)
-        else:
+        elif each.kind != "product":
             base += each.estimate * (each.centre if each.kind == "site" else 1)
         base -= each.estimate * each.centre * isinstance(model, CoxResult)
     if "offset" in model.design.roles:
         terms.append((len(model.design.features), math.nan))
         weights.append(1.0)
     linear = add("Add", add("MatMul", _terms(graph, cells, terms), np.array(weights).reshape(-1, 1)), base)
+    for each in (each for each in model.coefficients if each.kind == "product"):
+        value: str | float = each.estimate
+        for at, places in each.factors:  # an unknown category has no place of its own here
+            known = range(len(model.design.features[at].terms()))
+            rest = len(known) in places
+            own = _terms(graph, cells, [(at, place if places else math.nan) for place in known])
+            signs = np.array([[float(not places or place in places) - rest] for place in known])
+            value = add("Mul", add("Add", add("MatMul", own, signs), float(rest)), value)
+        linear = add("Add", linear, value)
     if isinstance(model, CoxResult) or model.family == "poisson":
         return add("Exp", linear)
     return add("Mul", linear, np.array([0.0, 1.0])) if model.family == "binomial" else linear

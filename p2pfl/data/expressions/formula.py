@@ -13,7 +13,7 @@ from math import prod
 from typing import Any
 
 from p2pfl.data.expression_syntax import Expression, blaming, checked_tokens, parse, spline_width
-from p2pfl.data.names import name_key
+from p2pfl.data.names import listed, name_key, places_of
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["MAX_TERMS", "Formula", "read_formula"]
@@ -54,6 +54,15 @@ class Formula:
         """Each set of columns that is multiplied."""
         return [names for term in self.terms if len(term) > 1 for names in product(*term)]
 
+    def ordered(self, column: str, values: list[str], error: type[Exception] = ConfigError) -> list[str]:
+        """The categories of a column, with its reference level first. Raises `error` if that is none of them."""
+        if (reference := self.references.get(column)) is None:
+            return values
+        if (at := places_of([reference], values)[0]) < 0:
+            fix = f"choose from {listed(values)}, or list it in data.categories if it is rare"
+            raise error(f"course.formula has the reference {reference!r}, which {column!r} does not have; {fix}")
+        return [values[at], *values[:at], *values[at + 1 :]]
+
 
 @lru_cache(maxsize=64)
 def read_formula(text: str) -> Formula:
@@ -77,6 +86,8 @@ def _tree(text: str) -> Any:
         return algos.tokens_to_ast(algos.tokenize(text), DefaultOperatorResolver())
     except FormulaicError as error:
         raise ConfigError(f"cannot be read ({str(error).splitlines()[0][:100].rstrip('.')}); {_LIKE}") from None
+    except AttributeError:  # formulaic stumbles over (a]
+        raise ConfigError(f"has brackets that do not match; {_LIKE}") from None
 
 
 def _sign(node: Any) -> str:

@@ -37,6 +37,8 @@ class Feature(Struct, kw_only=True, omit_defaults=True):
     has_missing: bool = False
     cuts: list[float] = []
     """The upper edges of all bins but the last, if the method wants bins. A bin includes its edge."""
+    expression: str = ""
+    """The expression by which course.formula computes it, if any."""
 
     def terms(self, *, reference: bool = False) -> list[str]:
         """The names of the numbers that encode it. `reference`: without the first category."""

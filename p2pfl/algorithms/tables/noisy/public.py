@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.data.expressions.formula import Formula
 from p2pfl.data.names import listed, matches, name_key, places_of
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require, unknown
@@ -38,6 +39,7 @@ class PublicColumns:
     has_features: bool = True
     event: str = ""
     """The class that comes last, if there are two."""
+    formula: Formula = field(default_factory=Formula)
 
     def __post_init__(self) -> None:
         features = self.design.features
@@ -51,7 +53,7 @@ class PublicColumns:
         taken = {name_key(name) for name in (*roles.values(), *data.drop, data.person, data.group)}
         taken |= {name_key(data.label), name_key(data.time)} if self.label != "none" else set()
         names = dict.fromkeys(data.use or (*data.ranges, *data.categories)) if self.has_features else {}
-        categorical = {*data.categories, *matches(data.use, data.categories)}
+        categorical = {*data.categories, *matches(data.use, data.categories), *self.formula.references}
         return Design(
             features=[self._feature(name, name in categorical) for name in names if name_key(name) not in taken],
             label=self._label(),
@@ -75,7 +77,8 @@ class PublicColumns:
         require(name in own, f"data.{setting} lacks {name!r}, which a course with noise must list; {_INIT}")
         values = list(self.data.categories[own[name]]) if has_categories else None
         require(values != [], f"data.categories.{name} is empty; list its values, or remove it")
-        return Feature(name=name, values=values, date=not has_categories and bool(matches([name], self.data.calendar)))
+        values, date = values and self.formula.ordered(name, values), bool(matches([name], self.data.calendar))
+        return Feature(name=name, values=values, date=date and not values, expression=self.formula.derive.get(name, ""))
 
     def _label(self) -> Feature | None:
         if self.label != "classes":

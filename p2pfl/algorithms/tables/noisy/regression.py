@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from p2pfl.algorithms.tables.noisy.measuring import MeasureModel, measured
 from p2pfl.algorithms.tables.noisy.public import LabelKind, ListedMethod, PublicColumns, PublicRows, RowQuestion
 from p2pfl.algorithms.tables.noisy.survey import CLEAR, CountColumns, CountRows, NoisySurvey, surveyed
+from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.names import listed
 from p2pfl.errors import require
 from p2pfl.learn.columns.portable import combined, portable_log, product, root_of, swept
@@ -30,6 +31,7 @@ from p2pfl.learn.columns.regression.estimates import (
     row_fit,
     term_matrix,
 )
+from p2pfl.learn.columns.regression.interactions import formula_terms
 from p2pfl.learn.columns.site_table import Numbers
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, ProductTerms, RowTerms, SumNoise
 from p2pfl.rounds.algorithm import SeatContext
@@ -125,10 +127,12 @@ class NoisyGlm(ListedMethod):
         self._family: Family = family if family != "auto" else "binomial" if data.labels else "gaussian"
         label: LabelKind = "classes" if self._family == "binomial" else "number"
         roles = {"weight": settings.weight, "offset": settings.offset}
-        super().__init__(context, PublicColumns(data, context.seed, label, roles, event=settings.event))
+        formula = read_formula(settings.formula)
+        super().__init__(context, PublicColumns(data, context.seed, label, roles, True, settings.event, formula))
         two = f"data.labels has {len(data.labels)} classes, but logistic regression needs two; use boost for more"
         require(label == "number" or len(data.labels) == 2, two)
-        terms = 1 + len(self.columns.design.terms())
+        widths = {each.name: len(each.terms()) for each in self.columns.design.features}
+        terms = 1 + sum(widths.values()) + sum(math.prod(map(widths.__getitem__, own)) for own in formula.interactions)
         many = (
             f"data.ranges and data.categories make {terms} terms, but with noise {_MAX_TERMS} is the most; list fewer"
         )
@@ -140,6 +144,7 @@ class NoisyGlm(ListedMethod):
         design, family = survey.design, self._family
         assert design.label is not None, "it is wanted"
         terms, notes = _terms_of(survey)
+        terms[1:] = formula_terms(self.columns.formula, design, terms[1:])
         label = (design.label.mean, design.label.deviation) if family == "gaussian" else (0.0, 1.0)
         fit = _start(family, survey, len(terms))
         few = design.rows < _FEW_ROWS * noise.deviation(1) * len(terms) * math.sqrt(len(terms))

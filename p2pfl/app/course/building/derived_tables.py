@@ -29,7 +29,7 @@ def course_table(config: Config[Any], table: SiteTable, parts: dict[str, SiteCol
 
     `parts` gets the values in these rows of every part of a derived column, by its text.
     """
-    spec, formula = config.data, read_formula(config.shape.settings.formula)
+    spec, formula = config.data, read_formula(config.shape.settings.formula if config.shape.is_built_in else "")
     spec.check_new_names(table.columns)
     derived = Evaluator(table.columns, len(table), None if parts is None else parts.__setitem__).derive(spec.derive)
     columns = {**table.columns, **derived}

@@ -11,7 +11,9 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from p2pfl.learn.columns.design import Design, is_stratum
+from p2pfl.data.expression_syntax import quoted
+from p2pfl.errors import require
+from p2pfl.learn.columns.design import Design, Feature, is_stratum
 from p2pfl.learn.columns.portable import combined, portable_exp, portable_log, product
 from p2pfl.learn.columns.regression.meta_analysis import RandomEffects, SiteEstimate, TermBySite
 from p2pfl.learn.columns.regression.tails import critical_value, two_sided
@@ -57,13 +59,23 @@ class Term(Struct, kw_only=True, omit_defaults=True):
     """A column of the model's matrix. It is fitted as (value - centre) / scale."""
 
     name: str
-    kind: Literal["intercept", "number", "flag", "site"]
+    kind: Literal["intercept", "number", "flag", "site", "product"]
     feature: int = 0
     """The place of its column in the design."""
     value: int = 0
     """The place of its category, or of its site. Rare values come after the categories."""
     centre: float = 0.0
     scale: float = 1.0
+    parts: list[tuple[int, list[int]]] = []
+    """The `factors` of a product."""
+    group: str = ""
+    """The term of course.formula that it belongs to."""
+
+    @property
+    def factors(self) -> list[tuple[int, list[int]]]:
+        """The place of each column that it multiplies, with those of the categories that count; none for a number."""
+        single = [(self.feature, [self.value] * (self.kind == "flag"))]
+        return self.parts if self.kind == "product" else single * (self.kind in ("number", "flag"))
 
 
 class Coefficient(Term, kw_only=True):
@@ -81,7 +93,8 @@ class Coefficient(Term, kw_only=True):
 
 def check_terms(terms: Sequence[Term], design: Design) -> None:
     """Raise ValueError unless the terms are those of a design with a label."""
-    if design.label is None or not all(0 <= term.feature < len(design.features) and term.scale > 0 for term in terms):
+    known = all(0 <= at < len(design.features) for term in terms for at in (term.feature, *dict(term.parts)))
+    if design.label is None or not known or not all(term.scale > 0 for term in terms):
         raise ValueError("the terms do not fit the columns")
 
 
@@ -94,12 +107,21 @@ def term_matrix(terms: Sequence[Term], cells: Sequence[Numbers], site: int | Non
     """(rows, terms) The values for `Design.cells`. Rows of no known `site` get the mean of all sites."""
     found = np.ones((len(cells[0]), len(terms)))
     for column, term in zip(found.T, terms, strict=True):
-        own = cells[term.feature]
         if term.kind == "site":
             column[:] = term.centre if site is None else site == term.value
-        elif term.kind != "intercept":
-            column[:] = own if term.kind == "number" else np.where(np.isnan(own), np.nan, own == term.value)
+        for at, values in term.factors:
+            column *= np.where(np.isnan(cells[at]), np.nan, np.isin(cells[at], values)) if values else cells[at]
     return found
+
+
+def _written(feature: Feature, values: Sequence[int] = ()) -> str:
+    """The expression for a factor of a term."""
+    column, names = f"({feature.expression or quoted(feature.name)})", feature.values or []
+    if not values:
+        return f"({column} - '1970-01-01')" if feature.date else column
+    rest = len(names) in values
+    named = ", ".join(quoted(name, "'") for at, name in enumerate(names) if (at in values) != rest)
+    return f"({column} {'not in' if rest else 'in'} [{named}])"
 
 
 def _unscaling(terms: Sequence[Term]) -> Numbers:
@@ -268,6 +290,15 @@ class GlmResult(_Regression, kw_only=True):
         """The table of estimates, and their forest plot."""
         clusters = " Each person is a cluster." * (self.errors == "robust" and self.design.by_person)
         return self._shown(_MODELS[self.family][0], _ERRORS[self.errors] + clusters)
+
+    def linear_predictor(self) -> str:
+        """The linear predictor as an expression for data.derive, as propensity weights need it. Raises ConfigError."""
+        require(not self._of_kind("site"), "course.site_intercepts is set, but no expression knows its site; unset it")
+        terms = [
+            " * ".join([repr(each.estimate), *(_written(self.design.features[at], own) for at, own in each.factors)])
+            for each in self.coefficients
+        ]
+        return " + ".join([*terms, *map(_written, filter(None, [self.design.roles.get("offset")]))])
 
     def scores(self, table: SiteTable) -> Numbers:
         """Logits or expected values. The table also needs the column of offsets, if the model has one."""

@@ -1,0 +1,44 @@
+"""Fills in the settings that course.formula stands for. Doing so again changes nothing."""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+from typing import Any
+
+from p2pfl.data.expressions.formula import read_formula
+from p2pfl.data.names import listed, matches
+from p2pfl.data.specs import DataSpec
+from p2pfl.errors import require
+from p2pfl.rounds.common_settings import CommonSettings
+
+__all__ = ["with_formula"]
+
+
+def with_formula(course: Any, data: DataSpec) -> tuple[Any, DataSpec]:
+    """The tables [course] and [data] with all that the formula says. Raises ConfigError if they contradict it."""
+    formula, given = read_formula(course.formula), CommonSettings(course)
+    (*times, label), roles, features = formula.response, formula.roles, formula.features
+    known, other = {each.name for each in fields(course)}, f"course.formula does not suit {course.name}"
+    require(bool(times) == ("family" not in known), f"{other}; begin it with {'y' if times else 'Surv(time, event)'} ~")
+    if "by" in known:
+        single = len(groups := features + roles["strata"]) < 2 and not any(formula.references.values())
+        require(single, f"{other}; after the ~, write one column without a reference level, or 1")
+    else:
+        require(bool(features), "course.formula has no term to estimate; add a column after the ~")
+    for role in ("offset", "cluster"):
+        require(len(roles[role]) < 2, f"course.formula has {role}() twice; keep one")
+    said: dict[str, Any] = {"entry": "".join(times[:-1]), "offset": "".join(roles["offset"])}
+    said |= {"by": "".join(groups)} if "by" in known else {"strata": tuple(roles["strata"])}
+    for name, value in said.items():
+        agrees = getattr(given, name) in (value, "", ())
+        require(agrees, f"course.{name} differs from course.formula; say it only in the formula")
+    said = {name: value for name, value in said.items() if value} | ({"errors": "robust"} if roles["cluster"] else {})
+    require(known >= {*said}, f"{other}, which has no setting {listed(sorted({*said} - known))}; leave that part out")
+    person = data.person or "".join(roles["cluster"])
+    same = len(matches(roles["cluster"], [person])) == len(roles["cluster"])
+    require(same, f"course.formula has another cluster than data.person; write cluster({person})")
+    taken = [*matches(features, {given.weight, person, *data.drop, *[data.group] * ("by" not in known)})]
+    require(not taken, f"course.formula has {listed(taken)}, which is dropped or has another role; change one of them")
+    derive, use = data.derive | formula.derive, tuple(features or [label])
+    data = replace(data, label=label, time="".join(times[-1:]), person=person, derive=derive, use=use)
+    return replace(course, **said), data

@@ -38,6 +38,7 @@ _GROUPS = {
         "runs [remove ...]": "list the runs of this folder, or remove old ones",
     },
     "sites and links": {
+        "serve [INVITATION] --data N=FILE": "stay online, and answer the jobs of studies",
         "invite [--name SITE]": "print an invitation: for anyone, or for one site",
         "invite --list": "list the invitations and removals",
         "remove SITE": "put a site out of the course, at all nodes",

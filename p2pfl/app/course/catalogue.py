@@ -51,6 +51,8 @@ class AlgorithmEntry(NamedTuple):
     counts_steps: bool = False  # whether it calculates with the learning rate and the number of local steps
     no_own_code: str = ""
     """Why it cannot train with a site's own code; empty if it can."""
+    revision: int = 1
+    """Raise it when its messages or results change. Standing sites refuse a job for another revision."""
 
     @property
     def bases(self) -> tuple[str, ...]:

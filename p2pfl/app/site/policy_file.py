@@ -16,7 +16,7 @@ from p2pfl.privacy.policy import MIN_ROWS, Policy
 from p2pfl.text import decode_text
 from p2pfl.topology.file import toml_value
 
-__all__ = ["POLICY", "policy_template", "read_policy"]
+__all__ = ["POLICY", "policy_of", "policy_template", "read_policy"]
 
 POLICY = Path("policy.toml")
 """The policy of the working folder. It counts unless --policy names another file."""
@@ -55,14 +55,14 @@ def read_policy(named: str | Path | None = None) -> dict[str, Any]:
     except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise ConfigError(f"the policy {path} is not TOML in UTF-8 ({error}); correct it") from error
     try:
-        policy = Policy(**{"min_rows": MIN_ROWS, **_rules(given)})
+        policy = policy_of(given)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from error
     return {"policy": path, **dataclasses.asdict(policy)}
 
 
-def _rules(given: dict[str, Any]) -> dict[str, Any]:
-    """Check names and types. A key may be spelt like its option, and a list may be a single text."""
+def policy_of(given: dict[str, Any]) -> Policy:
+    """The policy in a table. A key may be spelt like its option, and a list may be a single text."""
     kinds, rules = get_type_hints(Policy), {}
     for key, value in given.items():
         name = key.lower().replace("-", "_")
@@ -79,7 +79,7 @@ def _rules(given: dict[str, Any]) -> dict[str, Any]:
             choices = get_args(next(literals, None))
             example = f"{name} = {' or '.join(map(toml_value, choices))}" if choices else _example(name)
             raise ConfigError(f"{key} is {value!r}; write it as in {example}") from error
-    return rules
+    return Policy(**{"min_rows": MIN_ROWS, **rules})
 
 
 def _example(name: str) -> str:

@@ -53,6 +53,10 @@ class StudyJob(Struct, frozen=True):
     created: _Time
     expires: _Time
 
+    def __post_init__(self) -> None:
+        if not (self.tables and len(self.sites) == len(set(self.sites)) == len(self.versions)):
+            raise ValueError("a job has a course, and one version for each of its sites")
+
     @property
     def leader(self) -> str:
         """The site that adds the sums, and signs the result."""

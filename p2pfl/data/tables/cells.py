@@ -505,7 +505,9 @@ def _is_blank(column: pl.Series) -> pl.Series:
 
 
 def frame_grid(path: Path, frame: Any) -> Grid:
-    """The cells of one data frame. Raises ConfigError for anything else."""
+    """The cells of one data frame, or cells that are read already. Raises ConfigError for anything else."""
+    if isinstance(frame, Grid):
+        return frame
     require(type(frame).__name__ == "DataFrame", f"data is a {type(frame).__name__}; give a frame of pandas or polars")
     return grid_of(as_polars(path, frame))
 

@@ -59,6 +59,8 @@ class SumAdder:
         require(len(self.sites) >= least, f"this sum needs at least {least} sites, but it has {len(self.sites)}")
         self._node, self._run, self._topic, self._masked = node, run, topic, masked
         self._scope = scope_of(run, topic)
+        self.sending: Callable[[str, SumRequest], None] = lambda site, request: None
+        """Gets each request before it leaves."""
         self._number = 0
         self._adverts: dict[str, SignedKey] = {}
         self._informed: set[str] = set()  # the sites that have the present list
@@ -173,6 +175,7 @@ class SumAdder:
             pause = min(2 * pause, _LONGEST_PAUSE)
 
     async def _try(self, site: str, request: SumRequest) -> Message:
+        self.sending(site, request)
         try:
             return cast("Message", await self._node.peer(site).ask(request))
         except (LinkError, RemoteUnready):

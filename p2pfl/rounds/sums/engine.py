@@ -7,7 +7,7 @@ site is awaited, because going on without it would show its share as a differenc
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -71,7 +71,7 @@ class TableNode(SumRouter):
         self._round, self._question = 0, method.start()
         self.result = b""
         """The result of the method as a JSON object; empty until the end."""
-        self._failure: CourseError | None = None  # the reason why the totals allow no result
+        self.failure: CourseError | None = None  # the reason why the totals allow no result
         self._answered = 0  # the round of the last question
         self._ended = asyncio.Event()
         self._through = {context.seat}  # the seats that have the result
@@ -94,27 +94,31 @@ class TableNode(SumRouter):
         others = [seat for seat in self._adders if seat != self._seat]
         askers = set[str]() if self.result else {peer.id for peer in await node.meet(others)}
         if self._table is not None:
-            self._serve(node, lambda peer_id: peer_id in askers or node.members.seat_of(peer_id) in others)
+            check = partial(self._check, node)
+            self.serve(node, _TOPIC, lambda peer: peer in askers or node.members.seat_of(peer) in others, check)
         if self._seat not in self._adders:
             with node.waiting("the questions of the server, and its result"):
                 await self._ended.wait()
         elif not self.result:
             await self._add(node)
-        if self._failure is None:
+        if self.failure is None:
             node.emit(ResultKnown(self.result))
             node.emit(CourseEnded(self._round, "all sums are done"))
         if self._seat in self._adders:
             async with asyncio.TaskGroup() as group:
                 for seat in self._seats:
                     group.create_task(self._conclude(node, seat))
-        elif self._failure is not None:
+        elif self.failure is not None:
             await asyncio.sleep(_RETRY_SECONDS)  # the server awaits this node's reply
-        if self._failure is not None:
-            raise self._failure
+        if self.failure is not None:
+            raise self.failure
 
     # -- answering -------------------------------------------------------------------------------------------------
 
-    def _serve(self, node: Node, may_ask: Callable[[str], bool]) -> None:
+    def serve(
+        self, node: Node, topic: str, may_ask: Callable[[str], bool], check: Callable[..., Awaitable[None]]
+    ) -> Contributor:
+        """Answer the questions of a topic from now on; see SumRules. This and `add` need no seats on the node."""
         table, method = self._table, self.method
         floors = replace(self._floors, needs_masks=self._floors.needs_masks or self._settings.privacy == "masked")
         assert table is not None, "only a site with a table answers"
@@ -133,11 +137,12 @@ class TableNode(SumRouter):
             with self._answering(node, question) as content:
                 return await offload(size, method.tell, content, table, floors.min_rows)
 
-        rules = SumRules(may_ask, partial(self._check, node), floors, None if noisy else table.units)
-        contributor = Contributor(self._store.run, _TOPIC, node.transport.signer, rules, answer, tell)
+        rules = SumRules(may_ask, check, floors, None if noisy else table.units)
+        contributor = Contributor(self._store.run, topic, node.transport.signer, rules, answer, tell)
         if self._store.journal is not None:
             contributor.remember_in(self._store.journal, table.digest())
         contributor.serve(node)
+        return contributor
 
     def _noisy_answers(self, node: Node, table: SiteTable) -> NoisyAnswers | None:
         if not isinstance(self.method, NoisyMethod):
@@ -170,6 +175,10 @@ class TableNode(SumRouter):
         ids = dict(zip(others, (peer.id for peer in await node.meet(others)), strict=True)) | {self._seat: node.id}
         sites = {ids[seat]: _name(node, ids[seat], seat) for seat in self._holders}
         adder = SumAdder(node, self._store.run, _TOPIC, sites, masked=self._settings.privacy == "masked")
+        await self.add(node, adder, sites)
+
+    async def add(self, node: Node, adder: SumAdder, sites: dict[str, str]) -> None:
+        """Ask until there is a `result` or a `failure`. `sites`: their names by id, in the order of the seats."""
         while not self.result:
             node.emit(RoundStarted(self._round + 1, len(sites)))
             following = await self._advanced(adder, sites, self._question)
@@ -179,7 +188,7 @@ class TableNode(SumRouter):
             if isinstance(following, Question) and self._round >= self._settings.rounds:
                 following = CourseError(f"there is no result after {self._round} rounds; raise course.rounds")
             if isinstance(following, CourseError):
-                self._failure = following
+                self.failure = following
                 break
             if isinstance(following, bytes):
                 self.result = following
@@ -216,7 +225,7 @@ class TableNode(SumRouter):
     async def _conclude(self, node: Node, seat: int) -> None:
         """Tell a seat of the end, and stay until it has the result, or has been away for too long."""
         result = bulk(b"" if seat in self._adders else self.result)
-        request = TakeResult(self._store.run, self._round, result, str(self._failure or ""))
+        request = TakeResult(self._store.run, self._round, result, str(self.failure or ""))
         clock = asyncio.get_running_loop().time
         until = clock() + self._settings.rejoin_seconds
         with node.waiting(f"seat {seat}, until it has the result"):
@@ -242,7 +251,7 @@ class TableNode(SumRouter):
         if self._seat in self._adders:
             await self._ended.wait()
         elif ask.failure and not self._ended.is_set():
-            self._failure = CourseError(f"the server has ended the course: {one_line(ask.failure[:_MAX_REASON])}")
+            self.failure = CourseError(f"the server has ended the course: {one_line(ask.failure[:_MAX_REASON])}")
             self._ended.set()
         elif not self._ended.is_set():
             result = bytes_of(ask.result)

@@ -178,17 +178,22 @@ class NoisyAnswers:
         if self._spending is None:
             if self.account.ledger.of(self.account.run):
                 raise AggregationAborted("this site has lost its record of this run; start a new one with --fresh")
-            self.account.charge(0)
             self._spending = _Spending(self.source.draw(32))
+            await self._keep()  # first, so that a crash never leaves a charge without its record
         nonce, shares = self._spending.nonce, self._spending.shares
+        if not shares and not self.account.ledger.of(self.account.run):
+            self.account.charge(0)
         if digest not in shares:
             spent = math.fsum(share for share, held_out in shares.values() if held_out == posed.held_out)
             if not 0 < posed.share <= _ROUNDING - spent or len(shares) >= MAX_SUMS:
                 raise AggregationAborted("this question needs more of privacy.epsilon than the run has left")
             shares[digest] = posed.share, posed.held_out
+        await self._keep()
+        return nonce
+
+    async def _keep(self) -> None:
         if self.journal is not None:
             await self.journal.keep(_KEPT, {"spending": msgspec.json.encode(self._spending).decode()})
-        return nonce
 
 
 def _person_weights(table: SiteTable) -> Numbers:

@@ -155,6 +155,11 @@ class SiteAccess:
         self._guard.appoint(author, managers)
         self._save([], self._card_now(len(self._node.peers)))  # at once, because invitations are made from it
 
+    def follow(self, founder: str, managers: tuple[str, ...]) -> None:
+        """Take the managers from a federation, whose founder may have changed since this node's invitation."""
+        self._author = founder
+        self.appoint(founder, managers, "", CourseShape({}))
+
     def finish(self) -> None:
         """Note that the run is over, so that later invitations do not accept it."""
         self._since += bool(self.run)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from p2pfl.app.simulation.api import simulate, sweep
     from p2pfl.app.simulation.run import Outcome
     from p2pfl.app.simulation.sweep import Sweep
+    from p2pfl.app.studies.study import Study, study
     from p2pfl.crypto.identity import Identity, NetworkKey
     from p2pfl.errors import (
         ConfigError,
@@ -79,9 +80,10 @@ __all__ = [
     "MessageIgnored", "MessageMismatch", "MissingPackage", "NetworkKey", "Node", "NodeSettings", "Outcome",
     "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached",
     "PolicyError", "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted",
-    "Setup", "Stream", "Sweep", "TensorSpec", "Tensors", "Topology", "TopologySpec", "TrainingNode", "Trouble",
-    "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport",
-    "from_mapping", "join", "load_config", "load_run", "mount", "prepare", "simulate", "sweep",
+    "Setup", "Stream", "Study", "Sweep", "TensorSpec", "Tensors", "Topology", "TopologySpec", "TrainingNode",
+    "Trouble", "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting",
+    "WebSocketTransport", "from_mapping", "join", "load_config", "load_run", "mount", "prepare", "simulate", "study",
+    "sweep",
 ]  # fmt: skip
 
 _HOMES = {
@@ -94,6 +96,7 @@ _HOMES = {
     "app.simulation.api": "simulate sweep",
     "app.simulation.run": "Outcome",
     "app.simulation.sweep": "Sweep",
+    "app.studies.study": "Study study",
     "crypto.identity": "Identity NetworkKey",
     "errors": (
         "ConfigError CourseError HandshakeFailed IdentityError LinkClosed LinkError MessageError MessageMismatch "

@@ -37,8 +37,14 @@ _GROUPS = {
         "export RUN": "write the model of a run as ONNX and as a torch program",
         "runs [remove ...]": "list the runs of this folder, or remove old ones",
     },
-    "sites and links": {
+    "standing sites": {
         "serve [INVITATION] --data N=FILE": "stay online, and answer the jobs of studies",
+        "sites": "who is online, with which data",
+        "submit COURSE.toml --data N": "give a course to the sites that offer these data",
+        "jobs [show | approve | ...]": "list jobs; show, approve, refuse, cancel or fetch one",
+        "publish N": "serve the present content of a data set's file",
+    },
+    "sites and links": {
         "invite [--name SITE]": "print an invitation: for anyone, or for one site",
         "invite --list": "list the invitations and removals",
         "remove SITE": "put a site out of the course, at all nodes",
@@ -72,6 +78,7 @@ _ELSEWHERE = {
     "host": "commands.host:hub_command",
     "join": "commands.host:join_command",
     "remove": "commands.invite:remove_command",
+    **{name: f"studies.commands:{name}_command" for name in ("sites", "submit", "jobs", "publish")},
     "doctor": "host.doctor.doctor:doctor_command",
     "node": "commands.node:run_host",
     "relay": "host.relay_command:relay_command",

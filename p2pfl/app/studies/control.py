@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl.app.studies.jobs import EXPIRES_SECONDS, DataOffer, JobView, SiteView
 from p2pfl.errors import ConfigError, CourseError, require_posix
+from p2pfl.text import one_line
 
 __all__ = ["STATE", "SiteClient", "socket_address"]
 
@@ -62,6 +63,14 @@ class SiteClient:
     def wait(self, job_id: str, seconds: float | None = None) -> JobView:
         """The job as soon as it has ended, or as it is after so many seconds."""
         return self._call(JobView, "wait", job_id, seconds)
+
+    def follow(self, job_id: str, tell: Callable[[str], object]) -> JobView:
+        """Wait for the end of a job. If that takes a while, tell each change of its state."""
+        told = ""
+        while not (job := self.wait(job_id, 3.0)).is_final:
+            if job.standing != told:
+                tell(one_line(f"job {job.id[:8]}: {(told := job.standing)}"))
+        return job
 
     def result(self, job_id: str) -> bytes:
         """The published result, as JSON. Raises CourseError, with the reason, if the job has none."""

@@ -151,3 +151,9 @@ class JobView(Struct, frozen=True, kw_only=True):
     def is_final(self) -> bool:
         """Whether the job has ended."""
         return self.state in FINAL
+
+    @property
+    def standing(self) -> str:
+        """The state, with its reasons."""
+        reasons = [self.reason] if self.reason else [f"{site}: {why}" for site, why in self.waits_for.items()]
+        return "; ".join([self.state, *reasons])

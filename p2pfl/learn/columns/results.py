@@ -58,6 +58,11 @@ class MethodResult(Struct, kw_only=True):
         columns, rows = sheets[name or next(iter(sheets))]
         return data_frame(rows, columns)
 
+    @property
+    def table(self) -> DataFrame:
+        """The main sheet, with its first column as the index."""
+        return (frame := self.frame()).set_index(frame.columns[0])
+
     def _blocks(self) -> list[str | TextTable]:
         shown = self.shown()
         bars = (each for each in shown.pictures if isinstance(each, Bars))

@@ -189,6 +189,11 @@ class _Regression(TableModel, kw_only=True):
             raise ValueError("it has no coefficients")
 
     @property
+    def rows_left_out(self) -> int | None:
+        """The rows of the subset that lack a value or a weight. None: too few to tell, or hidden by noise."""
+        return None if self.few_dropped else self.dropped
+
+    @property
     def ratio(self) -> str:
         """The name of e to the power of an estimate; empty if that means nothing."""
         raise NotImplementedError

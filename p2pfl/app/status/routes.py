@@ -22,7 +22,7 @@ from p2pfl.link.tcp.local_users import is_own_user, tells_users
 from p2pfl.link.web.pages import PageRoute, is_loopback, peer_host, refusal
 from p2pfl.link.web.request_checks import proxy_header, why_foreign
 
-__all__ = ["live_routes"]
+__all__ = ["PAGE_HEADERS", "is_from_own_user", "live_routes"]
 
 _EVERY_SECONDS = 1.0
 _WRITE_SECONDS = 30.0  # a reader that takes nothing for so long is dropped
@@ -34,7 +34,7 @@ _UNKNOWN_USER = (
     "this system does not tell which user connects; open stored runs with p2pfl view, or start the node with "
     "--live-token FILE"
 )
-_HEADERS = {
+PAGE_HEADERS = {
     "Cache-Control": "no-store",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
@@ -75,13 +75,22 @@ async def _guarded(route: PageRoute, token: str, request: web.BaseRequest, *, lo
     if why or not here:
         if not token:
             return refusal(HTTPStatus.FORBIDDEN, reason=why) if here else refusal(HTTPStatus.NOT_FOUND)
-        given = request.query.get("token") or request.headers.get(hdrs.AUTHORIZATION, "").removeprefix("Bearer ")
-        if not secrets.compare_digest(given.encode(errors="replace"), token.encode()):
+        if not _has_token(request, token):
             reason = "the token is missing or wrong; add ?token= and the content of the node's --live-token file"
             return refusal(HTTPStatus.UNAUTHORIZED, {hdrs.WWW_AUTHENTICATE: "Bearer"}, reason)
     if request.method != hdrs.METH_GET:
         return refusal(HTTPStatus.METHOD_NOT_ALLOWED, {hdrs.ALLOW: hdrs.METH_GET})
     return await route(request)
+
+
+async def is_from_own_user(request: web.BaseRequest, token: str) -> bool:
+    """Whether a request has the token, is local and, where the system tells, comes from this process's user."""
+    return _has_token(request, token) and _is_local(request) and not await _why_not_for_user(request)
+
+
+def _has_token(request: web.BaseRequest, token: str) -> bool:
+    given = request.query.get("token") or request.headers.get(hdrs.AUTHORIZATION, "").removeprefix("Bearer ")
+    return secrets.compare_digest(given.encode(errors="replace"), token.encode())
 
 
 async def _why_not_for_user(request: web.BaseRequest) -> str:
@@ -103,7 +112,8 @@ def _is_local(request: web.BaseRequest) -> bool:
         return False  # signs of a proxy that adds no header of its own
     if hdrs.ORIGIN in headers and headers[hdrs.ORIGIN].partition("://")[2] != headers[hdrs.HOST]:
         return False
-    return request.path == "/live" or headers.get("Sec-Fetch-Site", "none") in ("none", "same-origin")
+    is_page = request.path in ("/", "/live") and request.method == hdrs.METH_GET
+    return is_page or headers.get("Sec-Fetch-Site", "none") in ("none", "same-origin")
 
 
 def _at_own_address(request: web.BaseRequest) -> bool:
@@ -115,7 +125,7 @@ def _at_own_address(request: web.BaseRequest) -> bool:
 
 
 async def _page(request: web.BaseRequest) -> web.Response:
-    headers = {**_HEADERS, "Content-Security-Policy": page_policy()}
+    headers = {**PAGE_HEADERS, "Content-Security-Policy": page_policy()}
     return web.Response(text=page_html(), content_type="text/html", headers=headers)
 
 
@@ -134,11 +144,11 @@ async def _from_disk(read: Callable[[], object]) -> web.Response:
     try:
         return _json(await asyncio.to_thread(read))
     except (LookupError, UserError) as error:
-        return refusal(HTTPStatus.NOT_FOUND, _HEADERS, str(error))
+        return refusal(HTTPStatus.NOT_FOUND, PAGE_HEADERS, str(error))
 
 
 def _json(value: object) -> web.Response:
-    return web.Response(body=msgspec.json.encode(value), content_type="application/json", headers=_HEADERS)
+    return web.Response(body=msgspec.json.encode(value), content_type="application/json", headers=PAGE_HEADERS)
 
 
 @dataclass(slots=True)
@@ -157,7 +167,7 @@ class _Streams:
         crowded = not is_loopback(host) and self.readers[host] >= _MAX_STREAMS_OF_A_HOST
         if crowded or self.readers.total() >= _MAX_STREAMS:
             return refusal(HTTPStatus.SERVICE_UNAVAILABLE, reason="too many live pages are open; close one")
-        response = web.StreamResponse(headers={**_HEADERS, hdrs.CONTENT_TYPE: "text/event-stream"})
+        response = web.StreamResponse(headers={**PAGE_HEADERS, hdrs.CONTENT_TYPE: "text/event-stream"})
         response.force_close()
         self.readers[host] += 1
         try:

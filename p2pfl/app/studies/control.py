@@ -92,6 +92,10 @@ class SiteClient:
         """Serve the present content of a data set's file as its next version."""
         return self._call(DataOffer, "publish", data)
 
+    def page(self) -> str:
+        """The secret link to the page on which jobs are approved. It changes when the service restarts."""
+        return self._call(str, "page")
+
     def _call(self, kind: type[ReplyT], name: str, *arguments: object) -> ReplyT:
         require_posix("a standing site")
         try:

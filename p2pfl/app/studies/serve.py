@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import filecmp
 import logging
+import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
@@ -15,6 +16,7 @@ import msgspec
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import access_of
+from p2pfl.app.studies.approval_page import approval_page
 from p2pfl.app.studies.control import socket_address
 from p2pfl.app.studies.jobs import JobView
 from p2pfl.app.studies.service import SiteService
@@ -46,6 +48,7 @@ class ServingSite:
         service, display = self.service, self._display
         async with AsyncExitStack() as held:
             await held.enter_async_context(self._process.up())
+            link = await held.enter_async_context(approval_page(service))
             await held.enter_async_context(controlled(service))
             service.federation.refresh(tuple(data.offer() for data in service.data.values()))
             for name, data in service.data.items():
@@ -54,6 +57,8 @@ class ServingSite:
                     display.line(f"note: {data.source.name} has changed; jobs read its old copy until you publish it")
             if service.federation.kept.founder == self.node.id:
                 display.line("admit each site and analyst with `p2pfl invite --name NAME` in this folder")
+            is_logged = not (sys.stdout.isatty() and sys.stderr.isatty())  # others may read a log
+            display.line(f"approve jobs in a browser: {'`p2pfl jobs page` prints the link' if is_logged else link}")
             display.row("serving", data=list(service.data))
             await service.run()
 

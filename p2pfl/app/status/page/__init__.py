@@ -13,7 +13,7 @@ from importlib.resources import files
 
 from p2pfl.learn.columns.drawings import drawing_style
 
-__all__ = ["common_style", "page_html", "page_policy"]
+__all__ = ["common_style", "page_html", "page_policy", "source_hash"]
 
 _STYLES = ("layout.css", "pictures.css")
 _SCRIPTS = (
@@ -44,7 +44,7 @@ def page_html() -> str:
 
 def page_policy() -> str:
     """The Content-Security-Policy of the page. Only its own script runs, and it cannot turn a text into markup."""
-    script, style = _digest(_joined(*_SCRIPTS)), _digest(common_style() + _joined(*_STYLES))
+    script, style = source_hash(_joined(*_SCRIPTS)), source_hash(common_style() + _joined(*_STYLES))
     return (
         f"default-src 'none'; script-src {script}; style-src {style}; connect-src 'self'; "
         "img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
@@ -61,5 +61,6 @@ def _joined(*names: str) -> str:
     return "\n".join(files(__name__).joinpath(name).read_text(encoding="utf-8") for name in names)
 
 
-def _digest(text: str) -> str:
+def source_hash(text: str) -> str:
+    """The name of an inline script or style in a Content-Security-Policy."""
     return f"'sha256-{b64encode(sha256(text.encode()).digest()).decode()}'"

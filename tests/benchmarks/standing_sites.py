@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.app.studies.kit import GLM, Processes, usual_frames
+from tests.app.studies.kit import Processes, usual_frames
 
 
 def main() -> None:
@@ -23,8 +23,10 @@ def main() -> None:
             return sum(sum(each.cpu_times()[:2]) for each in processes)
 
         for number in range(10):
+            course = {"name": "glm", "formula": "ill ~ age * sex + log(kg)"}
+            tables = {"course": course, "data": {"where": f"age >= {20 + 3 * number}"}}
             before, began = used(), time.monotonic()
-            anna.result(anna.wait(anna.submit(GLM | {"seed": number}, "heart"), 60).id)
+            anna.result(anna.wait(anna.submit(tables, "heart"), 60).id)
             seconds = time.monotonic() - began
             time.sleep(0.2)  # until all have stored the result
             sys.stdout.write(f"question {number + 1}: {used() - before:.2f} CPU seconds in all, {seconds:.2f} s\n")

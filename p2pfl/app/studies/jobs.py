@@ -6,6 +6,7 @@ import hashlib
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
+import orjson
 from msgspec import Meta, Struct
 
 from p2pfl.crypto.signing import Signer
@@ -54,8 +55,9 @@ class StudyJob(Struct, frozen=True):
     expires: _Time
 
     def __post_init__(self) -> None:
-        if not (self.tables and len(self.sites) == len(set(self.sites)) == len(self.versions)):
-            raise ValueError("a job has a course, and one version for each of its sites")
+        orjson.dumps(self.tables)  # raises for a nesting that is too deep to be shown
+        if not len(self.sites) == len(set(self.sites)) == len(self.versions):
+            raise ValueError("a job has one version for each of its sites")
 
     @property
     def leader(self) -> str:

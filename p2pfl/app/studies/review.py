@@ -11,11 +11,11 @@ from p2pfl.app.course.identity import as_released
 from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.site.exposure import exposure_notes
-from p2pfl.app.site.rules import breaches, refuse
+from p2pfl.app.site.rules import Breach, breaches, refuse
 from p2pfl.app.site.terms_page import terms_page
 from p2pfl.app.studies.federation import Federation
 from p2pfl.app.studies.jobs import StudyJob
+from p2pfl.app.studies.row_record import RowSets
 from p2pfl.app.studies.runner import JobRunner, LocalJob
 from p2pfl.app.studies.served_data import ServedData
 from p2pfl.app.studies.store import JobRecord
@@ -40,6 +40,8 @@ class JobReview:
     key: str
     terms: tuple[str, ...]
     objections: tuple[str, ...]
+    sets: RowSets | None
+    """None if noise protects the rows, within a budget that the site has set."""
 
 
 def _demand(holds: object, sentence: str) -> None:
@@ -115,17 +117,21 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
         policy=policy, ledgers=data.options.ledgers, ended=record.ended,
     )  # fmt: skip
     (facts, key), terms = runner.review(local), terms_of(course)
-    found, objections = breaches(policy, terms, facts), []
+    found, objections, excused = breaches(policy, terms, facts), [], []
     for rule in _APPROVABLE:
         lifted: dict[str, Any] = {rule: True}
         left = breaches(milder := replace(policy, **lifted), terms, facts)
         if cured := [each for each in found if each.binding and each not in left]:
             objections += [f"{rule}: {each.sentence.rpartition('; ')[0]}" for each in cured]
+            excused += [Breach(each.rule, f"an approval sets {rule} for this job", binding=False) for each in cured]
             policy, found = milder, left
     refuse(found)
     if terms.algorithm not in data.rules.methods:
         objections.append(f"methods: site.toml does not list {terms.algorithm}")
     if not terms.sums and not terms.is_noisy and (local.seat or terms.flow != "tables"):
         objections.append("course.privacy: there are no masks, so another site would see what this site sends")
-    lines = terms_page(terms, facts, policy, None, found, exposure_notes(terms))[1:-2]
-    return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections))
+    sets = None if policy.epsilon_rules else data.sets_of(local.config)
+    if sets is not None and (objection := data.rows.objection(sets)):
+        objections.append(objection)
+    lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
+    return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets)

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import access_of
@@ -42,6 +43,7 @@ class ServingSite:
             self._process.close()
             raise
         self.service.report = self._report
+        from_mapping({"course": {"name": "glm", "formula": "y ~ x"}})  # imports now what the first job would wait for
 
     async def run(self) -> None:
         """Serve until the process is stopped."""

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from dataclasses import asdict, fields, replace
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 
+from p2pfl.app.course.building.site_tables import whole_table
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import host_part
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.site_data import SiteData
 from p2pfl.app.studies.control import STATE
 from p2pfl.app.studies.jobs import DataOffer
+from p2pfl.app.studies.row_record import RowRecord, RowSets, row_sets
 from p2pfl.app.studies.site_file import DataRules
 from p2pfl.app.studies.store import load, save
 from p2pfl.app.terminal.console import Display
@@ -35,6 +39,10 @@ class _Version(msgspec.Struct, frozen=True):
     file: str
     export: OwnExport
     person: str
+    places: list[int]
+    """The number of each row in the record of rows. A row keeps it in later versions, as long as it is unchanged."""
+    size: int
+    """The number of places that all versions have used."""
 
 
 class ServedData:
@@ -44,14 +52,15 @@ class ServedData:
         self.name, self.rules, self.folder = name, rules, home / STATE / "data" / name
         self.source = home / Path(rules.path).expanduser()
         self.options = NodeOptions(**asdict(rules.policy), privacy_ledgers=ledgers, privacy_data=rules.ledger)
-        self.version = 0
+        self.rows = RowRecord(self.folder / "rows", rules.policy.rows)
+        self.version, self._places, self._size = 0, list[int](), 0
         if (kept := load(self.folder / "version.json", _Version)) is None:
             self.publish()
             return
         self.version, self.file = kept.number, self.folder / kept.file
-        self.grid = self._read(self.file)
+        self.grid, self._places, self._size = self._read(self.file), kept.places, kept.size
         if (kept.export, kept.person) != (rules.export, rules.policy.person):  # stored answers no longer hold
-            self._advance(self.file, self.grid)
+            self._advance(self.file, self.grid, kept.places)
 
     def publish(self) -> None:
         """Freeze the present content of the file as the next version."""
@@ -62,8 +71,9 @@ class ServedData:
             raise ConfigError(f"data.{self.name}.path: {self.source}: {error.strerror}; correct site.toml") from error
         try:
             grid = self._read(copy)
+            former = dict[int, int]()
             if self.version:
-                changed = _changed_persons(self.grid, grid, policy.person)
+                former, changed = _compared(self.grid, grid, policy.person)
                 require(
                     changed >= policy.rows or (not changed and grid.columns.keys() != self.grid.columns.keys()),
                     f"min_rows is {policy.rows}, but {self.source.name} differs from version {self.version} in "
@@ -72,20 +82,41 @@ class ServedData:
         except ConfigError:
             copy.unlink()
             raise
-        self._advance(copy, grid)
+        unused, rows = count(self._size), range(len(grid.lines))
+        self._advance(copy, grid, [self._places[former[row]] if row in former else next(unused) for row in rows])
 
     def _read(self, file: Path) -> Grid:
-        wanted = [name for name in (self.rules.policy.person, *self.rules.export.names.values()) if name]
+        person = self.rules.policy.person
+        wanted = [name for name in (person, *self.rules.export.names.values()) if name]
         grid = read_grid(file, wanted)
         for name in wanted:
             lacking = f"site.toml names the column {name!r}, but the data {self.name} have none; correct the name"
             require(bool(matches([name], grid.columns)), lacking)
+        for name in matches([person] if person else [], grid.columns).values():
+            require(("",) not in _rows(grid, [name]), f"person is {name!r}, but some rows have none; remove these rows")
         return grid
 
-    def _advance(self, file: Path, grid: Grid) -> None:
-        name, rules = str(file.relative_to(self.folder)), self.rules
-        save(self.folder / "version.json", _Version(self.version + 1, name, rules.export, rules.policy.person))
-        self.version, self.file, self.grid = self.version + 1, file, grid
+    def _advance(self, file: Path, grid: Grid, places: list[int]) -> None:
+        name, size = str(file.relative_to(self.folder)), max(self._size, max(places, default=0) + 1)
+        kept = _Version(self.version + 1, name, self.rules.export, self.rules.policy.person, places, size)
+        save(self.folder / "version.json", kept)
+        self.version, self.file, self.grid, self._places, self._size = kept.number, file, grid, places, size
+
+    def sets_of(self, config: Config[Any]) -> RowSets:
+        """The sets of rows of a localised course, comparable with those of earlier versions."""
+        table, size = whole_table(config.data, self.grid), -(-self._size // 8) * 8
+        unnamed = f"data.person: some rows have no value in {config.data.person!r}; publish the table without them"
+        require(len(table) == len(self._places), unnamed)
+        found, places = row_sets(config, table, self.rules.policy.rows), size - 1 - np.array(self._places)
+
+        def placed(rows: int) -> int:
+            bits = np.zeros(size, bool)
+            bits[places] = np.unpackbits(np.frombuffer(rows.to_bytes(-(-len(table) // 8)), np.uint8), count=len(table))
+            return int.from_bytes(np.packbits(bits).tobytes())
+
+        persons = np.full(size, len(table))  # rows that are gone count as one person
+        persons[places] = found.persons
+        return RowSets({placed(rows): name for rows, name in found.sets.items()}, persons)
 
     def offer(self) -> DataOffer:
         """What other members may know of these data, with the study's names for the columns."""
@@ -125,13 +156,19 @@ class ServedData:
         return replace(config, data=SiteSpec.of(config.data, export))
 
 
-def _changed_persons(old: Grid, new: Grid, person: str) -> int:
-    """The fewest persons whose rows differ in the columns of both tables, whatever their order and spelling."""
+def _compared(old: Grid, new: Grid, person: str) -> tuple[dict[int, int], int]:
+    """The old number of each unchanged row, and the fewest persons whose rows differ in the columns of both tables."""
     common = matches(dict.fromkeys(filter(None, (person, *old.columns))), new.columns)
-    before = Counter(_rows(old, [matches([name], old.columns)[name] for name in common]))
-    after = Counter(_rows(new, list(common.values())))
-    gone, come = before - after, after - before
-    return len({row[0] for row in gone + come}) if person else max(gone.total(), come.total())
+    before, former, come = defaultdict(list), {}, []
+    for number, row in enumerate(_rows(old, [matches([name], old.columns)[name] for name in common])):
+        before[row].append(number)
+    for number, row in enumerate(_rows(new, list(common.values()))):
+        if before[row]:
+            former[number] = before[row].pop(0)
+        else:
+            come.append(row)
+    gone = [row for row, numbers in before.items() for _ in numbers]
+    return former, len({row[0] for row in gone + come}) if person else max(len(gone), len(come))
 
 
 def _rows(grid: Grid, names: list[str]) -> list[tuple[str, ...]]:

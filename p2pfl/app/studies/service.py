@@ -146,6 +146,8 @@ class SiteService:
                 return review
             objections += review.objections
             if set(objections) <= set(record.stored.approved):
+                if review.sets is not None:
+                    data.rows.add(review.sets)
                 self._say(record, "yes", key=review.key, terms=review.terms, objections=objections)
             else:
                 self._say(record, "asks", terms=review.terms, objections=objections)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -278,8 +279,8 @@ async def test_submitters_and_jobs_per_day(tmp_path: Path, monkeypatch: pytest.M
 
 async def test_jobs_read_the_frozen_copy_until_enough_has_changed(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
-        file, rows = tmp_path / "north" / "heart.csv", pl.concat([patients(1), patients(7, 10)])
-        rows[:-1].reverse().cast({"age": pl.Float64}).write_csv(file)
+        file, rows = tmp_path / "north" / "heart.csv", pl.concat([patients(1), patients(7, 60)])
+        rows[:209].reverse().cast({"age": pl.Float64}).write_csv(file)
         with pytest.raises(ConfigError, match=r"min_rows.* 9 "):
             await sites["north"].publish("heart")
         rows.write_csv(file)
@@ -290,6 +291,64 @@ async def test_jobs_read_the_frozen_copy_until_enough_has_changed(tmp_path: Path
         assert await states(sites, held.id) == {"refused"}
         assert_pooled_fit(await sites["anna"].result((await sites.ask(GLM)).id), [patients(0), rows, patients(2)])
         assert "version 2" in (await altered(sites, "anna", {}, versions=(1, 1, 1))).reason
+
+
+def up_to(kg: float, tables: dict[str, Any] = GLM) -> dict[str, Any]:
+    return tables | {"data": tables.get("data", {}) | {"where": f"kg < {kg}"}}
+
+
+def with_a_heavy_patient() -> pl.DataFrame:
+    return pl.concat([patients(1), patients(8, 1).with_columns(kg=150.0)])
+
+
+async def test_subsets_that_differ_by_one_patient_need_a_person(tmp_path: Path) -> None:
+    async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
+        both = [await sites[by].submit(up_to(kg), "heart") for by, kg in (("anna", 140), ("south", 160))]
+        await asyncio.sleep(5)
+        await sites.configure("north")
+        done, held = sorted([await sites["north"].job(each) for each in both], key=lambda view: view.state)
+        assert done.state == "done" and await objections(sites, "north", held) == ["min_rows"]
+        await sites["north"].approve(held.id)
+        assert (await sites["north"].wait(held.id, 20)).state == "done"
+
+
+async def test_noise_without_a_budget_does_not_pass_the_record_of_rows(tmp_path: Path) -> None:
+    async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
+        assert (await sites.ask(up_to(140, NOISY))).state == "done"
+        assert await objections(sites, "north", view := await sites.ask(up_to(160, NOISY))) == ["min_rows"]
+        await sites.configure("north", policy="example_epsilon_max = 8.0")
+        assert await states(sites, view.id) == {"done"}
+
+
+async def test_an_approval_covers_only_the_objections_that_were_shown(tmp_path: Path) -> None:
+    async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
+        first, second = [await sites.ask(up_to(kg, TABLE_ONE)) for kg in (140, 160)]
+        await sites["north"].approve(first.id)
+        with pytest.raises(ConfigError, match="min_rows"):
+            await sites["north"].approve(second.id)
+        assert not (await sites["north"].approve(second.id)).needs_approval
+
+
+@pytest.mark.parametrize("is_added", [True, False])
+async def test_a_subset_that_a_new_version_changes_by_one_patient(tmp_path: Path, is_added: bool) -> None:
+    old, new = (patients(1), with_a_heavy_patient())[:: 1 if is_added else -1]
+    async with in_memory(tmp_path, usual_frames() | {"north": old}) as sites:
+        assert [(await sites.ask(up_to(kg))).state for kg in (80, 160)] == ["done", "done"]
+        pl.concat([new, patients(9, 30).with_columns(kg=170.0)]).reverse().write_csv(tmp_path / "north" / "heart.csv")
+        await sites["north"].publish("heart")
+        await sites.configure("north")
+        assert (await sites.ask(up_to(80))).state == "done"
+        assert await objections(sites, "north", await sites.ask(up_to(160))) == ["min_rows"]
+
+
+async def test_folders_of_the_first_format_go_on(tmp_path: Path) -> None:
+    """The sample has a finished glm, and a Table 1 that north has approved and south has not."""
+    shutil.unpack_archive(Path(__file__).with_name("format-1.zip"), tmp_path)
+    async with in_memory(tmp_path, dict.fromkeys(usual_frames())) as sites:
+        done, held = await sites["anna"].jobs()
+        assert_pooled_fit(await sites["anna"].result(done.id))
+        await sites["south"].approve(held.id)
+        assert await states(sites, held.id) == {"done"}
 
 
 async def test_each_site_has_its_own_names_and_person_column(tmp_path: Path) -> None:
@@ -304,6 +363,8 @@ async def test_each_site_has_its_own_names_and_person_column(tmp_path: Path) -> 
         await sites.configure("north", 'names = { age = "years" }', policy)
         assert sites["north"].data["heart"].offer().columns == ("age", "kg", "sex", "ill")
         assert_pooled_fit(await sites["anna"].result((await sites.ask(GLM)).id))
+        without_one = await sites.ask({**GLM, "data": {"label": "ill", "missing_values": ["117"]}})
+        assert without_one.state == "failed"
 
 
 async def test_errors_quote_no_cells_and_no_counts_to_peers(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table, nam
 from p2pfl.errors import require
 from p2pfl.learn.columns.site_table import SiteTable
 
-__all__ = ["site_tables"]
+__all__ = ["site_tables", "whole_table"]
 
 _NAMED = 3  # natural ids in the name of a site
 
@@ -45,11 +45,11 @@ def site_tables(
         sources = zip(wanted, files or [spec.source.replace("{seat}", str(each)) for each in wanted], strict=True)
         spec = SiteSpec.of(spec)  # a site need not have the columns that the course drops
         tables = {
-            each: _read(replace(spec, source=own), _frame(own, config.seed, each) if data is None else data[each])
+            each: whole_table(replace(spec, source=own), _frame(own, config.seed, each) if data is None else data[each])
             for each, own in sources
         }
     else:
-        whole = _read(spec, _frame(spec.source, config.seed, None) if data is None else data)
+        whole = whole_table(spec, _frame(spec.source, config.seed, None) if data is None else data)
         dealt = dict(zip(holders, _dealt(config, whole, len(holders)), strict=True))
         tables = {each: dealt[each] for each in wanted}
     is_person = spec.person and spec.person == spec.group
@@ -75,7 +75,8 @@ def _frame(source: str, seed: int, seat: int | None) -> Any:
     return frame
 
 
-def _read(spec: DataSpec, frame: Any) -> SiteTable:
+def whole_table(spec: DataSpec, frame: Any) -> SiteTable:
+    """All rows of a file or a frame, without the subset and the derived columns of the course."""
     from p2pfl.data.tables.cells import frame_grid  # noqa: PLC0415 - as above
     from p2pfl.data.tables.features import persons_of, read_recorded, take_timeline  # noqa: PLC0415 - loads polars
     from p2pfl.data.tables.warnings import category_notes  # noqa: PLC0415 - as above

@@ -20,6 +20,11 @@ CASES = {
         "Surv(time, status) ~ age + nodes + hormon + strata(site, size, grade)",
         {"strata": ["size", "grade"]},
     ),
+    "a spline and an interaction": (
+        ROTTERDAM,
+        "Surv(time, status) ~ splines::ns(age, knots = 55, Boundary.knots = c(30, 80)) + size * hormon + strata(site)",
+        {"formula": "Surv(time, status) ~ ns(age, knots=[55], bounds=[30, 80]) + size * hormon"},
+    ),
     "propensity weights": (
         f"transform({ROTTERDAM}, w = 1 / abs(1 - hormon - fitted(glm(hormon ~ age + grade, binomial))))",
         "Surv(time, status) ~ age + size + nodes + grade + hormon + strata(site), weights = w",

@@ -32,12 +32,13 @@ from p2pfl.algorithms.tables.support import check_compared, compared_rows, is_do
 from p2pfl.data.changes import DataChange
 from p2pfl.errors import CourseError, require
 from p2pfl.learn.columns.design import Design
+from p2pfl.learn.columns.follow_up import FollowUp
 from p2pfl.learn.columns.measuring import concordance_quality, event_units, ranking_totals
 from p2pfl.learn.columns.persons import person_sums, persons_in
 from p2pfl.learn.columns.portable import gram, portable_log, product
 from p2pfl.learn.columns.regression.estimates import CoxResult, coefficients_of, covariance_of
-from p2pfl.learn.columns.regression.follow_up import FollowUp, PartialLikelihood
 from p2pfl.learn.columns.regression.newton import Curvature, symmetric, upper_half
+from p2pfl.learn.columns.regression.partial_likelihood import PartialLikelihood
 from p2pfl.learn.columns.regression.proportional import hazards_tests, trend_sums
 from p2pfl.learn.columns.regression.risk_sets import RiskRows, RiskSets, own_curvature
 from p2pfl.learn.columns.regression.time_grid import TimeGrid, TimeIntervals, octave_counts

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from p2pfl.algorithms.tables.outcomes import OutcomeLearner, OutcomeSettings
 from p2pfl.algorithms.tables.questions import OF_PERSONS
 from p2pfl.algorithms.tables.records import other_values, sentences
-from p2pfl.algorithms.tables.support import flag_pairs, has_small_cell
+from p2pfl.algorithms.tables.support import flag_pairs, has_small_cell, is_dominated, weight_sums
 from p2pfl.bounds import bounded
 from p2pfl.data.changes import DataChange
 from p2pfl.data.expressions.formula import MAX_TERMS
@@ -98,7 +98,7 @@ class FitState(Struct, kw_only=True):
     events: int = 0
     few_censored: bool = False
     few_in_cell: bool = True
-    """Whether two flags may meet in few rows, which the covariance would show."""
+    """Whether two flags may meet in few rows, or few outweigh all others, which the covariance would show."""
     whole_weights: bool = True
     newton: Newton | None = None
     sets: RiskSets | None = None
@@ -195,7 +195,9 @@ class RegressionLearner(OutcomeLearner):
         if asked.stage == "last" and asked.usual is not None and not table.strict:
             joint = interaction_cells(asked.terms, cells, asked.usual)
             pairs = flag_pairs(asked.terms, term_matrix(asked.terms, cells, table.place), asked.usual, persons, joint)
-            return Summand({**own.counts, "pairs": pairs}, own.reals)
+            own = Summand({**own.counts, "pairs": pairs}, own.reals)
+        if asked.stage == "last" and design.graded and "weight" in roles:
+            own = Summand(own.counts, {**own.reals, "weight": weight_sums(roles["weight"], persons)})
         if asked.stage != "census":
             return own
         if persons is not None:
@@ -211,6 +213,7 @@ class RegressionLearner(OutcomeLearner):
             _plan_pairs(known, total.counts)
         elif known.asked.stage == "last" and known.asked.usual is not None:
             known.few_in_cell = has_small_cell(total.counts["pairs"], known.asked.design.min_rows)
+        known.few_in_cell |= is_dominated(total.reals.get("weight", ()), known.asked.design.min_rows)
         return self.take(known, total)
 
     def start_steps(self, state: FitState, intercept: float = 0.0, unit: float = 1.0) -> None:
@@ -256,7 +259,7 @@ def _plan_pairs(state: FitState, census: Mapping[str, Counts]) -> None:
     state.few_in_cell = design.min_rows > 1 and not design.strict
     if state.few_in_cell and design.graded:
         numbers = [(at, each, census[str(at)]) for at, each in enumerate(design.features) if each.values is None]
-        usual = {at: _counted(each)[rows.argmax()] for at, each, rows in numbers if 2 * rows.max() >= state.rows}
+        usual = {at: _counted(each)[int(rows.argmax())] for at, each, rows in numbers if 2 * rows.max() >= state.rows}
         state.asked.usual = usual
 
 

@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.errors import CourseError
+from p2pfl.learn.columns.follow_up import FollowUp
 from p2pfl.learn.columns.persons import PERSON, Persons, person_sums, row_shares
 from p2pfl.learn.columns.regression.estimates import Term
-from p2pfl.learn.columns.regression.follow_up import FollowUp
 from p2pfl.learn.columns.regression.newton import symmetric, upper_half
 from p2pfl.learn.columns.site_table import Counts, Numbers
 
@@ -58,12 +58,19 @@ def is_dominated(sums: object, least: int) -> bool:
     return bool((totals * totals < least / 2 * squares).any())
 
 
+def _own_flag(values: Numbers, centre: float) -> NDArray[np.bool_]:
+    """A flag with any codes, if half of a site's rows have one value. Of two values, each site marks the lower."""
+    found, rows = np.unique(values, return_counts=True)
+    usual = found[(2 * rows >= len(values)) & (rows > 2)]
+    return (values == usual[0]) ^ (usual[0] > centre) if len(usual) else np.zeros(len(values), bool)
+
+
 def flag_pairs(
     terms: Sequence[Term], matrix: Numbers, usual: Mapping[int, float], persons: Persons, more: Iterable[ArrayLike] = ()
 ) -> Counts:
     """The shares of persons that each two flags have in common. The first flag is set in all rows.
 
-    `matrix`: not standardised. `usual`: the value that half of the rows have, for such features of numbers.
+    `matrix`: not standardised. `usual`: the value that half of the rows have, where the census has found one.
     `more`: further flags.
     """
     flags, references = [np.ones(len(matrix), bool)], dict[tuple[str, int], NDArray[np.bool_]]()
@@ -71,8 +78,8 @@ def flag_pairs(
         if term.kind in ("flag", "site"):
             flags.append(own > 0)
             references[term.kind, term.feature] = references.get((term.kind, term.feature), True) & (own == 0)
-        elif term.kind == "number" and term.feature in usual:
-            flags.append(own == usual[term.feature])
+        elif term.kind == "number":
+            flags.append(own == usual[term.feature] if term.feature in usual else _own_flag(own, term.centre))
     found = np.array([*flags, *references.values(), *more], np.float64)  # whole numbers, so that BLAS is exact
     return upper_half(found * (PERSON if persons is None else row_shares(persons)) @ found.T).astype(np.int64)
 

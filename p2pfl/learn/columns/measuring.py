@@ -11,8 +11,8 @@ import numpy as np
 from p2pfl.data.held_out import RowUnits
 from p2pfl.errors import CourseError
 from p2pfl.learn.columns.design import Design, is_stratum
+from p2pfl.learn.columns.follow_up import FollowUp
 from p2pfl.learn.columns.persons import Persons, persons_in
-from p2pfl.learn.columns.regression.follow_up import FollowUp
 from p2pfl.learn.columns.site_table import Numbers, SiteTable
 from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, SampleDesign, largest_effect, unit_sums, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
@@ -105,7 +105,7 @@ def ranking_totals(risks: Numbers, roles: Mapping[str, Numbers], events: Numbers
     cases = np.array([risks, rows.end, rows.events])[:, rows.events]
     waiting = np.column_stack([cases, [risks, rows.first, 0 * risks]])  # each row, as if censored when it enters
     too_early = concordance_totals(*waiting) - concordance_totals(*cases)
-    return concordance_totals(risks, rows.end, events[known]) - too_early * np.array([0.0, 0, 1, 1])
+    return np.asarray(concordance_totals(risks, rows.end, events[known]) - too_early * [0, 0, 1, 1])
 
 
 def risk_totals(design: Design, risks: Numbers, table: SiteTable) -> Numbers:

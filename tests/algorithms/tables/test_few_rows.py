@@ -178,6 +178,20 @@ def test_a_strict_site_stops_a_regression_before_any_value_is_added(columns, set
         result_of("glm", frame, strict=True, **settings)
 
 
+@pytest.mark.parametrize("case", RARE_CELLS)
+def test_no_covariance_shows_a_rare_cell(case):
+    columns, settings = RARE_CELLS[case]
+    frame = patients().assign(**columns | ({"a": 1 + 1e3 * (ROW == 3)} if "weight" in settings else {}))
+    assert result_of("glm", frame, l2=1.0, **settings).covariance is None
+
+
+def test_a_strict_site_allows_cox_with_weights_strata_and_entry():
+    frame = patients().assign(w=2 + np.sin(ROW), start=patients()["days"] * THIRD / 2)
+    settings = {"weight": "w", "entry": "start", "strata": ["town"], "ph_test": "log"}
+    usual, strict = (result_of("cox", frame, SURVIVAL, strict=each, **settings) for each in (False, True))
+    np.testing.assert_allclose(strict.covariance, usual.covariance, rtol=1e-8)
+
+
 @pytest.mark.parametrize(("name", "data"), [("glm", {}), ("glm", {"label": "age"}), ("cox", SURVIVAL)])
 def test_without_rare_cells_a_strict_site_changes_no_estimate(name, data):
     odd = {"empty": np.nan, "same": np.where(THIRD, 7.5, np.nan), "id": [f"P{row}" if row % 2 else None for row in ROW]}

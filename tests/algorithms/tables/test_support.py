@@ -12,7 +12,7 @@ from p2pfl.app.commands.init import init_command
 from p2pfl.app.commands.simulate import simulate_command
 from p2pfl.app.inference.table_run import open_table_run
 from p2pfl.errors import ConfigError, CourseError
-from p2pfl.learn.columns.regression.follow_up import FollowUp
+from p2pfl.learn.columns.follow_up import FollowUp
 from tests.algorithms.tables.regressions import SURVIVAL, column, dealt, fitted, matrix_of
 
 ROW = np.arange(400)

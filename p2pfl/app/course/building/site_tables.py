@@ -53,7 +53,8 @@ def site_tables(
         dealt = dict(zip(holders, _dealt(config, whole, len(holders)), strict=True))
         tables = {each: dealt[each] for each in wanted}
     is_person = spec.person and spec.person == spec.group
-    ids = () if spec.group == config.shape.settings.by and not is_person else (spec.group,)
+    has_role = spec.group in (config.shape.settings.by, *config.shape.settings.strata)
+    ids = () if has_role and not is_person else (spec.group,)
     used = {each: _without(course_table(config, table), ids) for each, table in tables.items()}
     if spec.where and len(records := {table.record for table in tables.values()}) == 1:  # seats share one file's record
         record = records.pop().plus([outside_subset(sum(len(tables[each]) - len(used[each]) for each in used))])

@@ -12,8 +12,8 @@ import numpy as np
 
 from p2pfl.learn.columns.portable import combined, product, swept
 from p2pfl.learn.columns.regression.estimates import HazardsTest
-from p2pfl.learn.columns.regression.follow_up import PartialLikelihood
 from p2pfl.learn.columns.regression.newton import symmetric, upper_half
+from p2pfl.learn.columns.regression.partial_likelihood import PartialLikelihood
 from p2pfl.learn.columns.regression.tails import chi_squared_tail
 from p2pfl.learn.columns.site_table import Numbers
 from p2pfl.privacy.protocols.exact import Total

@@ -6,64 +6,17 @@ D. Y. Lin, L. J. Wei: "The robust inference for the Cox proportional hazards mod
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from functools import cached_property
 
 import numpy as np
 
-from p2pfl.learn.columns.design import is_stratum
+from p2pfl.learn.columns.follow_up import FollowUp
 from p2pfl.learn.columns.portable import combined, gram, portable_exp, portable_log
 from p2pfl.learn.columns.regression.newton import Curvature
-from p2pfl.learn.columns.site_table import Counts, Numbers
+from p2pfl.learn.columns.site_table import Numbers
 
-__all__ = ["FollowUp", "PartialLikelihood"]
+__all__ = ["PartialLikelihood"]
 
 _MAX_LOG = 300.0  # of a relative risk
-
-
-class FollowUp:
-    """The moments at which each row is at risk, from `first` to before `end`. A moment is a stratum's time of an event.
-
-    Sums use a segment tree: differences of running sums would lose small risks beside large ones.
-    """
-
-    def __init__(self, roles: Mapping[str, Numbers], labels: Numbers) -> None:
-        strata = np.zeros(len(labels), np.int64)
-        for role in filter(is_stratum, roles):
-            own = np.unique(roles[role], return_inverse=True)[1]
-            strata = np.unique(strata * len(labels) + own, return_inverse=True)[1]
-        times = np.concatenate([roles.get("entry", np.full(len(labels), -np.inf)), roles["time"]])
-        keys = np.unique(times, return_inverse=True)[1].reshape(2, -1) + strata * len(times)
-        self.events, self.weights = labels > 0, roles.get("weight", np.ones(len(labels)))
-        moments, self.ties = np.unique(keys[1, self.events], return_counts=True)
-        self.first, self.end = np.searchsorted(moments, keys, side="right")
-
-    def _pieces(self) -> Iterator[tuple[int, Counts, Counts]]:
-        rows, low, high = np.arange(len(self.end)), self.first, self.end
-        for level in range(len(self.ties).bit_length()):
-            rows, low, high = (each[low < high] for each in (rows, low, high))
-            yield level, rows[low & 1 == 1], low[low & 1 == 1]
-            yield level, rows[high & 1 == 1], high[high & 1 == 1] - 1
-            low, high = (low + 1) >> 1, high >> 1
-
-    @cached_property
-    def _tree(self) -> list[tuple[Counts, Counts, Counts]]:
-        """For each level and side: the node of each moment, some rows, and a node that each of these rows spans."""
-        return [(np.arange(len(self.ties)) >> level, rows, nodes) for level, rows, nodes in self._pieces()]
-
-    def by_moment(self, values: Numbers) -> Numbers:
-        """For each moment, the sum of the values of the rows at risk."""
-        found = np.zeros(len(self.ties))
-        for above, rows, nodes in self._tree:
-            found += np.bincount(nodes, values[rows], above[-1] + 1)[above]
-        return found
-
-    def by_row(self, values: Numbers) -> Numbers:
-        """For each row, the sum of the values of the moments at which it is at risk."""
-        found = np.zeros(len(self.end))
-        for above, rows, nodes in self._tree:
-            found[rows] += np.bincount(above, values)[nodes]
-        return found
 
 
 class PartialLikelihood:
@@ -81,7 +34,7 @@ class PartialLikelihood:
         self._means = np.column_stack([self._at_risk(self._risks * each) / self._totals for each in terms.T])
 
     def _tied(self, of_events: Numbers) -> Numbers:
-        return np.bincount(self._at, of_events).astype(np.float64)[self._at]
+        return np.asarray(np.bincount(self._at, of_events)[self._at], np.float64)
 
     def _at_risk(self, of_rows: Numbers) -> Numbers:
         return np.asarray(self._rows.by_moment(of_rows)[self._at] - self._gone * self._tied(of_rows[self._rows.events]))

@@ -57,7 +57,8 @@ class Enrolment:
         self.node, self.options, self.config, self.data, self.display = node, options, config, data, display
         self.policy = policy or PolicyCheck(node, options, display)
         self.policy.own_train = data.train
-        self.site = SiteData(options, data, display, own_course=config is not None, own_code=code is not None)
+        is_own = config is not None and data.of_job is None
+        self.site = SiteData(options, data, display, own_course=is_own, own_code=code is not None)
         self.opener = RunOpener(self.policy, self.site, config, code)
         self.founder = Founder(self.opener)
 

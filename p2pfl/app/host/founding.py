@@ -74,7 +74,7 @@ class Founder:
             draft = replace(draft_of(config, own.hub or self.node.id, run), trial=self.options.trial)
             return await self._found_with_others(config, setup, Seated(draft, own, before))
         enrolled = await self.opener.enrolled(seated := await self.opener.seated(setup, run, own, before), setup)
-        if hubless:
+        if hubless or self.site.data.of_job is not None:
             await store_course(enrolled.kept.journal, seated.course)
         await self._receive(config, seated.course, enrolled.kept)
         return enrolled

@@ -131,6 +131,8 @@ class LocalData:
     """The values that LocalTrain has been given."""
     unnamed: Hidden[bool] = field(default=False, kw_only=True)
     """Whether this host's course file and options say nothing about data."""
+    of_job: Hidden[OwnExport | None] = field(default=None, kw_only=True)
+    """In a submitted job: the site's whole mapping. The node then has the course, but its user has not written it."""
     drop: tuple[str, ...] = ()
     """Columns of this host's table to leave out. Those that the course does not use are left out anyway."""
     missing: str = ""
@@ -147,6 +149,8 @@ class LocalData:
 
     def export(self, columns: Sequence[str] = ()) -> OwnExport:
         """The differences between this host's table and the course's. `columns`: the values of --column."""
+        if self.of_job is not None:
+            return self.of_job
         pairs = [pair.partition("=") for pair in columns]
         names = {theirs: mine for theirs, _, mine in pairs if not theirs.endswith(":")}
         computed = {theirs[:-1].strip(): mine for theirs, _, mine in pairs if theirs.endswith(":")}

@@ -127,7 +127,7 @@ class RunOpener(Joiner):
 
     async def folder(self, seated: Seated, config: Config[Any]) -> OpenRun:
         """Open the folder of the run; see `open`."""
-        return await self.open(seated, to_mapping(config), sealed=self.config is not None)
+        return await self.open(seated, to_mapping(config), sealed=self.site.own_course)
 
     async def enrolled(self, seated: Seated, setup: Setup) -> Enrolled:
         """Open the privacy ledger and the folder, and store the hosts' agreement about their data.

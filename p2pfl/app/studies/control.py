@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -75,6 +76,13 @@ class SiteClient:
     def result(self, job_id: str) -> bytes:
         """The published result, as JSON. Raises CourseError, with the reason, if the job has none."""
         return self._call(bytes, "result", job_id)
+
+    def fetch(self, job_id: str, to: str | Path) -> Path:
+        """Copy the run folder of a finished training to a new folder, which `p2pfl predict` opens."""
+        try:
+            return Path(shutil.copytree(self._call(str, "fetch", job_id), to))
+        except OSError as error:
+            raise ConfigError(f"{to} cannot be written ({error.strerror or error}); name a new folder") from error
 
     def approve(self, job_id: str) -> JobView:
         """Accept a job that waits for a person at this site."""

@@ -134,4 +134,6 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     if sets is not None and (objection := data.rows.objection(sets)):
         objections.append(objection)
     lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
+    if terms.flow != "tables":
+        lines.append("the submitter may fetch the final model, if all sites end with the same one")
     return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets)

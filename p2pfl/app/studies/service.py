@@ -26,6 +26,7 @@ from p2pfl.app.studies.site_file import read_site_file
 from p2pfl.app.studies.store import JobRecord, JobStore
 from p2pfl.app.studies.submission import completed_course, offers_of
 from p2pfl.app.studies.table_jobs import NoResult, TableJobs
+from p2pfl.app.studies.training_jobs import TrainingJobs
 from p2pfl.errors import CourseError, P2pflError, PolicyError, require, unknown
 from p2pfl.node.node import Node
 from p2pfl.text import one_line
@@ -59,8 +60,9 @@ class SiteService:
         self.federation = Federation(node, self.site, folder / STATE / "members.json", appoint)
         self.exchange = JobExchange(node, self.store, self.federation, self._changed, now)
         self.tables = TableJobs(self.data, self.store, self.federation.name_of)
-        self.trainings: JobRunner | None = None
+        self.trainings = TrainingJobs(node, self.site.training, self.data, self.store)
         self.calls: dict[str, Callable[..., Awaitable[Any]]] = {name: getattr(self, name) for name in _CALLS}
+        self.calls["fetch"] = self.trainings.fetch
         self.report: Callable[[JobView], None] = lambda view: None
         """Gets each job that has ended, or has begun to wait for a person."""
         self._open = {each.id: each for each in self.store.records.values() if each.ending is None}
@@ -119,9 +121,7 @@ class SiteService:
         self._offers = tuple(data.offer() for data in self.data.values())
 
     def _runner(self, tables: dict[str, Any]) -> JobRunner:
-        if (runner := self.tables if CourseShape(tables).flow == "tables" else self.trainings) is None:
-            raise OpenRefusal("course.name: this service runs only methods on tables, such as glm")
-        return runner
+        return self.tables if CourseShape(tables).flow == "tables" else self.trainings
 
     async def _take_part(self, record: JobRecord) -> None:
         try:

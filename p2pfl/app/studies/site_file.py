@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.site.policy_file import policy_of, read_policy
+from p2pfl.app.studies.training.process_group import TrainingLimits
 from p2pfl.atomic import whole_file
 from p2pfl.data.specs import OwnExport, is_table
 from p2pfl.errors import ConfigError, require, unknown
@@ -28,6 +29,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 _HEAD = """\
 # The data that this site offers, and its rules. Restart `p2pfl serve` after a change.
 # managers = ["north", "south"]  # at the founder: the members that may invite, remove, and replace the founder
+# training = { slots = 1, hours = 24, memory_gb = 8 }  # limits for jobs that train a network
 """
 _TABLE = """
 [data.{name}]
@@ -77,6 +79,7 @@ class SiteFile:
     managers: tuple[str, ...] | None = None
     founder: str = ""
     """A manager's vote for another founder."""
+    training: TrainingLimits = field(default_factory=TrainingLimits)
 
 
 def read_site_file(folder: Path) -> SiteFile:
@@ -85,7 +88,8 @@ def read_site_file(folder: Path) -> SiteFile:
     try:
         given = tomllib.loads(decode_text((folder / SITE_FILE).read_bytes()))
         tables = msgspec.convert(given.pop("data", {}), dict[str, dict[str, Any]])
-        site = _table(SiteFile, given)
+        limits = _table(TrainingLimits, msgspec.convert(given.pop("training", {}), dict[str, Any]))
+        site = replace(_table(SiteFile, given), training=limits)
         for name, table in tables.items():
             place = f", [data.{name}]"
             _check_name(name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,7 +25,9 @@ from p2pfl.text import decode_text
 if TYPE_CHECKING:
     from p2pfl.link.web.websocket import WebSocketTransport
 
-__all__ = ["IdentityOptions", "make_transport", "network_secret", "own_identity"]
+__all__ = ["IdentityOptions", "TransportType", "make_transport", "network_secret", "own_identity"]
+
+TransportType = Callable[..., "WebSocketTransport"] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +132,10 @@ def _holds(file: Path, held: ExitStack) -> bool:
 
 
 def make_transport(
-    options: IdentityOptions, owner: KeyOwner | None = None, caps: dict[str, object] | None = None
+    options: IdentityOptions,
+    owner: KeyOwner | None = None,
+    caps: dict[str, object] | None = None,
+    transport_type: TransportType = None,
 ) -> tuple[WebSocketTransport, ExitStack]:
     """Make the transport of this host, and an ExitStack to close at the end. Raises UserError for invalid options."""
     from p2pfl.link.web.websocket import WebSocketTransport  # noqa: PLC0415 - loads aiohttp
@@ -152,7 +158,7 @@ def make_transport(
     identity, held = own_identity(options.identity, owner)  # last, so that invalid options leave no lock behind
     if key is not None:
         caps = {**(caps or {}), SHOWN: admission_of(identity, key, personal).text}
-    transport = WebSocketTransport(
+    transport = (transport_type or WebSocketTransport)(
         identity,
         trust=trust,
         network_key=key,

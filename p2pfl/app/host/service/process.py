@@ -20,7 +20,7 @@ from p2pfl.app.host.service.duplicate_identity import HostNode, TwinGuard
 from p2pfl.app.host.service.folder_identities import KeyOwner
 from p2pfl.app.host.service.interruption import interrupted_by
 from p2pfl.app.host.service.isolation_timeout import isolated
-from p2pfl.app.host.service.link_options import make_transport
+from p2pfl.app.host.service.link_options import TransportType, make_transport
 from p2pfl.app.host.service.logs import Patience, StderrLog
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
@@ -53,7 +53,15 @@ _log = logging.getLogger("p2pfl.app")
 class NodeProcess:
     """A node with its monitor and its output, which start and end together."""
 
-    def __init__(self, options: ProcessOptions, *, bar: bool = True, data: str = "", resumes: bool = True) -> None:
+    def __init__(
+        self,
+        options: ProcessOptions,
+        *,
+        bar: bool = True,
+        data: str = "",
+        resumes: bool = True,
+        transport_type: TransportType = None,
+    ) -> None:
         """`bar`: whether to show a progress bar, which takes over the terminal; `data`: the source of its own data;
         `resumes`: whether the same command continues its work after an interruption.
 
@@ -72,7 +80,8 @@ class NodeProcess:
         quiet = options.logs.log == "json"
         self.display = Display(as_json=options.json, total=0, quiet=quiet, bar=bar, verbose=options.verbose)
         self._twins = TwinGuard()
-        transport, held = make_transport(options, _key_owner(options, data), {**self._twins.caps, **ELECTIONS})
+        caps = {**self._twins.caps, **ELECTIONS}
+        transport, held = make_transport(options, _key_owner(options, data), caps, transport_type)
         with held:  # releases the identity if the node cannot be made
             fresh, who = options.fresh, transport.peer_id
             self._remembered = {} if fresh else remembered(options.runs, who, options.run, options.peers)

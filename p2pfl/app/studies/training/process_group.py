@@ -1,0 +1,69 @@
+"""Runs a command in a process group that has limits, and never outlives this process. It is no sandbox."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from subprocess import DEVNULL, PIPE, Popen
+
+import psutil
+
+from p2pfl.bounds import bounded, check_bounds
+from p2pfl.errors import CourseError
+from p2pfl.link.ram import ram_bytes
+
+__all__ = ["TrainingLimits", "run_limited"]
+
+# The pipe closes however this process dies. A thread of the child would not do: native code may hold its GIL.
+_WATCHDOG = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
+_POLL_SECONDS = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingLimits:
+    """The table [training] of site.toml."""
+
+    slots: int = bounded(1, least=1)
+    """The number of trainings that run at once."""
+    hours: float = bounded(24.0, above=0)
+    """The longest time for which the process of a training runs."""
+    memory_gb: float = bounded(0.0, least=0)
+    """The most memory of one training; 0: half of this host's."""
+
+    def __post_init__(self) -> None:
+        check_bounds(self, "training")
+
+
+async def run_limited(command: Sequence[str], log: Path, limits: TrainingLimits) -> int:
+    """Run a command, and then kill all that it has started. Returns its exit code; raises CourseError at a limit."""
+    end, memory = time.monotonic() + 3600 * limits.hours, 1e9 * limits.memory_gb or ram_bytes() / 2
+    with (
+        log.open("ab") as output,
+        Popen(_WATCHDOG, stdin=PIPE, stdout=output, stderr=output, process_group=0) as watchdog,  # noqa: ASYNC220 - uvloop has no process_group
+        Popen(command, stdin=DEVNULL, stdout=output, stderr=output, process_group=watchdog.pid) as child,  # noqa: ASYNC220 - as above
+    ):
+        try:
+            while (code := child.poll()) is None:
+                if time.monotonic() > end:
+                    raise CourseError(f"the training took over {limits.hours:g} hours; raise training.hours")
+                if _resident_bytes(watchdog.pid) > memory:
+                    raise CourseError(f"the training took over {memory / 1e9:.3g} GB; raise training.memory_gb")
+                await asyncio.sleep(_POLL_SECONDS)
+            return code
+        finally:
+            child.kill()  # it may have left the group
+            os.killpg(watchdog.pid, signal.SIGKILL)
+
+
+def _resident_bytes(group: int) -> int:
+    total = 0
+    for pid in psutil.pids():
+        with suppress(OSError, psutil.Error):  # it has just ended
+            total += psutil.Process(pid).memory_info().rss if os.getpgid(pid) == group else 0
+    return total

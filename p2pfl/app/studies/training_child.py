@@ -1,0 +1,91 @@
+"""The child process of a training: an ordinary node, which its service starts with the folder of the job."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, chdir, closing
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.permission import host_part
+from p2pfl.app.course.references import refuse_algorithm
+from p2pfl.app.host.options import LocalData, NodeOptions
+from p2pfl.app.host.service.process import NodeProcess, run_program
+from p2pfl.app.host.trainer_node import TrainerNode
+from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.studies.store import save
+from p2pfl.app.studies.training.plan import KEY, OUTCOME, PLAN, RUN, TrainingOutcome, TrainingPlan
+from p2pfl.app.studies.training.published import publish
+from p2pfl.app.studies.training_links import CHILD, ChildTransport, seat_address
+from p2pfl.app.terminal.exit_codes import exit_of, leaving
+from p2pfl.errors import P2pflError
+from p2pfl.learn.arithmetic import make_reproducible
+from p2pfl.privacy.policy import Policy
+
+__all__ = ["main"]
+
+
+class _Child:
+    """A HostProgram. Seat 0 is its hub, and the others refuse a course with another hash than the signed one."""
+
+    def __init__(self, folder: Path, plan: TrainingPlan, options: NodeOptions) -> None:
+        refuse_algorithm("the job's course", plan.course, options.code)
+        config = host_part(from_mapping(plan.course), None, plan.source, options.code)
+        make_reproducible()
+        with chdir(folder / CHILD):  # for its own access files; the paths of `code` start at the service's folder
+            self._process = NodeProcess(options, bar=False, transport_type=partial(ChildTransport, folder, plan.keys))
+        data = LocalData(plan.source, of_job=plan.export)
+        self._trainer = TrainerNode(options, config, data, process=self._process)
+        self._folder, self._seat, self.node = folder, plan.seat, self._process.node
+
+    async def run(self) -> RunFolder:
+        run = await self._trainer.run(self._up())
+        # before the run is marked as ended, so that a finished training never starts again
+        save(self._folder / OUTCOME, TrainingOutcome() if self._seat else publish(run.path))
+        return run
+
+    @asynccontextmanager
+    async def _up(self) -> AsyncIterator[None]:
+        transport = self.node.transport
+        assert isinstance(transport, ChildTransport)
+        async with self._process.up():
+            with closing(await transport.answer(self.node)):
+                for seat in range(1, self._seat):
+                    self.node.dialler.want_address(seat_address(seat))
+                yield
+
+
+def main(folder: Path) -> int:
+    """Run or resume the training of a job. Returns the exit code."""
+    plan = msgspec.json.decode((folder / PLAN).read_bytes(), type=TrainingPlan)
+    options = NodeOptions(
+        identity=folder / KEY,
+        allow=plan.keys,
+        known_peers=folder / CHILD / "known_peers.json",
+        peers=(seat_address(0),) if plan.seat else (),
+        dial_only=True,
+        hole_punching=False,
+        patience_seconds=0,  # the lease decides
+        name=plan.name,
+        seat=plan.seat,
+        runs=folder,
+        run=RUN,
+        privacy_ledgers=Path(plan.ledgers),
+        privacy_data=plan.ledger_name,
+        **asdict(msgspec.convert(plan.policy, Policy)),
+    )
+    try:
+        return run_program(options, partial(_Child, folder, plan))
+    except P2pflError as error:
+        save(folder / OUTCOME, TrainingOutcome(error=str(error)))
+        return exit_of(error)
+
+
+if __name__ == "__main__":
+    with leaving():
+        sys.exit(main(Path(sys.argv[1])))

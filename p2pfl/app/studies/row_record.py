@@ -52,7 +52,7 @@ class RowRecord:
             raise JournalError(f"the record of rows in {path} cannot be read ({error}); restore it") from error
 
     def objection(self, job: RowSets) -> str:
-        """The reason to ask a person, or an empty text. It is for this site's eyes only."""
+        """All reasons to ask a person, or an empty text. They are for this site's eyes only."""
         size, few = len(job.persons), f"fewer than {self._least} persons"
         most_rows = int(np.sort(np.bincount(job.persons))[::-1][: self._least - 1].sum())
 
@@ -62,14 +62,15 @@ class RowRecord:
             bits = np.unpackbits(np.frombuffer(rows.to_bytes((size + 7) // 8), np.uint8), count=size)
             return len(np.unique(job.persons[bits > 0])) < self._least
 
-        others = dict.fromkeys(self._known, "those of an earlier job") | job.sets
+        others, reasons = dict.fromkeys(self._known, "those of an earlier job"), list[str]()
         for rows, name in job.sets.items():
             if rows not in self._known:
                 if is_small(rows):
-                    return f"min_rows: {name} are those of {few}"
-                if near := next((each for other, each in others.items() if is_small(rows ^ other)), ""):
-                    return f"min_rows: {name} and {near} differ by {few}, whom the answers can show"
-        return ""
+                    reasons.append(f"{name} are those of {few}")
+                elif near := next((each for other, each in others.items() if is_small(rows ^ other)), ""):
+                    reasons.append(f"{name} and {near} differ by {few}")
+            others[rows] = name
+        return f"min_rows: {'; '.join(dict.fromkeys(reasons))}; the answers can show these persons" if reasons else ""
 
     def add(self, job: RowSets) -> None:
         """Save the sets of a job that this site accepts."""

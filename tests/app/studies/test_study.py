@@ -1,6 +1,8 @@
 """A study gives R's numbers, in a rehearsal and from standing sites."""
 
 import json
+import re
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -52,6 +54,19 @@ def test_weights_from_a_propensity_model_equal_r(treatment):
         "c(coef(f), sqrt(vcov(f)))"
     )
     np.testing.assert_allclose([fit.estimate, fit.error], r_frame(code, POOLED).x, atol=1e-6)
+
+
+def test_the_page_leads_to_the_true_hazard_ratio(tmp_path, monkeypatch):
+    page, study = (Path(__file__).parents[3] / "docs/studies.md").read_text("utf-8"), p2pfl.study
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(
+        p2pfl, "study", lambda _, **more: study(data=[*map(pd.read_csv, Path().glob("*/*.csv"))], **more)
+    )
+    exec("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), names := {})
+    drug = names["fit"].table.loc["arm=drug"]
+    assert drug.hazard_ratio_low < 0.6 < drug.hazard_ratio_high < 1
+    results = [eval(call, names) for call in re.findall(r"`(adults\..*)`", page)]
+    assert len(results) == 7 and all(len(each.table) and "<table" in each._repr_html_() for each in results)
 
 
 def test_a_study_with_an_epsilon_has_noise():

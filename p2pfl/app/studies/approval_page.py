@@ -7,7 +7,6 @@ the service, and is in the link: a cookie would also go to the ports of other us
 from __future__ import annotations
 
 import hashlib
-import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
@@ -22,7 +21,7 @@ from p2pfl.app.status.html_page import document
 from p2pfl.app.status.page import common_style, source_hash
 from p2pfl.app.status.routes import PAGE_HEADERS, is_from_own_user
 from p2pfl.app.status.token_file import new_token
-from p2pfl.app.studies.jobs import JobView
+from p2pfl.app.studies.jobs import JobView, local_time
 from p2pfl.app.studies.service import SiteService
 from p2pfl.errors import P2pflError
 from p2pfl.link.address import Address
@@ -32,7 +31,6 @@ from p2pfl.text import one_line
 __all__ = ["approval_page"]
 
 _LISTED = 200  # of the jobs that need no decision
-_QUESTION = {"course": ("formula", "by", "strata", "weight"), "data": ("label", "time", "where", "derive")}
 _STYLE = """
 h2, form, details { margin-top: 28px; } a { color: var(--now); } tr > :nth-child(n) { text-align: left; }
 td:last-child { white-space: normal; } .urgent { color: var(--urgent); } ul { margin: 4px 0; padding-left: 20px; }
@@ -90,9 +88,9 @@ class _ApprovalPage:
         head = "".join(f"<th>{name}</th>" for name in ("job", "submitted", "by", "method", "data", "state"))
         rows = ""
         for job in (*held, *others[::-1][:_LISTED]):
-            cells = "".join(_tag("td", each) for each in (_when(job.created), job.submitter, job.method, job.data))
+            cells = "".join(_tag("td", each) for each in (local_time(job.created), job.submitter, job.method, job.data))
             link = f'<a href="{escape(self.path(job=job.id))}">{escape(job.id[:8])}</a>'
-            rows += f"<tr><th>{link}</th>{cells}{_tag('td', _state(job), urgent=job.needs_approval)}</tr>"
+            rows += f"<tr><th>{link}</th>{cells}{_tag('td', job.standing, urgent=job.needs_approval)}</tr>"
         table = f'<div class="wide"><table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table></div>'
         sentence = f"{len(held) or 'No'} {'jobs wait' if len(held) > 1 else 'job waits'} for you"
         older = " `p2pfl jobs` has the older ones." * (len(others) > _LISTED)
@@ -102,7 +100,7 @@ class _ApprovalPage:
 
     def _job(self, job: JobView, problem: str = "") -> web.Response:
         main = f'<p><a href="{escape(self.path())}">All jobs</a></p>{_tag("p", problem, urgent=True)}'
-        main += _items("The question", _question(job))
+        main += _items("The question", job.question())
         main += _items("Why it waits for you" if job.needs_approval else "Objections of this site", job.objections)
         main += _items("Sites", (f"{site} {job.waits_for.get(site, '')}" for site in job.sites))
         main += f"<h2>Terms</h2>{_lines(job.terms)}" * bool(job.terms)
@@ -112,28 +110,15 @@ class _ApprovalPage:
             paths = {do: escape(self.path(job=job.id, do=do, seen=_seen(job))) for do in ("approve", "refuse")}
             buttons = "".join(f'<button id="{do}" formaction="{to}">{do.title()}</button>' for do, to in paths.items())
             main += f'<form method="post">{buttons}</form>'
-        detail = f"Job {job.id[:8]}: {_state(job)}." + f" It expires at {_when(job.expires)}." * (not job.is_final)
+        detail = f"Job {job.id[:8]}: {job.standing}." + f" It expires at {local_time(job.expires)}." * (
+            not job.is_final
+        )
         return _response(f"{job.submitter} asks for {job.method} on {job.data}", detail, main)
-
-
-def _question(job: JobView) -> Iterable[str]:
-    for name, keys in _QUESTION.items():
-        if isinstance(table := job.course.get(name), dict):  # a refused course may have any shape
-            yield from (f"{key}: {table[key]}" for key in keys if table.get(key))
 
 
 def _seen(job: JobView) -> str:
     """Binds a decision to what the person has read."""
     return hashlib.sha256(msgspec.json.encode((job.id, job.objections, job.terms))).hexdigest()
-
-
-def _state(job: JobView) -> str:
-    why = job.reason or "; ".join(f"{site} {why}" for site, why in job.waits_for.items())
-    return "waits for you" if job.needs_approval else job.state + (why and f" ({why})")
-
-
-def _when(seconds: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(seconds)) if 0 <= seconds < 1e11 else "?"
 
 
 def _tag(tag: str, text: str, *, urgent: bool = False) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -13,7 +12,7 @@ from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import written_tables
 from p2pfl.app.runs.method_results import print_result, result_entries, result_files
 from p2pfl.app.studies.control import SiteClient
-from p2pfl.app.studies.jobs import JobView
+from p2pfl.app.studies.jobs import JobView, local_time
 from p2pfl.app.terminal.console import Display, table
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
@@ -109,7 +108,7 @@ def jobs_command(arguments: list[str]) -> int:
         return 0
     if action == "list":
         jobs = service.jobs()
-        rows = [[each.id[:8], _time(each.created), each.submitter, each.method, each.standing] for each in jobs]
+        rows = [[each.id[:8], local_time(each.created), each.submitter, each.method, each.standing] for each in jobs]
         display.table(table("", ["job", "submitted", "by", "method", "state"], [[*map(one_line, r)] for r in rows]))
     else:
         require(bool(options.job), f"the job is missing; write p2pfl jobs {action} ID, with an id from `p2pfl jobs`")
@@ -134,8 +133,9 @@ def publish_command(arguments: list[str]) -> int:
 
 
 def _details(job: JobView) -> list[str]:
-    asked = f"{job.submitter} asks for {job.method} on {job.data} at {', '.join(job.sites)}, until {_time(job.expires)}"
-    return [asked, *job.terms, *(f"objection: {each}" for each in job.objections), f"folder {job.folder}"]
+    asked = f"{job.submitter} asks for {job.method} on {job.data} at {', '.join(job.sites)}"
+    objections = (f"objection: {each}" for each in job.objections)
+    return [asked, *job.question(), *job.terms, *objections, f"expires {local_time(job.expires)}; folder {job.folder}"]
 
 
 def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> None:
@@ -154,10 +154,6 @@ def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> N
         service.fetch(job.id, folder)
     display.line(f"run folder {folder}")
     display.row("result", folder=str(folder))
-
-
-def _time(seconds: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds))
 
 
 def _print(display: Display, lines: list[str]) -> None:

@@ -70,7 +70,8 @@ class SiteClient:
         told = ""
         while not (job := self.wait(job_id, 3.0)).is_final:
             if job.standing != told:
-                tell(one_line(f"job {job.id[:8]}: {(told := job.standing)}"))
+                told, way = job.standing, f"; see `p2pfl jobs show {job.id[:8]}`" * job.needs_approval
+                tell(one_line(f"job {job.id[:8]}: {told}{way}"))
         return job
 
     def result(self, job_id: str) -> bytes:

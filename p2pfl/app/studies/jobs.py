@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import time
+from collections.abc import Iterator
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -14,12 +16,13 @@ from p2pfl.errors import CourseError
 
 __all__ = [
     "EXPIRES_SECONDS", "FINAL", "DataOffer", "JobState", "JobView", "SignedText", "SiteDecision", "SiteView",
-    "StudyJob",
+    "StudyJob", "local_time",
 ]  # fmt: skip
 
 JobState = Literal["waiting", "running", "done", "refused", "failed", "cancelled", "expired"]
 FINAL = ("done", "refused", "failed", "cancelled", "expired")
 EXPIRES_SECONDS = 7 * 86400.0
+_QUESTION = {"course": ("formula", "by", "strata", "weight"), "data": ("label", "time", "where", "derive")}
 _Name = Annotated[str, Meta(max_length=100)]
 _Time = Annotated[float, Meta(ge=0, le=1e11)]
 SignedT = TypeVar("SignedT")
@@ -157,5 +160,16 @@ class JobView(Struct, frozen=True, kw_only=True):
     @property
     def standing(self) -> str:
         """The state, with its reasons."""
-        reasons = [self.reason] if self.reason else [f"{site}: {why}" for site, why in self.waits_for.items()]
-        return "; ".join([self.state, *reasons])
+        why = self.reason or "; ".join(f"{site} {why}" for site, why in self.waits_for.items())
+        return "waits for you" if self.needs_approval else self.state + (why and f" ({why})")
+
+    def question(self) -> Iterator[str]:
+        """The settings that say what is asked."""
+        for name, keys in _QUESTION.items():
+            if isinstance(table := self.course.get(name), dict):  # a refused course may have any shape
+                yield from (f"{key}: {table[key]}" for key in keys if table.get(key))
+
+
+def local_time(seconds: float) -> str:
+    """A time of a job, for a person."""
+    return time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(seconds)) if 0 <= seconds < 1e11 else "?"
